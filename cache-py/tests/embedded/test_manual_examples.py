@@ -1,4 +1,4 @@
-"""The examples in docs/python.md run as they stand there (on free ports, in a scratch directory)."""
+"""The examples in docs/python.md run as they stand there (on free ports, in a scratch folder)."""
 
 from __future__ import annotations
 
