@@ -17,15 +17,15 @@ from time import perf_counter
 
 from msgspec.structs import replace
 
+from lock_manager.api.batching import Batching
 from lock_manager.api.countdown import LOOK_S, Countdown
 from lock_manager.api.directory import Directory
 from lock_manager.api.errors import NotLeader
-from lock_manager.api.gathering import Gathering
 from lock_manager.api.operators import Operators
-from lock_manager.api.pending import Desk, Listener, Pending, Proposed
+from lock_manager.api.pending import Listener, Pending, Proposals, Proposed
 from lock_manager.api.reads import Reads
 from lock_manager.api.reporting import Reporter
-from lock_manager.api.standing import peers, standing, why_no_leader
+from lock_manager.api.status import peers, raft_status, why_no_leader
 from lock_manager.config import Config
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.locks import views
@@ -107,8 +107,8 @@ class Node:
         self._applied = 0
         self._behind: deque[Entry] = deque()  # committed, and not applied yet
         self._clock = ClusterClock()
-        self._desk = Desk()
-        self._gathering = Gathering(self._loop, lambda: self._desk.mail, self._wake)
+        self._proposals = Proposals()
+        self._batching = Batching(self._loop, lambda: self._proposals.unproposed, self._wake)
         self._reads = Reads()
         self._begun_term = 0  # the last one that this node led
         self._logged_ms = 0  # cluster time of the last stamp that this leader proposed
@@ -230,7 +230,7 @@ class Node:
         """Whoever waits is told, and nobody is served any more."""
         self._stopping = True
         self._give_up_leadership()
-        self._desk.refuse_mail(self.operators.elsewhere())
+        self._proposals.refuse_unproposed(self.operators.elsewhere())
 
     # --------------------------------------------------------------------------------------- flush
 
@@ -288,23 +288,23 @@ class Node:
     def _propose(self) -> None:
         """Put what gathered into the log, or the time, if something ends by it."""
         if not self._leads:
-            if self._desk.has_mail:
-                self._desk.refuse_mail(self.operators.elsewhere())
+            if self._proposals.has_unproposed:
+                self._proposals.refuse_unproposed(self.operators.elsewhere())
             return
         if self._begun_term != self._core.term:
             self._begin_term()
         cluster_ms = self._clock.observe(self._now_ms())
         self._core.advance_stamp(cluster_ms)
-        while self._desk.has_mail and self._may_propose():
-            mail = self._desk.take_mail()
-            if mail and not self._propose_batch(mail, cluster_ms):
+        while self._proposals.has_unproposed and self._may_propose():
+            pendings = self._proposals.take_batch()
+            if pendings and not self._propose_batch(pendings, cluster_ms):
                 return
         due = self._stamp_due_ms()
         if due is not None and cluster_ms >= due:
             self._propose_batch([], cluster_ms)
 
     def _may_propose(self) -> bool:
-        return self._desk.batches_under_way < BATCHES_UNDER_WAY and self._gathering.is_over()
+        return self._proposals.batches_under_way < BATCHES_UNDER_WAY and self._batching.is_over()
 
     def _begin_term(self) -> None:
         """Go on with cluster time; and before any other command of this term, also of requests
@@ -312,36 +312,36 @@ class Node:
         self._begun_term = self._core.term
         self._clock.lead(max(self._core.stamp_ms, self._machine.now_ms), self._now_ms())
         self._logged_ms = self._clock.now_ms
-        self._desk.put_back([Pending(LeaderStarted(), None)])
+        self._proposals.put_back([Pending(LeaderStarted(), None)])
 
     def _stamp_due_ms(self) -> int | None:
         """When the log needs the time though nobody asks for anything; None: it does not, or a
         batch that is on its way brings it."""
         due = self._machine.next_due_ms()
-        if due is None or self._desk.batches_under_way or self._core.transferring:
+        if due is None or self._proposals.batches_under_way or self._core.transferring:
             return None
         return max(min(due, self._logged_ms + STAMP_EVERY_MS), self._machine.now_ms + 1)
 
-    def _propose_batch(self, mail: list[Pending], cluster_ms: int) -> bool:
-        commands = [pending.command for pending in mail]
+    def _propose_batch(self, pendings: list[Pending], cluster_ms: int) -> bool:
+        commands = [pending.command for pending in pendings]
         batch = Batch(cluster_ms, commands, self._config.lock_delay_ms, RULES)
         result = self._core.propose([encode_batch(batch)])
         if isinstance(result, Accepted):
             self._logged_ms = cluster_ms
-            self._gathering.proposed(len(mail))
-            self._desk.proposed(
-                result.first_index, Proposed(result.term, batch, mail, perf_counter())
+            self._batching.proposed(len(pendings))
+            self._proposals.proposed(
+                result.first_index, Proposed(result.term, batch, pendings, perf_counter())
             )
             return True
         # Too much under way, or leadership is being handed over: soon it is taken, or redirected.
-        self._desk.put_back(mail)
+        self._proposals.put_back(pendings)
         return False
 
     # --------------------------------------------------------------------------------------- apply
 
     def _apply(self, entry: Entry) -> None:
         self._applied = entry.index
-        own = self._desk.take_proposed(entry.index, entry.term)
+        own = self._proposals.take_proposed(entry.index, entry.term)
         self.operators.applied(entry)
         if entry.kind is not EntryKind.COMMAND:
             self._machine.applied_index = entry.index
@@ -352,12 +352,12 @@ class Node:
         follow_up: list[Command] = []
         if own is not None:
             self._metrics.commit_ms.observe((perf_counter() - own.since_s) * 1000)
-            follow_up += self._desk.answer(own.pendings, outcomes)
+            follow_up += self._proposals.answer(own.pendings, outcomes)
         if outcomes.resolutions:
-            follow_up += self._desk.resolve(outcomes.resolutions)
+            follow_up += self._proposals.resolve(outcomes.resolutions)
         if self._leads:
             for command in follow_up:
-                self._desk.submit(command, None)
+                self._proposals.submit(command, None)
         self._reporter.applied(batch, outcomes)
 
     # ----------------------------------------------------------------------------------- snapshots
@@ -418,7 +418,7 @@ class Node:
                 pass
 
     def _give_up_leadership(self) -> None:
-        self._desk.leadership_lost()
+        self._proposals.leadership_lost()
         self._reads.refuse_all(self.operators.elsewhere())
         self.operators.leadership_lost()
 
@@ -469,13 +469,13 @@ class Node:
                 command.client_id or "*",
                 command.reason,
             )
-        pending = self._desk.submit(command, listener)
+        pending = self._proposals.submit(command, listener)
         self._wake()
         return pending
 
     def abandon(self, pending: Pending) -> None:
-        for command_to_follow in self._desk.abandon(pending):
-            self._desk.submit(command_to_follow, None)
+        for command_to_follow in self._proposals.abandon(pending):
+            self._proposals.submit(command_to_follow, None)
         self._wake()
 
     def confirmation(self) -> asyncio.Future[None]:
@@ -504,7 +504,7 @@ class Node:
         leader_id, leader = self._leader()
         reached = self.links.connected if self.links is not None else frozenset()
         return {
-            **standing(self._core),
+            **raft_status(self._core),
             "id": self._config.node_id,
             "leader_id": leader_id,
             "leader": leader,

@@ -1,5 +1,5 @@
 """A lock service as its clients see it, on the virtual loop: nodes that speak HTTP, one of which
-leads, around the real lock machine, its HTTP words and its desk of requests that wait.
+leads, around the real lock machine, its HTTP words and its pending proposals.
 
 What Raft does is played: a batch takes a moment to be committed; a leader that is dead, stopped or
 cut off is followed by another one, which finds what was under way in the log, or not.
@@ -17,7 +17,7 @@ from aiohttp import web
 
 from lock_manager.api.answers import body_of
 from lock_manager.api.errors import ApiError, NotLeader, redirection
-from lock_manager.api.pending import Desk, Pending, not_leader_any_more
+from lock_manager.api.pending import Pending, Proposals, not_leader_any_more
 from lock_manager.api.schemas import (
     AcquireBody,
     KeepaliveBody,
@@ -133,7 +133,7 @@ class SimulatedNode:
         self.number = number
         self.process = service.loop.process(f"node{number}")
         self.under_way: tuple[list[Pending], list[Command]] | None = None
-        self._desk = Desk()
+        self._proposals = Proposals()
         self._clock = ClusterClock()
         self.process.spawn(self._serve())
         self.process.later(TICK_S, self._tick)
@@ -161,8 +161,8 @@ class SimulatedNode:
             for pending in self.under_way[0]:
                 pending.fail(not_leader_any_more(definite=False))
             self.under_way = None
-        self._desk.leadership_lost()
-        self._desk.refuse_mail(self._elsewhere())
+        self._proposals.leadership_lost()
+        self._proposals.refuse_unproposed(self._elsewhere())
 
     # ------------------------------------------------------------------------------------- HTTP
 
@@ -205,36 +205,37 @@ class SimulatedNode:
             raise self._elsewhere()
         future: asyncio.Future[Reply] = self.service.loop.create_future()
         self.service.asked.append(command)
-        pending = self._desk.submit(command, future)
+        pending = self._proposals.submit(command, future)
         self._propose()
         try:
             return await future
         except asyncio.CancelledError:
             self.service.coverage.hit("hung up")
-            self._follow_up(self._desk.abandon(pending))
+            self._follow_up(self._proposals.abandon(pending))
             raise
 
     # --------------------------------------------------------------------------------- the log
 
     def _propose(self) -> None:
         if self.under_way is None and self.leads:
-            mail = self._desk.take_mail()
-            self.under_way = (mail, [pending.command for pending in mail])
+            pendings = self._proposals.take_batch()
+            self.under_way = (pendings, [pending.command for pending in pendings])
             self.process.later(self.service.rng.uniform(*COMMIT_MS) / 1000, self._committed)
 
     def _committed(self) -> None:
         if self.under_way is None or not self.leads:
             return
-        (mail, commands), self.under_way = self.under_way, None
+        (pendings, commands), self.under_way = self.under_way, None
         outcomes = self.service.apply(self._clock.observe(self.process.now_ms()), commands)
         self._follow_up(
-            self._desk.answer(mail, outcomes) + self._desk.resolve(outcomes.resolutions)
+            self._proposals.answer(pendings, outcomes)
+            + self._proposals.resolve(outcomes.resolutions)
         )
 
     def _follow_up(self, commands: list[Command]) -> None:
         for command in commands:
-            self._desk.submit(command, None)
-        if self._desk.has_mail:
+            self._proposals.submit(command, None)
+        if self._proposals.has_unproposed:
             self._propose()
 
     def _tick(self) -> None:

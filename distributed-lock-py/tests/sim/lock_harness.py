@@ -1,7 +1,7 @@
-"""The lock service without HTTP: Raft, the lock machine, cluster time and the desk, under every
+"""The lock service without HTTP: Raft, the lock machine, cluster time and proposals, under every
 fault.
 
-`LockNode` does what node.py does, with the same `Desk`, on the simulator's clock, disk and
+`LockNode` does what node.py does, with the same `Proposals`, on the simulator's clock, disk and
 network. Clients retry with the same ids until they know; their histories are judged by the clock
 of the simulation.
 """
@@ -13,7 +13,7 @@ from typing import Any
 from raft_node import RaftNode, small_limits
 from register_harness import EVERYTHING, scenario, through_the_wire
 
-from lock_manager.api.pending import Desk, Pending, Proposed
+from lock_manager.api.pending import Pending, Proposals, Proposed
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.invariants import RaftChecker
 from lock_manager.core.locks import invariants, machine, snapshot
@@ -68,7 +68,7 @@ ENDS_AT_ONCE = machine.ENDS_AT_ONCE
 
 
 class Answer:
-    """One client's connection with a request on it; to `Desk` it is the future to be answered."""
+    """One client's connection with a request on it: the future that `Proposals` answers."""
 
     def __init__(self, promise: Any) -> None:
         self.pending: Pending | None = None
@@ -115,7 +115,7 @@ class LockNode(RaftNode):
     ) -> None:
         super().__init__(host, config, checker, MachineOnTheLog(), **settings)
         self.clock = ClusterClock()
-        self.desk = Desk()
+        self.proposals = Proposals()
         self.logged_ms = 0
         self.begun_term = 0
 
@@ -129,14 +129,14 @@ class LockNode(RaftNode):
         if not self.leads:
             answer.set_exception(LookupError("not the leader"))
             return
-        answer.pending = self.desk.submit(command, answer)
+        answer.pending = self.proposals.submit(command, answer)
         self._flush()
 
     def hang_up(self, answer: Answer) -> None:
         """The client's connection closed."""
         if answer.pending is not None:
-            for command in self.desk.abandon(answer.pending):
-                self.desk.submit(command, None)
+            for command in self.proposals.abandon(answer.pending):
+                self.proposals.submit(command, None)
             self.host.cover("hung up")
             self._flush()
 
@@ -162,17 +162,19 @@ class LockNode(RaftNode):
 
     def _propose(self) -> None:
         if not self.leads:
-            self.desk.refuse_mail(LookupError("not the leader"))
+            self.proposals.refuse_unproposed(LookupError("not the leader"))
             return
         if self.begun_term != self.core.term:
             self._begin_term()
         cluster_ms = self.clock.observe(self.host.now_ms())
         self.core.advance_stamp(cluster_ms)
-        while self.desk.has_mail and self.desk.batches_under_way < BATCHES_UNDER_WAY:
-            if not self._propose_batch(self.desk.take_mail(), cluster_ms):
+        while (
+            self.proposals.has_unproposed and self.proposals.batches_under_way < BATCHES_UNDER_WAY
+        ):
+            if not self._propose_batch(self.proposals.take_batch(), cluster_ms):
                 return
         due = self._stamp_due_ms()
-        if due is not None and cluster_ms >= due and not self.desk.batches_under_way:
+        if due is not None and cluster_ms >= due and not self.proposals.batches_under_way:
             self._propose_batch([], cluster_ms)
             self.host.cover("stamps")
 
@@ -180,7 +182,7 @@ class LockNode(RaftNode):
         self.begun_term = self.core.term
         self.clock.lead(max(self.core.stamp_ms, self.machine.locks.now_ms), self.host.now_ms())
         self.logged_ms = self.clock.now_ms
-        self.desk.put_back([Pending(LeaderStarted(), None)])
+        self.proposals.put_back([Pending(LeaderStarted(), None)])
 
     def _stamp_due_ms(self) -> int | None:
         due = self.machine.locks.next_due_ms()
@@ -188,20 +190,20 @@ class LockNode(RaftNode):
             return None
         return max(min(due, self.logged_ms + STAMP_EVERY_MS), self.machine.locks.now_ms + 1)
 
-    def _propose_batch(self, mail: list[Any], cluster_ms: int) -> bool:
-        batch = Batch(cluster_ms, [pending.command for pending in mail], 0, RULES)
+    def _propose_batch(self, pendings: list[Any], cluster_ms: int) -> bool:
+        batch = Batch(cluster_ms, [pending.command for pending in pendings], 0, RULES)
         result = self.core.propose([encode_batch(batch)])
         if isinstance(result, Accepted):
             self.logged_ms = cluster_ms
-            self.desk.proposed(result.first_index, Proposed(result.term, batch, mail, 0.0))
+            self.proposals.proposed(result.first_index, Proposed(result.term, batch, pendings, 0.0))
             return True
-        self.desk.put_back(mail)
+        self.proposals.put_back(pendings)
         return False
 
     def _apply(self, entry: Entry) -> None:
         assert entry.index == self._applied + 1, "entries are applied in order, each once"
         self._applied = entry.index
-        own = self.desk.take_proposed(entry.index, entry.term)
+        own = self.proposals.take_proposed(entry.index, entry.term)
         locks = self.machine.locks
         if entry.kind is not EntryKind.COMMAND:
             locks.applied_index = entry.index
@@ -212,13 +214,13 @@ class LockNode(RaftNode):
             self.host.cover("leases that must wait for their end")
         follow_up: list[Command] = []
         if own is not None:
-            follow_up += self.desk.answer(own.pendings, outcomes)
-        follow_up += self.desk.resolve(outcomes.resolutions)
+            follow_up += self.proposals.answer(own.pendings, outcomes)
+        follow_up += self.proposals.resolve(outcomes.resolutions)
         for expired in outcomes.expired:
             self.host.cover("reaped grants" if expired.reaped else "expired leases")
         if self.leads:
             for command in follow_up:
-                self.desk.submit(command, None)
+                self.proposals.submit(command, None)
 
     def _note(self, note: Note) -> None:
         super()._note(note)
@@ -227,7 +229,7 @@ class LockNode(RaftNode):
                 self._propose()
             case SteppedDown():
                 self.clock.follow()
-                self.desk.leadership_lost()
+                self.proposals.leadership_lost()
             case _:
                 pass
 

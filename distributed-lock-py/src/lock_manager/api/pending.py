@@ -2,7 +2,7 @@
 
 One `Pending` is one HTTP request. A request whose client hung up is *abandoned*: if it was never
 proposed nothing happened; if it waits in a queue the wait is cancelled; if it was granted meanwhile
-nobody was told, and the machine must know (guarantee 9). `Desk` says which command that takes.
+nobody was told, and the machine must know (guarantee 9). `Proposals` says by which command.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Proposed(msgspec.Struct, frozen=True):
     since_s: float  # by perf_counter: uvloop's own clock has whole milliseconds
 
 
-class Desk:
+class Proposals:
     """All requests of this node that are not answered yet."""
 
     def __init__(self) -> None:
@@ -76,11 +76,11 @@ class Desk:
         self._queued: dict[int, list[Pending]] = {}  # by ticket
 
     @property
-    def has_mail(self) -> bool:
+    def has_unproposed(self) -> bool:
         return bool(self._inbox)
 
     @property
-    def mail(self) -> int:
+    def unproposed(self) -> int:
         """How many requests wait to be proposed."""
         return len(self._inbox)
 
@@ -106,7 +106,7 @@ class Desk:
         self._inbox.append(pending)
         return pending
 
-    def take_mail(self) -> list[Pending]:
+    def take_batch(self) -> list[Pending]:
         """What goes into the next batch, oldest first."""
         inbox = self._inbox
         taken: list[Pending] = []
@@ -206,7 +206,7 @@ class Desk:
         self._proposed.clear()
         self._queued.clear()
 
-    def refuse_mail(self, error: Exception) -> None:
+    def refuse_unproposed(self, error: Exception) -> None:
         """What was not proposed is refused: it had no effect."""
         self._fail(self._inbox, error)
         self._inbox.clear()

@@ -9,7 +9,7 @@ from lock_manager.core.raft import Role
 from lock_manager.core.raft.core import RaftCore
 
 
-def standing(core: RaftCore) -> dict[str, object]:
+def raft_status(core: RaftCore) -> dict[str, object]:
     return {
         "state": "CANDIDATE" if core.role is Role.PRE_CANDIDATE else core.role.name,
         "term": core.term,

@@ -14,7 +14,7 @@ from collections.abc import Callable
 TURNS = 6
 
 
-class Gathering:
+class Batching:
     """`waiting()` says how many requests wait; `go()` is called when they shall leave."""
 
     def __init__(
