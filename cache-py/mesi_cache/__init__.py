@@ -1,6 +1,6 @@
 """A cache that several nodes share and that is never stale: MESI with a directory.
 
-Read `core/machine.py` first; DESIGN.md says why it is so. `CacheNode` (library.py) is what a
+Read `core/machine.py` first; DESIGN.md says why it is so. `CacheNode` (library/) is what a
 program imports to have a node of its own.
 """
 

@@ -27,6 +27,15 @@ class CacheUnavailable(CacheError):
         self.key = key
 
 
+class NotRunning(CacheUnavailable, RuntimeError):
+    """The node has been stopped, or does not run in this process."""
+
+    def __init__(self, why: str) -> None:
+        RuntimeError.__init__(self, why)
+        self.definite = True
+        self.key = ""
+
+
 class VersionMismatch(CacheError):
     """`cas` found another version: `version` (0: the key is absent)."""
 

@@ -201,7 +201,7 @@ class Machine:
     def _on_request(self, step: Step, source: str, incarnation: int, message: GetS | GetM) -> None:
         if isinstance(message, GetM) and message.epoch != self.epoch:
             step.send.append((source, Hello()))  # it asks again, of this epoch
-        elif source in self.placement.seats and self.placement.home(message.key) == self._me:
+        elif source in self.placement.member_set and self.placement.home(message.key) == self._me:
             self.directory.on_request(step, source, incarnation, message)
         else:  # one of us knows an older list, and is told
             self.membership.compare(step, source)

@@ -26,7 +26,7 @@ class Placement:
 
     def __init__(self, members: list[str]) -> None:
         self.members = sorted(set(members))
-        self.seats = frozenset(members)
+        self.member_set = frozenset(members)
         self._seeds = [(_digest(member), member) for member in self.members]
         self._recent: dict[str, str] = {}  # a transaction asks for the same key several times
 

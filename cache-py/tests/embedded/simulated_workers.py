@@ -19,9 +19,11 @@ from typing import Any, TypeVar
 
 import pytest
 
-from mesi_cache import CacheNode, changes, clock, embedded, library, member, node, places
+from mesi_cache import CacheNode, clock, member
 from mesi_cache.config import Address, Config
+from mesi_cache.library import cache_node, embedded, places
 from mesi_cache.member import Opened, PortTaken
+from mesi_cache.node import membership, node
 from mesi_cache.storage import main_memory
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
@@ -87,8 +89,8 @@ class Workers:
         patches.setattr(places, "open_member", lambda config: self._open(opens, config))
         patches.setattr(embedded, "hosts", Hosts())
         patches.setattr(clock, "seconds", self.now_s)
-        patches.setattr(library, "seconds", self.now_s)
-        for module in (node, changes, main_memory):
+        patches.setattr(cache_node, "seconds", self.now_s)
+        for module in (node, membership, main_memory):
             patches.setattr(module, "time", SimpleNamespace(time=lambda: WALL_S + self.now_s()))
 
     def now_s(self) -> float:

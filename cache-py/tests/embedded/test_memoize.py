@@ -36,7 +36,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[CacheNode]]:
     monkeypatch.setattr(
-        "mesi_cache.circuit_breaker.PATIENCE_S", 30.0
+        "mesi_cache.memoize.circuit_breaker.PATIENCE_S", 30.0
     )  # a busy machine is no outage
     async with nodes(2, tmp_path, lease_ms=500) as started:
         yield started
@@ -152,7 +152,7 @@ async def test_a_result_is_forgotten_when_its_time_is_over(pair: list[CacheNode]
 async def test_a_function_that_takes_longer_than_a_claim_keeps_it(
     pair: list[CacheNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.memoize.CLAIM_S", 3.0)
+    monkeypatch.setattr("mesi_cache.memoize.decorator.CLAIM_S", 3.0)
     source = Source()
     on = [node.memoize(prefix="long")(source.load) for node in pair]
     source.go.clear()
@@ -172,7 +172,7 @@ async def test_a_function_that_takes_longer_than_a_claim_keeps_it(
 async def test_while_the_home_is_away_the_function_is_called_for_each(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.node.Settings", partial(Settings, call_ms=1_000))
+    monkeypatch.setattr("mesi_cache.node.node.Settings", partial(Settings, call_ms=1_000))
     async with nodes(2, tmp_path, lease_ms=300) as (a, b):
         source = Source()
         text = key_at([a, b], 1, prefix="away:").removeprefix("away:")
@@ -363,7 +363,7 @@ async def test_a_result_that_json_cannot_carry_is_said(pair: list[CacheNode]) ->
 async def test_a_result_that_is_too_large_is_given_and_not_kept(
     pair: list[CacheNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.memoize.MAX_RESULT_BYTES", 1000)
+    monkeypatch.setattr("mesi_cache.memoize.decorator.MAX_RESULT_BYTES", 1000)
     source = Source()
     source.value = "x" * 1000
     load = pair[0].memoize(source.load)

@@ -13,8 +13,8 @@ sys.path.insert(0, str(Path(__file__).parent))
 from simulated_workers import Worker, Workers, nodes, until
 
 from mesi_cache import CacheNode, CacheUnavailable
-from mesi_cache.circuit_breaker import PATIENCE_S
 from mesi_cache.core.step import Found, Unavailable
+from mesi_cache.memoize.circuit_breaker import PATIENCE_S
 from testkit.sim.streams import StreamLoop
 
 

@@ -22,7 +22,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from mesi_cache.arguments import Unspeakable, annotated, spell
+from mesi_cache.memoize.arguments import Unspeakable, annotated, spell
 from mesi_cache.values import is_finite
 
 T = TypeVar("T")

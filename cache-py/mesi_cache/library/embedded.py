@@ -11,13 +11,13 @@ import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from mesi_cache.calls import CacheUnavailable
+from mesi_cache.calls import CacheUnavailable, NotRunning
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.step import Unavailable
-from mesi_cache.host_loop import HostLoop, NotRunning, hosts
+from mesi_cache.library.host_loop import HostLoop, hosts
+from mesi_cache.library.places import StandIns, take
 from mesi_cache.member import Member, Opened, PlaceTaken
 from mesi_cache.node import Node
-from mesi_cache.places import StandIns, take
 
 log = logging.getLogger(__name__)
 
@@ -224,7 +224,7 @@ class EmbeddedMember:
 async def _let_in(member: Member) -> None:
     """A newcomer on the list has to become a member first, which takes all others."""
     for _ in range(100):
-        if member.node.changes.refusal() is None:
+        if member.node.membership.refusal() is None:
             return
         await asyncio.sleep(LET_IN_S / 100)
 

@@ -20,9 +20,9 @@ from typing import Any
 
 import aiohttp
 
-from mesi_cache.address_list import as_they_begin, put_away, was_here
 from mesi_cache.api.routes import CLUSTER_SECRET
 from mesi_cache.config import Config, ConfigError
+from mesi_cache.library.address_list import as_they_begin, put_away, was_here
 from mesi_cache.member import Member, Opened, PlaceTaken, bind, open_member
 from mesi_cache.nodekit.calls import Call
 from mesi_cache.nodekit.errors import ApiError

@@ -12,7 +12,7 @@ PATIENCE_MS = 800  # the core gives a call 4 s; a client must have heard after 5
 WHY = "Main memory does not answer"
 
 
-class Ripening:
+class CommitQueue:
     """A bounded queue of steps. What does not get through in time is answered all the same."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Ripening:
         self._steps.append((position, step.now_ms, step))
         return True
 
-    def ripe(self, position: int) -> Iterator[Step]:
+    def committed(self, position: int) -> Iterator[Step]:
         """Those that need wait no longer, oldest first."""
         while self._steps and self._steps[0][0] <= position:
             yield self._steps.popleft()[2]

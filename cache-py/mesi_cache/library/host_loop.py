@@ -14,8 +14,6 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
-from mesi_cache.calls import CacheUnavailable
-
 ANSWER_S = 5.0  # every call is answered within that, so who waits longer waits for a blocked loop
 
 T = TypeVar("T")
@@ -41,15 +39,6 @@ class HostLoop:
         doing = asyncio.run_coroutine_threadsafe(work(*arguments), self._loop)
         async with asyncio.timeout(ANSWER_S):
             return await asyncio.wrap_future(doing)
-
-
-class NotRunning(CacheUnavailable, RuntimeError):
-    """The node has been stopped, or does not run in this process."""
-
-    def __init__(self, why: str) -> None:
-        RuntimeError.__init__(self, why)
-        self.definite = True
-        self.key = ""
 
 
 class Host(Protocol):

@@ -25,7 +25,7 @@ ASK_S = 2.0
 MOST_ANSWERING = 1_000
 
 
-class Inside:
+class Inspection:
     """What one node can tell of itself, and of a key's home wherever that is."""
 
     def __init__(

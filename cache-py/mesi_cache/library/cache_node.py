@@ -57,7 +57,7 @@ from mesi_cache.core.records import (
     Write,
 )
 from mesi_cache.core.step import Changed, Found, Missing, Unavailable
-from mesi_cache.embedded import EmbeddedMember
+from mesi_cache.library.embedded import EmbeddedMember
 from mesi_cache.memoize import Memoized, Shared, memoize
 from mesi_cache.node import Node
 from mesi_cache.values import to_json
@@ -371,7 +371,7 @@ class CacheNode:
     ) -> Any:
         """Decorate a coroutine function: its results are kept for `ttl` seconds (None: until
         `f.invalidate(…)`), computed once for all nodes. `prefix` names the function, `key` makes a
-        text of its arguments, `type` says what to make of a result's JSON; see memoize.py."""
+        text of its arguments, `type` says what to make of a result's JSON; see memoize/."""
         decorate = memoize(self, ttl=ttl, prefix=prefix, key=key, type=type)
         return decorate if function is None else decorate(function)
 

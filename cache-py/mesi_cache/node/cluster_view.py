@@ -71,7 +71,7 @@ class Digest:
         return changes, more
 
 
-class Watching:
+class ClusterView:
     """This node as others' pages show it, and all nodes as its own page does.
 
     `members()` lists them as GET /members does."""

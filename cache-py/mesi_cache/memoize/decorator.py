@@ -40,14 +40,14 @@ from typing import (
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from mesi_cache import circuit_breaker
-from mesi_cache.call_keys import CallKeys, Names, name_of
 from mesi_cache.calls import CacheUnavailable, milliseconds
-from mesi_cache.circuit_breaker import CircuitBreaker
 from mesi_cache.core.records import Cas
 from mesi_cache.core.step import Found
-from mesi_cache.memoized_method import MemoizedMethod
-from mesi_cache.results import Kept, Results
+from mesi_cache.memoize.call_keys import CallKeys, Names, name_of
+from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
+from mesi_cache.memoize.circuit_breaker import CircuitBreaker
+from mesi_cache.memoize.methods import MemoizedMethod
+from mesi_cache.memoize.results import Kept, Results
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ T_co = TypeVar("T_co", covariant=True)
 _encode = msgspec.json.Encoder().encode
 
 
-class Cache(circuit_breaker.Cache, Protocol):
+class Cache(GuardedCache, Protocol):
     """What this needs of CacheNode."""
 
     memoized: Shared

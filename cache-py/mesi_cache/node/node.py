@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from mesi_cache import metrics
 from mesi_cache.api.service import Listener
-from mesi_cache.changes import Changes
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.cache.table import LETTER
@@ -27,11 +26,13 @@ from mesi_cache.core.messages import Hello as CoreHello
 from mesi_cache.core.records import Claim, Once, Operation
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Answer, Changed, Found, Missing, Step, Transition, Unavailable
-from mesi_cache.inside import Inside
 from mesi_cache.logs import Narrator
 from mesi_cache.metrics import Metrics
+from mesi_cache.node.cluster_view import ClusterView
+from mesi_cache.node.commit_queue import PATIENCE_MS, CommitQueue, instead, tellable
+from mesi_cache.node.inspection import Inspection
+from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.nodekit.events import EventHub
-from mesi_cache.ripening import PATIENCE_MS, Ripening, instead, tellable
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED, Loaded, StoreUnavailable
 from mesi_cache.transport.peers import Hello, Peers
@@ -47,7 +48,6 @@ from mesi_cache.transport.wire import (
     Watch,
     Wire,
 )
-from mesi_cache.watching import Watching
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +105,7 @@ class Node:
         self._peers: Peers | None = None
         self._calls: dict[int, Listener] = {}
         self._drained: asyncio.Future[None] | None = None  # somebody waits until no call is left
-        self._ripening = Ripening()
+        self._commit_queue = CommitQueue()
         self._hurry: asyncio.TimerHandle | None = None
         self._own: list[Message] = []  # messages to this member itself
         self._ready_records: list[tuple[str, Loaded]] = []
@@ -119,12 +119,12 @@ class Node:
         self._watchers: dict[str, list[asyncio.Future[None]]] = {}
         self._stopping = False
         self._narrator = Narrator(events.publish, transitions_at, self._name)
-        self._inside = Inside(
+        self._inspection = Inspection(
             config, self.machine, memory, counters, lambda url, m: self._link().send(url, m)
         )
-        self.changes = Changes(config, self.machine, memory, self)
-        self._watching = Watching(
-            config.node_id, self.machine, counters, events, self.changes.shown
+        self.membership = MembershipChanges(config, self.machine, memory, self)
+        self._cluster_view = ClusterView(
+            config.node_id, self.machine, counters, events, self.membership.shown
         )
 
     def start(self, peers: Peers) -> None:
@@ -136,8 +136,8 @@ class Node:
             applied_rows=lambda: list(self.machine.directory.applied.rows()),
             failed=lambda _: self._halt(),
         )
-        self.changes.start(peers)
-        self._watching.start(peers)
+        self.membership.start(peers)
+        self._cluster_view.start(peers)
         if self._memory.lease_wait_ms:
             self._wait_for_leases()
         self._arm()
@@ -272,7 +272,7 @@ class Node:
             return "This node is stopping"
         if len(self._calls) + calls > MAX_CALLS:
             return "Too many requests under way"
-        return self.changes.refusal() or self._members_differ()
+        return self.membership.refusal() or self._members_differ()
 
     def _no_room_for(self, key: str, operation: Operation | None) -> str:
         """Why this home does not take a change of `key`, if it is its."""
@@ -281,13 +281,13 @@ class Node:
         return why if self.machine.placement.home(key) == self._me else ""
 
     def lines(self) -> list[dict[str, object]]:
-        return self._inside.lines()
+        return self._inspection.lines()
 
     async def directory(self, key: str) -> dict[str, object] | Unavailable:
-        return await self._inside.directory(key)
+        return await self._inspection.directory(key)
 
     async def copies(self, search: str, after: str) -> dict[str, object]:
-        return await self._watching.copies(search, after)
+        return await self._cluster_view.copies(search, after)
 
     def metrics_json(self) -> dict[str, object]:
         links, counted = self._link().links, self._metrics
@@ -296,7 +296,7 @@ class Node:
             links.messages_sent,
         )
         counted.peer_messages_dropped, counted.peers_connected = links.dropped, len(links.outgoing)
-        return self._inside.metrics_json()
+        return self._inspection.metrics_json()
 
     def metrics_prometheus(self) -> bytes:
         return metrics.as_prometheus(self.metrics_json())
@@ -306,23 +306,23 @@ class Node:
         return self._me
 
     def members(self) -> dict[str, object]:
-        return self.changes.shown()
+        return self.membership.shown()
 
     async def change_members(
         self, kind: Literal["join", "leave"], url: str, *, lost: bool
     ) -> tuple[int, dict[str, object]]:
-        return await self.changes.ask(kind, url, lost=lost)
+        return await self.membership.ask(kind, url, lost=lost)
 
     def status(self) -> dict[str, object]:
         connected = self._peers.connected if self._peers is not None else frozenset[str]()
-        return self._inside.status(connected, ready=self.not_ready_because() is None)
+        return self._inspection.status(connected, ready=self.not_ready_because() is None)
 
     def not_ready_because(self) -> str | None:
         if self._stopping:
             return "This node is stopping"
-        if refusal := self.changes.refusal():
+        if refusal := self.membership.refusal():
             return refusal
-        if not self._link().settled or self.changes.looking:
+        if not self._link().settled or self.membership.looking:
             return "Looking for the other members"
         left_ms = self.machine.directory.grants_from_ms - now_ms()
         if left_ms > 0:
@@ -359,25 +359,25 @@ class Node:
                 case Anew(incarnation):
                     hello.incarnation = incarnation
                 case AskChange():
-                    self.changes.on_ask(hello.name, message)
+                    self.membership.on_ask(hello.name, message)
                 case TellChange():
-                    self.changes.on_tell(message)
+                    self.membership.on_tell(message)
                 case AskEntry():
-                    self._inside.on_ask(hello.name, message)
+                    self._inspection.on_ask(hello.name, message)
                 case TellEntry():
-                    self._inside.on_tell(message)
+                    self._inspection.on_tell(message)
                 case Watch():
-                    self._watching.on_watch(hello.name)
+                    self._cluster_view.on_watch(hello.name)
                 case Seen():
-                    self._watching.on_seen(hello.name, message)
+                    self._cluster_view.on_seen(hello.name, message)
                 case AskLines():
-                    self._watching.on_ask(hello.name, message)
+                    self._cluster_view.on_ask(hello.name, message)
                 case TellLines():
-                    self._watching.on_tell(message)
+                    self._cluster_view.on_tell(message)
                 case GetM() | Backup() if why := self._memory.no_room:
                     self._refuse(step, hello.name, message, why)
                 case ListIs():
-                    self.changes.on_list(hello)
+                    self.membership.on_list(hello)
                     self.machine.receive(step, hello.name, hello.incarnation, message)
                 case _:
                     self.machine.receive(step, hello.name, hello.incarnation, message)
@@ -394,7 +394,7 @@ class Node:
         self._events.publish("peer_up", url=hello.at, id=hello.node_id)
         step = self._step()
         self._cache.home_in_reach(hello.name)
-        self.changes.on_up(hello)
+        self.membership.on_up(hello)
         self.machine.receive(step, hello.name, hello.incarnation, CoreHello())
         self._carry_out(step)
 
@@ -410,7 +410,7 @@ class Node:
         self._cache.home_in_reach(name)
 
     def on_moved(self, name: str, at: str) -> None:
-        self.changes.on_moved(name, at)
+        self.membership.on_moved(name, at)
 
     def on_taken(self, at: str) -> None:
         """The others know this member as another process. Two of them would both be home of its
@@ -427,7 +427,7 @@ class Node:
     # --- what the store tells -------------------------------------------------------------------
 
     def _settled(self) -> None:
-        for step in self._ripening.ripe(self._memory.settled):
+        for step in self._commit_queue.committed(self._memory.settled):
             self._release(step)
 
     def _loaded(self, records: Iterable[tuple[str, Loaded]]) -> None:
@@ -469,12 +469,12 @@ class Node:
                 self._halt()
                 return
         else:
-            position = self._ripening.last  # it may tell of what is not durable yet
+            position = self._commit_queue.last  # it may tell of what is not durable yet
         if position <= self._memory.settled:
             self._release(step)
             return
         self._answer(tellable(step))
-        if not self._ripening.add(position, step):
+        if not self._commit_queue.add(position, step):
             self._answer(instead(step))
             self._load(step)
         elif self._hurry is None:
@@ -485,8 +485,8 @@ class Node:
     def _hurry_up(self) -> None:
         """Nobody waits longer than 5 s, whatever the disk or the store does."""
         self._hurry = None
-        self._answer(self._ripening.overdue(now_ms()))
-        if len(self._ripening):
+        self._answer(self._commit_queue.overdue(now_ms()))
+        if len(self._commit_queue):
             self._hurry = asyncio.get_running_loop().call_later(0.1, self._hurry_up)
 
     def _release(self, step: Step) -> None:
@@ -505,7 +505,7 @@ class Node:
             asyncio.get_running_loop().call_soon(self._narrate, step.notes)
         self._load(step)
         if step.adopt is not None or step.hand_over or step.take_over:
-            self.changes.carry_out(step)
+            self.membership.carry_out(step)
         self._run_own()
 
     def _wake_watchers(self, notes: Sequence[Transition]) -> None:
@@ -516,7 +516,7 @@ class Node:
                         watcher.set_result(None)
 
     def _narrate(self, notes: Sequence[Transition]) -> None:
-        self._watching.note(notes)
+        self._cluster_view.note(notes)
         for note in notes:
             if not note.key.startswith(RESERVED):
                 self._narrator.tell(note)
@@ -531,9 +531,9 @@ class Node:
 
     def _load(self, step: Step) -> None:
         if step.load:
-            self._ready_records.extend(self._memory.load(self.changes.load(step.load)))
+            self._ready_records.extend(self._memory.load(self.membership.load(step.load)))
 
-    # --- what `changes` needs -------------------------------------------------------------------
+    # --- what `membership` needs ------------------------------------------------------------------
 
     def step(self) -> Step:
         return self._step()
@@ -546,7 +546,7 @@ class Node:
         self._run_own()
 
     def forget_what_waits(self) -> None:
-        self._ripening.forget()
+        self._commit_queue.forget()
         self._own.clear()
         self._ready_records.clear()
 
@@ -613,7 +613,7 @@ class Node:
             if timer is not None:
                 timer.cancel()
         self._timer_at_ms = float("-inf")
-        await self.changes.stop()
+        await self.membership.stop()
         self.machine.directory.hold()
         if not self.machine.directory.anything_out():
             await self._memory.forget_lease(0)  # the next start need not wait for any

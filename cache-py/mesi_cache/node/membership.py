@@ -56,7 +56,7 @@ class Driver(Protocol):
     def halt(self) -> None: ...
 
 
-class Changes:
+class MembershipChanges:
     """This node's members, and how that changes."""
 
     def __init__(

@@ -27,7 +27,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mesi_cache.arguments import (
+from mesi_cache.memoize.arguments import (
     SCALARS,
     Place,
     Unspeakable,
