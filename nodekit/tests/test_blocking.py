@@ -111,6 +111,15 @@ def test_a_closed_client_opens_again_when_it_is_used(client: BlockingClient) -> 
     assert client.inner() is not first
 
 
+def test_a_shared_client_is_closed_by_the_last_block_that_ends() -> None:
+    with BlockingClient("shared") as shared:
+        first = shared.inner()
+        with shared:
+            assert shared.inner() is first
+        assert first.log == ["opened"]
+    assert first.log == ["opened", "closed"]
+
+
 def test_an_iterator_that_is_left_ends_its_source(client: BlockingClient) -> None:
     numbers = client.count(10)
     assert [next(numbers), next(numbers)] == [0, 1]

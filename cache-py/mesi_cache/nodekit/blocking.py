@@ -185,8 +185,9 @@ class Blocking(Wrapped[M]):
     def be_closed(self) -> None:
         """Have nothing open, whatever there was."""
         _inherited.extend([self._client] if getattr(self, "_client", None) is not None else [])
-        self._opening = threading.Lock()
+        self._opening = threading.RLock()
         self._client: M | None = None
+        self._blocks = 0  # of `with`, in any thread: the last one that ends closes
 
     def inner(self) -> M:
         with self._opening:
@@ -204,7 +205,9 @@ class Blocking(Wrapped[M]):
             submit(_leave(client, None)).result(within_s)
 
     def __enter__(self) -> Self:
-        self.inner()
+        with self._opening:
+            self.inner()
+            self._blocks += 1
         return self
 
     def __exit__(
@@ -213,7 +216,10 @@ class Blocking(Wrapped[M]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.close()
+        with self._opening:
+            self._blocks = max(0, self._blocks - 1)  # a forked process leaves its parent's, too
+            if not self._blocks:
+                self.close()
 
 
 async def _enter(manager: AbstractAsyncContextManager[T]) -> T:
