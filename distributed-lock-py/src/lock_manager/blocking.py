@@ -13,7 +13,6 @@ the block. Before a write that matters, look at it, and have the resource check 
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 from lock_manager import client
@@ -67,7 +66,10 @@ class LockClient(Blocking[client.LockClient]):
 
     @like(client.LockClient)
     def __init__(self, *arguments: Any, **named: Any) -> None:
-        super().__init__(partial(client.LockClient, *arguments, **named))
+        # One for good: it takes another id in a forked process, where a new one would take the
+        # given `client_id` again and share its parent's locks.
+        inner = self._inner = client.LockClient(*arguments, **named)
+        super().__init__(lambda: inner)
 
     lock = block(client.LockClient.lock, Held)
     locks = block(client.LockClient.locks, Held)
@@ -75,4 +77,4 @@ class LockClient(Blocking[client.LockClient]):
     @property
     def client_id(self) -> str:
         """By which the cluster knows it."""
-        return self.inner().client_id
+        return self._inner.client_id

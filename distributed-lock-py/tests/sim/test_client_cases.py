@@ -54,6 +54,17 @@ async def take(client: LockClient, name: str, hold_s: float = 0.0, **more: Any) 
         return held.fencing_token
 
 
+@pytest.mark.parametrize("name", [42, None, ("order", 42)])
+def test_a_name_that_is_no_text_is_refused_and_not_waited_for(name: Any) -> None:
+    async def main(service: Service) -> None:
+        async with LockClient(service.urls) as client, asyncio.timeout(60):
+            with pytest.raises(Refused, match="lock_name"):
+                await take(client, name)
+            assert await take(client, "42")
+
+    play(main)
+
+
 # ---- turns
 
 

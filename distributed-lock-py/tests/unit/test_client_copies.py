@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from lock_manager.client import LockClient
+from lock_manager import blocking
+from lock_manager.client import DeadlockDetected, LockClient, LockHeld, Refused, Unavailable
 
 URL = "http://127.0.0.1:1"
 
@@ -17,8 +18,10 @@ URL = "http://127.0.0.1:1"
 @pytest.mark.skipif(
     "fork" not in multiprocessing.get_all_start_methods(), reason="nothing forks here"
 )
-def test_a_forked_process_is_a_client_of_its_own() -> None:
-    clients = [LockClient([URL]), LockClient([URL], client_id="ann")]
+@pytest.mark.parametrize("kind", [LockClient, blocking.LockClient])
+def test_a_forked_process_is_a_client_of_its_own(kind: Any) -> None:
+    clients = [kind([URL]), kind([URL], client_id="ann")]
+    parents = [client.client_id for client in clients]
 
     def child(answers: Any) -> None:
         answers.put([client.client_id for client in clients])
@@ -29,7 +32,7 @@ def test_a_forked_process_is_a_client_of_its_own() -> None:
     process.start()
     ids = answers.get()
     process.join()
-    assert len({*ids, *[client.client_id for client in clients]}) == 4
+    assert len({*ids, *parents}) == 4
     assert ids[1].startswith("ann.")
 
 
@@ -44,3 +47,17 @@ def test_a_pickle_is_a_client_of_its_own() -> None:
 def test_what_is_no_url_is_refused_at_once(urls: list[str]) -> None:
     with pytest.raises(ValueError, match="URL"):
         LockClient(urls)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        Unavailable("no node answers", definite=False),
+        Refused(400, {"error": "Invalid field", "field": "ttl_ms"}),
+        DeadlockDetected(["a", "b"]),
+        LockHeld([{"client_id": "a"}]),
+    ],
+)
+def test_an_error_comes_back_whole_from_a_process_pool(error: Exception) -> None:
+    back = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own
+    assert (type(back), str(back), vars(back)) == (type(error), str(error), vars(error))

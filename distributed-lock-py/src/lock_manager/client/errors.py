@@ -8,6 +8,10 @@ from typing import Any, Never
 class LockError(Exception):
     """Base of all errors of this client."""
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Process pools pickle errors; by default that calls `__init__` with the message alone."""
+        return type(self).__new__, (type(self), *self.args), vars(self)
+
 
 class LockHeld(LockError):
     """A try (`wait_ms=0`) found the lock taken; `holders` as in the HTTP answer."""
@@ -38,6 +42,8 @@ class Refused(LockError):
 
     def __init__(self, status: int, body: dict[str, Any]) -> None:
         super().__init__(f"{status}: {body.get('error', 'refused')}")
+        if "field" in body:  # shown in a traceback
+            self.add_note(f"{body['field']}: {body.get('detail', 'see docs/http.md')}")
         self.status = status
         self.body = body
 

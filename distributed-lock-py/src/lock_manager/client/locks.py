@@ -146,7 +146,7 @@ class LockClient:
         traceback: TracebackType | None,
     ) -> None:
         with self._opening:
-            self._users -= 1
+            self._users = max(0, self._users - 1)  # a forked process leaves its parent's block
             if self._users or self._session is None:
                 return
             session, self._session = self._session, None

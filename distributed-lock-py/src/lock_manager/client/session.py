@@ -204,7 +204,7 @@ class Session:
             claim.tell(claim.settled, None)
             return
         self._claims.add(claim)
-        claim.job = asyncio.create_task(self._serve(claim), name=f"lock {', '.join(claim.names)}")
+        claim.job = asyncio.create_task(self._serve(claim), name=f"lock {claim.names}")
         claim.job.add_done_callback(lambda job: self._settled(claim, job))
 
     def _settled(self, claim: Claim, job: asyncio.Task[None]) -> None:
