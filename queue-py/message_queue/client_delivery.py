@@ -85,7 +85,7 @@ class Client(Protocol):
         """Wait until nobody works on any message; that long at most."""
 
 
-class Delivered(msgspec.Struct, frozen=True):
+class DeliveryFields(msgspec.Struct, frozen=True):
     id: str
     queue: str
     attempt: int
@@ -99,7 +99,7 @@ class Delivered(msgspec.Struct, frozen=True):
     suspect: bool = False
 
 
-delivered_decoder = msgspec.json.Decoder(Delivered)
+delivered_decoder = msgspec.json.Decoder(DeliveryFields)
 
 
 class Together:
@@ -141,7 +141,7 @@ class Message:
 
     def __init__(
         self,
-        raw: Delivered,
+        raw: DeliveryFields,
         subscription: Subscription,
         together: Together | None = None,
         leased_ms: int = 0,
@@ -248,7 +248,7 @@ class Message:
             self.leased_until_ms = began_ms + self.visibility_ms
             self._fresh = True
 
-    def renew(self, raw: Delivered, leased_ms: int) -> None:
+    def renew(self, raw: DeliveryFields, leased_ms: int) -> None:
         """It was delivered to this client again, which has not let go of it: its lease had ended,
         and nobody else was given it."""
         self.receipt = raw.receipt

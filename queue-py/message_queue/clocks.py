@@ -6,7 +6,7 @@ import time
 from typing import Final
 
 # A clock that goes on while the machine sleeps (`time.monotonic` stands still meanwhile on Linux
-# and macOS): an owner that slept through its lease must find it over.
+# and macOS): a leader that slept through its lease must find it over.
 _CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
 

@@ -6,7 +6,7 @@
 ```
 
 A message is stored at its target before it is removed at its source, so a crash in between leaves
-two, never none. The note makes the next owner take the move up at once, and the dedupe id, made of
+two, never none. The note makes the next leader take the move up at once, and the dedupe id, made of
 the message's own id, makes the repetition give the same message again: the same id, one copy. (The
 note is a setting of the partition, one for each queue: one whose dead letter queue is full does not
 keep the others waiting.)
@@ -35,7 +35,7 @@ BURY_NOTE = "note/dead/"
 REDRIVE_NOTE = "note/redrive/"
 _RETRY_S = (0.1, 5.0)
 """How long a move pauses that was refused: at first, and at most when the same refusal (a full
-queue, a full disk) comes again and again. One without an owner has waited for one already."""
+queue, a full disk) comes again and again. One without a leader has waited for one already."""
 _AT_ONCE = 300
 """Letters of a batch: two syncs one after the other each, so thousands in small batches would take
 a busy machine long."""
@@ -83,7 +83,7 @@ _msgpack = msgspec.msgpack.Encoder()
 
 class Mover:
     """One for each `PartitionLeader`, and as long: what it has not done is done by the next
-    owner's."""
+    leader's."""
 
     def __init__(self, leader: PartitionLeader) -> None:
         self._leader = leader
@@ -112,8 +112,8 @@ class Mover:
         del self._exhausted[queue]
 
     async def _bury(self, queue: str, batch: Sequence[Entry]) -> None:
-        """Tried until done, until the queue's settings want it no more, or until the ownership ends
-        (then the note speaks)."""
+        """Tried until done, until the queue's settings want it no more, or until the leadership
+        ends (then the note speaks)."""
         leader = self._leader
         queues = leader.machine.queues
         key = BURY_NOTE + queue
@@ -171,7 +171,7 @@ class Mover:
 
     async def redrive(self, op: Redrive) -> Answer:
         """Send dead letters back; answered when all are, or after a moment with `redriving`: it
-        goes on, also under the next owner."""
+        goes on, also under the next leader."""
         leader = self._leader
         if op.queue in self.redriving:
             return refusal(409, "A redrive is under way", queue=op.queue)
@@ -193,7 +193,7 @@ class Mover:
         return Answer(200, _json.encode(body))
 
     def resume(self, notes: Mapping[str, bytes]) -> None:
-        """What the last owner had noted and not finished."""
+        """What the last leader had noted and not finished."""
         machine = self._leader.machine
         for key, value in notes.items():
             try:

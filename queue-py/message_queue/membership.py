@@ -258,7 +258,7 @@ class ClusterMembership:
         return found
 
     async def change(self, op: ChangeRing) -> Answer | None:
-        """As the owner of the ring's partition; None if this node is not."""
+        """As the leader of the ring's partition; None if this node is not."""
         asked = Join(op.addr, op.id) if op.join else Leave(op.addr)
         node = self._node
         done = node.replicator.change_ring(asked, monotonic_ms(), self._heard)

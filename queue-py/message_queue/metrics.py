@@ -30,7 +30,7 @@ class Metrics:
     notes: dict[str, int] = field(default_factory=dict)
     """How often the replication said what (elections, losses, …)."""
     stored_ms: Latency = field(default_factory=Latency)
-    """From the owner's side: asked to stored on a majority (produce, ack, settings)."""
+    """From the leader's side: asked to stored on a majority (produce, ack, settings)."""
 
     def as_json(self) -> dict[str, object]:
         return {

@@ -6,7 +6,7 @@ clients ─▶ leaders ──▶ drafts ───┘     2 links.send       (in 
                                      3 lost, gained, committed ──▶ leaders ──▶ answers
 ```
 
-Each partition that this node owns has a `PartitionLeader`. What clients ask gathers there while
+Each partition that this node leads has a `PartitionLeader`. What clients ask gathers there while
 the batches
 before it are on their way, and leaves together, without a timer (`proposing`, `batching`).
 """
@@ -70,7 +70,7 @@ AnyMessage = PeerMessage | NodeMessage
 TICK_S = 0.01
 CORE_TICK_MS = 50
 BUSY_TICK_MS = 100
-"""While every partition has an owner, and no link or owner has changed for `RESTLESS_MS`;"""
+"""While every partition has a leader, and no link or leader has changed for `RESTLESS_MS`;"""
 IDLE_TICK_MS = 200
 """and nothing waits for a moment here: as often as heartbeats leave. A hang is noticed this much
 later."""
@@ -110,7 +110,7 @@ class Node:
         }
         """As each node announces itself; `--peers` may name a proxy."""
         self.changed = asyncio.Event()
-        """Set (and renewed) whenever an owner changed: who waits for one looks again."""
+        """Set (and renewed) whenever a leader changed: who waits for one looks again."""
         self.store: Store
         self.replicator: Replicator
         self.links: Links[AnyMessage]
@@ -322,7 +322,7 @@ class Node:
         self.wake()
 
     def owns(self, partition: int) -> bool:
-        """This node is the owner as far as it knows."""
+        """This node is the leader as far as it knows."""
         return self.replicator.leader(partition) == self.config.position
 
     async def _read(self, read: Read) -> None:
@@ -371,7 +371,7 @@ class Node:
         self.apply(self.replicator.damaged(partition, lost, monotonic_ms()))
 
     async def ask(self, operation: Operation) -> Answer:
-        """Have the owner of another partition do something."""
+        """Have the leader of another partition do something."""
         return await self.router.ask(operation)
 
     # ── links ───────────────────────────────────────────────────────────────────────────────────
@@ -508,7 +508,7 @@ class Node:
             self._halt(f"a background task failed: {failure}")
 
     async def changes(self, timeout_s: float) -> None:
-        """Until an owner or the ring changes, or the time is over."""
+        """Until a leader or the ring changes, or the time is over."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self.changed.wait()

@@ -1,4 +1,4 @@
-"""One partition that this node owns: its `PartitionMachine` with clients, disk and clock."""
+"""One partition that this node leads: its `PartitionMachine` with clients, disk and clock."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ HELD = {
 }
 _NOTHING = Answer(204)
 Done = Callable[[Answer | None], None]
-"""Takes the answer; None: not the owner any more, nothing was done."""
+"""Takes the answer; None: not the leader any more, nothing was done."""
 _json = msgspec.json.Encoder()
 
 
@@ -123,11 +123,11 @@ class NodeServices(Protocol):
         """Run in the background."""
 
     async def ask(self, operation: Operation) -> Answer:
-        """Have the owner of another partition do something."""
+        """Have the leader of another partition do something."""
 
 
 class PartitionLeader:
-    """Lives as long as the ownership. Everything runs on the event loop."""
+    """Lives as long as the leadership. Everything runs on the event loop."""
 
     def __init__(
         self, machine: PartitionMachine, store: Store, node: NodeServices, metrics: Metrics
@@ -155,7 +155,7 @@ class PartitionLeader:
     # ── operations ──────────────────────────────────────────────────────────────────────────────
 
     async def perform(self, op: Operation) -> Answer | None:
-        """Do it. None: not the owner any more and nothing was done."""
+        """Do it. None: not the leader any more and nothing was done."""
         machine = self.machine
         match op:
             case Produce() | Settle() | SettleRuns() | Nack() | Extend() | Configure() | Purge():
@@ -176,7 +176,7 @@ class PartitionLeader:
             case ListQueues():
                 return Answer(200, _json.encode([self.figures(q) for q in self.names()]))
             case ChangeRing():
-                return None  # no queue's owner decides that
+                return None  # no queue's leader decides that
             case _:
                 assert_never(op)
 
@@ -216,7 +216,7 @@ class PartitionLeader:
         self.node.time_matters(self)
 
     async def keep_note(self, key: str, value: bytes) -> bool:
-        """Store something for the next owner. False: perhaps not stored."""
+        """Store something for the next leader. False: perhaps not stored."""
         answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
         token = self._next_token()
         self.machine.keep_note(token, key, value)
@@ -225,7 +225,7 @@ class PartitionLeader:
         return answer is not None and answer.status == 200
 
     async def consume(self, op: Consume) -> Delivered | None:
-        """Lease and render. Cancelling leaves nothing leased. None: not the owner any more."""
+        """Lease and render. Cancelling leaves nothing leased. None: not the leader any more."""
         queues = self.machine.queues
         if op.most > 1 and not queues.at_hand(op.queue):
             await self._ahead.wait(op.queue)
@@ -287,7 +287,7 @@ class PartitionLeader:
         elif isinstance(first, Entry):
             body = message(self.partition, first, slices[0].bodies[0], receipt=True)
         else:
-            raise AssertionError("one message, and a lot of them")
+            raise AssertionError("one message, and a batch of them")
         self.metrics.delivered += count
         again = [last - first + 1 for first, last, name in spans if name.attempt > 1]
         self.metrics.redelivered += sum(again)
@@ -297,7 +297,7 @@ class PartitionLeader:
         return Delivered(answer, lambda: self._release(spans))
 
     async def _wait(self, op: Consume) -> list[Taken] | None:
-        """Stand in line: messages, [] when the time is over, None when the ownership ended."""
+        """Stand in line: messages, [] when the time is over, None when the leadership ended."""
         if len(self._polls) >= WAITERS:
             return []
         token = self._next_token()
@@ -318,7 +318,7 @@ class PartitionLeader:
             self.machine.queues.cancel(token)
 
     def _release(self, spans: Spanned) -> None:
-        """What this owner leased reached nobody."""
+        """What this leader leased reached nobody."""
         self.machine.queues.release_all(spans, self.node.cluster_ms())
         self.after()
 
@@ -338,10 +338,10 @@ class PartitionLeader:
         self._token += 1
         return self._token
 
-    # ── what the owner decided ──────────────────────────────────────────────────────────────────
+    # ── what the leader decided ──────────────────────────────────────────────────────────────────
 
     def after(self) -> None:
-        """Pass on what the owner decided since the last call."""
+        """Pass on what the leader decided since the last call."""
         machine = self.machine
         machine.collect(self.node.cluster_ms())
         if machine.finished:
@@ -421,7 +421,7 @@ class PartitionLeader:
         return None
 
     def end(self, clean: bool) -> None:
-        """The ownership ended."""
+        """The leadership ended."""
         self.ended = True
         self.machine.lost(clean)
         self.after()

@@ -28,13 +28,13 @@ AT_ONCE = 1024
 """Messages of one fetch: some milliseconds of the loop's time."""
 MAX_QUEUES = 1000
 _CHUNK_LOW = 1023
-Read = dict[int, tuple[bytes, bytes]]
+StoredPuts = dict[int, tuple[bytes, bytes]]
 """dot -> (meta, body)"""
 Spawn = Callable[[Coroutine[Any, Any, None]], None]
 
 
 class Reader:
-    """Of one partition that this node owns. `report_damage`: stored records are unreadable."""
+    """Of one partition that this node leads. `report_damage`: stored records are unreadable."""
 
     def __init__(
         self, machine: PartitionMachine, store: Store, report_damage: Callable[[int, Spans], None]
@@ -97,7 +97,7 @@ class Reader:
         slices = await self.slices(entries)
         return [its.bodies[0] for its in slices] if slices is not None else None
 
-    async def _read(self, taken: Sequence[Taken]) -> Read | None:
+    async def _read(self, taken: Sequence[Taken]) -> StoredPuts | None:
         wanted: list[int] = []
         for its in taken:
             if isinstance(its, InFlightBatch):
@@ -116,7 +116,7 @@ class Reader:
             queues.attach(ahead[dot], body)
         return read if needed.issubset(read) else None
 
-    async def read(self, wanted: Collection[int]) -> Read:
+    async def read(self, wanted: Collection[int]) -> StoredPuts:
         """What is on disk of these dots. What turns out unreadable is reported."""
         dots = [unpack_dot(dot) for dot in wanted]
         store, partition = self._store, self.machine.partition
@@ -196,7 +196,7 @@ class ReadAhead:
         finally:
             self._idle.set()
 
-    def _fill(self, queue: str, read: Read) -> None:
+    def _fill(self, queue: str, read: StoredPuts) -> None:
         queues = self._reader.machine.queues
         first, raw, bodies = 0, b"", list[bytes]()
         for dot in [*sorted(read), 0]:
@@ -209,7 +209,7 @@ class ReadAhead:
         self._reader.at_hand = True
 
 
-def _of_batch(batch: InFlightBatch, read: Read) -> list[Slice]:
+def _of_batch(batch: InFlightBatch, read: StoredPuts) -> list[Slice]:
     """Those that were stored together share a meta."""
     slices: list[Slice] = []
     first = batch.first

@@ -1,12 +1,12 @@
-"""Operations of streams that found no owner at once: tried again, in the order in which they were
+"""Operations of streams that found no leader at once: tried again, in the order in which they were
 asked.
 
 ```
 begin ──▶ here, or one hop ──▶ answered
-  │            │ nothing was done: no owner, or it has lost its lease for a moment
+  │            │ nothing was done: no leader, or it has lost its lease for a moment
   │            ▼
   └─────▶ the partition's retry queue: while it is open, whoever comes later stands behind
-               └──▶ all of them again, oldest first, when there is an owner; 503 when their time is
+               └──▶ all of them again, oldest first, when there is a leader; 503 when their time is
                     over
 ```
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from message_queue.node import Node
 
 NO_OWNER_S = 1.7
-"""How long an operation waits for an owner before 503."""
+"""How long an operation waits for a leader before 503."""
 ANSWER_S = 1.85
 """How long its answer may take in all."""
 LOOK_AGAIN_S = 0.01
@@ -171,7 +171,7 @@ class RetryQueue:
         del self.open[partition]
 
     def _try(self, waiting: list[PendingOperation], loop: asyncio.AbstractEventLoop) -> None:
-        """All of them, in order, as far as they find an owner."""
+        """All of them, in order, as far as they find a leader."""
         before = len(waiting)
         while waiting and len(waiting) <= before:
             before = len(waiting) - 1
@@ -191,5 +191,5 @@ def _body_bytes(op: Direct) -> int:
 
 
 def _expire(pending: PendingOperation) -> None:
-    """Its time went into waiting for an owner: the rest was not enough."""
+    """Its time went into waiting for a leader: the rest was not enough."""
     pending.answer(unknown_outcome("No answer in time"))

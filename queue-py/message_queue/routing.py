@@ -1,5 +1,5 @@
-"""From any node to the owner: the api's `Service`. Does it here, forwards it in one hop, or waits
-for an owner; never longer than two seconds beyond what the client asked to wait."""
+"""From any node to the leader: the api's `Service`. Does it here, forwards it in one hop, or waits
+for a leader; never longer than two seconds beyond what the client asked to wait."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ FORWARD_S = ANSWER_S
 _LOOK_AGAIN_S = 0.05
 _LATE_S = 0.2
 HANDOVER_S = 1.5
-"""Longer than a partition needs to get a new owner, planned or not."""
+"""Longer than a partition needs to get a new leader, planned or not."""
 MAX_CHAIN = 16
 MAX_TOLD = 1024
 _partition_of = lru_cache(maxsize=65536)(partition_of)
@@ -73,7 +73,7 @@ class Router:
         # At the start all have been without one for ever.
         self._ownerless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
         self._told: dict[str, int] = {}
-        """Queue -> the owner that the log named last."""
+        """Queue -> the leader that the log named last."""
 
     # ── one operation ───────────────────────────────────────────────────────────────────────────
 
@@ -109,7 +109,7 @@ class Router:
             self._start(pending)
 
     def _start(self, pending: PendingOperation) -> None:
-        """Do it here or at the owner as known now."""
+        """Do it here or at the leader as known now."""
         node, op, partition = self._node, pending.op, pending.partition
         leader = node.leaders.get(partition)
         if leader is not None and not node.stopping and node.may_serve(partition):
@@ -164,7 +164,7 @@ class Router:
             if asked_s - began_s < _LATE_S:
                 delivered = await self._try(op, partition, forward, wait_s + FORWARD_S)
             else:
-                # Part of the time went into waiting for an owner: only the rest is left.
+                # Part of the time went into waiting for a leader: only the rest is left.
                 try:
                     async with asyncio.timeout_at(began_s + wait_s + FORWARD_S):
                         delivered = await self._try(op, partition, forward, wait_s + FORWARD_S)
@@ -176,7 +176,7 @@ class Router:
                 return Delivered(certain_refusal(why))
             now_s = loop.time()
             if wait_s and now_s - asked_s > NO_OWNER_S / 2:
-                # It stood in line somewhere until that owner went: patience begins anew.
+                # It stood in line somewhere until that leader went: patience begins anew.
                 give_up_s = now_s + NO_OWNER_S
             if now_s >= give_up_s:
                 if not forward:
@@ -184,7 +184,7 @@ class Router:
                 return Delivered(certain_refusal("No quorum"))
             await self._owner_changed(min(_LOOK_AGAIN_S, give_up_s - now_s))
             if isinstance(op, Consume) and op.wait_ms:
-                # A long poll that lost its owner goes on with what is left of its time.
+                # A long poll that lost its leader goes on with what is left of its time.
                 wait_s = max(0.0, wait_s - (loop.time() - began_s))
                 began_s = loop.time()
                 op = msgspec.structs.replace(op, wait_ms=int(wait_s * 1000))
@@ -192,7 +192,7 @@ class Router:
     async def _try(
         self, op: Operation, partition: int, forward: bool, timeout_s: float
     ) -> Delivered | None:
-        """Do it here or at the owner as known now. None: nothing was done, there is no owner."""
+        """Do it here or at the leader as known now. None: nothing was done, there is no leader."""
         node = self._node
         position = node.replicator.leader(partition)
         if isinstance(op, Produce) and position is not None:
@@ -208,7 +208,7 @@ class Router:
         return await self._forward(position, op, timeout_s)
 
     def _tell(self, queue: str, partition: int, position: int) -> None:
-        """Name a queue's owner in the log, once and whenever it changes."""
+        """Name a queue's leader in the log, once and whenever it changes."""
         if self._told.get(queue) == position:
             return
         if len(self._told) >= MAX_TOLD:
@@ -231,7 +231,7 @@ class Router:
         return [queue for queue in self._told if _partition_of(queue) == partition]
 
     async def here(self, op: Operation) -> Delivered | None:
-        """Do it if this node is the owner; None (and nothing done) if not."""
+        """Do it if this node is the leader; None (and nothing done) if not."""
         node = self._node
         if isinstance(op, ListQueues):
             return Delivered(Answer(200, msgspec.json.encode(list(self.queues_here()))))
@@ -255,7 +255,7 @@ class Router:
             return None
         except OutcomeUnknown as unknown:
             if isinstance(op, Consume) and isinstance(unknown, PeerLost):
-                return None  # nothing was delivered: ask the next owner, or this one again
+                return None  # nothing was delivered: ask the next leader, or this one again
             return Delivered(unknown_outcome("No answer from the owner"))
         if asked.answer is None:
             return None
@@ -472,7 +472,7 @@ class Router:
         return not self._ownerless_since
 
     def watch_owners(self, now_s: float) -> None:
-        """Note which partitions are without an owner, and since when. A planned hand-over leaves
+        """Note which partitions are without a leader, and since when. A planned hand-over leaves
         one alone for a moment: that is no reason to send clients away."""
         node = self._node
         since = self._ownerless_since

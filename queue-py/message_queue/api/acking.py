@@ -89,7 +89,7 @@ class Acking:
         self.open -= 1
 
     def failed(self, index: int, reply: Answer) -> None:
-        """Its owner could not say."""
+        """Its leader could not say."""
         self._failure = reply
         self.open -= 1
 

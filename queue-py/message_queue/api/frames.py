@@ -15,15 +15,14 @@ from msgspec import Meta
 from message_queue.api.schemas import (
     MAX_JSON_DEPTH,
     ExtendBody,
-    MessageId,
+    IdText,
     NackBody,
-    Name,
     ProduceBody,
-    Receipt,
+    ReceiptText,
     Visibility,
     decode_json,
 )
-from message_queue.core.operations import MAX_BATCH, Answer
+from message_queue.core.operations import MAX_BATCH, Answer, Name
 from message_queue.nodekit.errors import ApiError
 
 MAX_ITEMS: Final = 1000
@@ -72,10 +71,10 @@ class ProduceItem(
 class AckItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="ack"):
     """As POST /ack; `receipts`, when given, has one for each of `message_ids`."""
 
-    message_id: MessageId | None = None
-    message_ids: Annotated[list[MessageId], Meta(min_length=1, max_length=MAX_BATCH)] | None = None
-    receipt: Receipt | None = None
-    receipts: Annotated[list[Receipt | None], Meta(max_length=MAX_BATCH)] | None = None
+    message_id: IdText | None = None
+    message_ids: Annotated[list[IdText], Meta(min_length=1, max_length=MAX_BATCH)] | None = None
+    receipt: ReceiptText | None = None
+    receipts: Annotated[list[ReceiptText | None], Meta(max_length=MAX_BATCH)] | None = None
     delivery: DeliveryReceipt | None = None
     """Instead of all that: the `receipt` of a whole delivery."""
     cid: Cid | None = None
@@ -99,8 +98,8 @@ class ReleaseItem(
 ):
     """Give back a message that was fetched ahead and shown to nobody: it counts as no attempt."""
 
-    message_id: MessageId
-    receipt: Receipt
+    message_id: IdText
+    receipt: ReceiptText
     cid: Cid | None = None
 
 

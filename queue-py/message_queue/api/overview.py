@@ -17,6 +17,7 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Meta, Struct
 
+from message_queue.api.documented import Size
 from message_queue.api.schemas import read_query
 from message_queue.nodekit.calls import Call
 from message_queue.nodekit.neighbours import Neighbours, NoAnswer
@@ -26,7 +27,6 @@ AT_ONCE = 100  # queues in a turn of the loop
 COUNTED_AFTER_S = 1.0  # messages a second are counted over this time at least
 FORGOTTEN_AFTER_S = 60.0
 LOOKED_THROUGH_S = 5.0  # by a node with very many queues
-Size = Annotated[int, Meta(ge=0)]
 
 
 class OverviewQuery(Struct, frozen=True, forbid_unknown_fields=True):

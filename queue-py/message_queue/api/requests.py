@@ -50,7 +50,7 @@ SINGLE_ACK: Mapping[int, Answer] = {
 
 
 def error_of(answer: Answer) -> ApiError:
-    """The error that an answer of the owner (400 and above) means."""
+    """The error that an answer of the leader (400 and above) means."""
     details: dict[str, Any] = msgspec.json.decode(answer.body, type=dict[str, Any])
     error = details.pop("error", "Internal error")
     headers = {"Retry-After": str(answer.retry_after_s)} if answer.retry_after_s else None
@@ -58,14 +58,14 @@ def error_of(answer: Answer) -> ApiError:
 
 
 def respond(answer: Answer, call: Call) -> None:
-    """Answer as the owner did. Raises its refusal as ApiError."""
+    """Answer as the leader did. Raises its refusal as ApiError."""
     if answer.status >= 400:
         raise error_of(answer)
     call.answer(answer.body, answer.status)
 
 
 async def guarded(asked: Awaitable[T]) -> T:
-    """What was asked, or 421 with the owner's address."""
+    """What was asked, or 421 with the leader's address."""
     try:
         return await asked
     except WrongNode as e:

@@ -92,7 +92,7 @@ Later = Coroutine[Any, Any, None]
 
 
 class Handlers:
-    """Most answer in the turn of the loop in which the owner does, without a task. They give a
+    """Most answer in the turn of the loop in which the leader does, without a task. They give a
     coroutine for what may have to wait, or asks several nodes."""
 
     def __init__(self, service: Service, metrics: Metrics, streams: Streams) -> None:
@@ -153,7 +153,7 @@ class Handlers:
                 return
             self._metrics.acked += statuses.count(200)
             if asked.next is not None and all(status == 200 for status in statuses):
-                # Not now: the owner is in the middle of telling its answers.
+                # Not now: the leader is in the middle of telling its answers.
                 fetch = partial(self._fetch, consume_of(asked.next), True)
                 self._loop.call_soon(run, fetch, call)
             else:
@@ -243,7 +243,7 @@ def _wanted(target: str) -> tuple[Consume, bool]:
 
 
 def _tell(call: Call, answer: Answer) -> None:
-    """Pass on what an owner answered. Never raises: the owner is in the middle of its work."""
+    """Pass on what a leader answered. Never raises: the leader is in the middle of its work."""
     run(partial(respond, answer), call)
 
 

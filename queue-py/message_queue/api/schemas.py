@@ -14,12 +14,12 @@ from message_queue.core.operations import (
     MAX_LIFETIME_MS,
     MAX_VISIBILITY_MS,
     MAX_WAIT_MS,
+    Name,
 )
 from message_queue.nodekit import bodies, calls, text
 from message_queue.nodekit.errors import ApiError
 
 MAX_JSON_DEPTH = 64
-Name = Annotated[str, Meta(min_length=1, max_length=256)]
 
 T = TypeVar("T")
 _NO_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
@@ -31,9 +31,9 @@ Delay = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
 Lifetime = Annotated[int, Meta(ge=1, le=MAX_LIFETIME_MS)]
 Priority = Annotated[int, Meta(ge=0, le=9)]
 Most = Annotated[int, Meta(ge=1, le=MAX_BATCH)]
-Receipt = Annotated[str, Meta(max_length=64)]
+ReceiptText = Annotated[str, Meta(max_length=64)]
 """Opaque to clients: one that was never given is refused like one that is overtaken (409)."""
-MessageId = Annotated[str, Meta(min_length=1, max_length=256)]
+IdText = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
 Headers = dict[str, str | int | float | bool | None]
@@ -109,9 +109,9 @@ class NextBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class AckBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """POST /ack: `message_id` or `message_ids`."""
 
-    message_id: MessageId | None = None
-    message_ids: Annotated[list[MessageId], Meta(min_length=1, max_length=MAX_BATCH)] | None = None
-    receipt: Receipt | None = None
+    message_id: IdText | None = None
+    message_ids: Annotated[list[IdText], Meta(min_length=1, max_length=MAX_BATCH)] | None = None
+    receipt: ReceiptText | None = None
     next: NextBody | None = None
 
 
@@ -135,17 +135,17 @@ ONE_ID_OR_MANY: Forms = [
 class NackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """POST /nack."""
 
-    message_id: MessageId
-    receipt: Receipt | None = None
+    message_id: IdText
+    receipt: ReceiptText | None = None
     delay_ms: Delay = 0
 
 
 class ExtendBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """POST /extend."""
 
-    message_id: MessageId
+    message_id: IdText
     visibility_ms: Visibility
-    receipt: Receipt | None = None
+    receipt: ReceiptText | None = None
 
 
 class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

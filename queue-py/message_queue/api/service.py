@@ -31,8 +31,8 @@ class Delivered(Protocol):
 
 class Service(Inspected, Protocol):
     async def ask(self, operation: Operation, forward: bool = True) -> Answer:
-        """Have the owner do it, wherever that is. Raises WrongNode when it may not be forwarded.
-        Never raises for an unreachable owner: that is an answer (503)."""
+        """Have the leader do it, wherever that is. Raises WrongNode when it may not be forwarded.
+        Never raises for an unreachable leader: that is an answer (503)."""
 
     def begin(self, operation: Direct, done: Callable[[Answer], None]) -> None:
         """Like `ask`, for those who have many under way: `done` is called once, maybe at once."""
@@ -55,13 +55,13 @@ class Service(Inspected, Protocol):
         """Send dead letters back: those of a queue, or all that lie in a dead letter queue."""
 
     def settings_here(self, queue: str) -> Settings | None:
-        """Those in force of a queue that exists, if this node owns it."""
+        """Those in force of a queue that exists, if this node leads it."""
 
     async def show(self, queue: str) -> Answer:
         """The figures of a queue, its dead letters included."""
 
     async def queues(self) -> dict[str, object]:
-        """The queues of all reachable owners."""
+        """The queues of all reachable leaders."""
 
     def queues_here(self) -> Iterator[dict[str, Any]]:
         """The figures of those that this node leads."""
@@ -70,4 +70,4 @@ class Service(Inspected, Protocol):
         """Let the node at that address into the ring, or out of it."""
 
     def ring(self, queue: str | None) -> dict[str, object]:
-        """Placement: nodes, partitions, owners, epochs."""
+        """Placement: nodes, partitions, leaders, epochs."""

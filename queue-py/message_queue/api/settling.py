@@ -1,5 +1,5 @@
-"""POST /ack without a task: its ids may belong to several partitions, whose owners are all asked at
-once. What `Service.ack` does, for who is called back."""
+"""POST /ack without a task: its ids may belong to several partitions, whose leaders are all asked
+at once. What `Service.ack` does, for who is called back."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Settling:
         self._done = done
 
     def begin(self, service: Service) -> None:
-        """Ask the owners. Raises what the service raises."""
+        """Ask the leaders. Raises what the service raises."""
         if not self._shares:
             self._done()
         for place, share in enumerate(self._shares):

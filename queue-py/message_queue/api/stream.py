@@ -42,7 +42,7 @@ from message_queue.api.frames import (
 from message_queue.api.requests import new_messages
 from message_queue.api.schemas import check_name
 from message_queue.api.service import Delivered, Service
-from message_queue.api.subscription import Subscription
+from message_queue.api.subscription import Subscriber
 from message_queue.core.ids import MessageName, parse_id, parse_ids
 from message_queue.core.operations import (
     MAX_BATCH,
@@ -143,10 +143,10 @@ class _Stream:
         self._room = asyncio.Event()
         self._room.set()
         self._under_way = 0
-        self._subscriptions: dict[Cid, Subscription] = {}
+        self._subscriptions: dict[Cid, Subscriber] = {}
         self._acking = 0
         """Acks under way."""
-        self._later: list[Subscription] = []
+        self._later: list[Subscriber] = []
         """Have credit, and wait for the answers to those; `PUT_OFF_S` at most."""
         self._later_timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -339,15 +339,15 @@ class _Stream:
         queue = check_name(item.queue, "queue")
         body = b'{"status":"subscribed"}'
         self._answer(item.cid, Answer(200, body))
-        self._subscriptions[item.cid] = Subscription(item.cid, queue, item, self._feed, self._ended)
+        self._subscriptions[item.cid] = Subscriber(item.cid, queue, item, self._feed, self._ended)
 
-    def _subscription(self, cid: Cid) -> Subscription:
+    def _subscription(self, cid: Cid) -> Subscriber:
         found = self._subscriptions.get(cid)
         if found is None:
             raise ApiError(404, "No such subscription", subscription=cid)
         return found
 
-    def _feed_now(self, subscription: Subscription) -> None:
+    def _feed_now(self, subscription: Subscriber) -> None:
         """Its feeder waits for credit, which has come: what is ready leaves in this very turn, and
         the feeder sleeps on unless there is still credit."""
         if self._room.is_set():
@@ -359,7 +359,7 @@ class _Stream:
         if subscription.credit:
             subscription.wake()
 
-    def _put_off(self, subscription: Subscription) -> None:
+    def _put_off(self, subscription: Subscriber) -> None:
         """What it has credit for leaves in one frame with the answers to the acks under way."""
         if subscription not in self._later:
             self._later.append(subscription)
@@ -378,9 +378,9 @@ class _Stream:
             if current and subscription.waits and subscription.credit and not self._closed:
                 self._feed_now(subscription)
 
-    async def _feed(self, subscription: Subscription) -> None:
-        """Lease and send while there is credit. Owners come and go meanwhile: the service finds the
-        present one. Cancelling leaves nothing leased."""
+    async def _feed(self, subscription: Subscriber) -> None:
+        """Lease and send while there is credit. Leaders come and go meanwhile: the service finds
+        the present one. Cancelling leaves nothing leased."""
         loop = asyncio.get_running_loop()
         while True:
             await subscription.has_credit()

@@ -12,7 +12,7 @@ from message_queue.core.operations import MAX_WAIT_MS, Consume
 from message_queue.nodekit.errors import ApiError
 
 
-class Subscription:
+class Subscriber:
     """Fed by a task of its own (`feed`), which sleeps while there is no credit."""
 
     def __init__(
@@ -20,7 +20,7 @@ class Subscription:
         cid: Cid,
         queue: str,
         item: SubscribeItem,
-        feed: Callable[[Subscription], Coroutine[Any, Any, None]],
+        feed: Callable[[Subscriber], Coroutine[Any, Any, None]],
         ended: Callable[[asyncio.Task[None]], None],
     ) -> None:
         self.cid = cid
@@ -61,7 +61,7 @@ class Subscription:
             await self._more.wait()
 
     def next(self) -> Consume:
-        """What to ask the owner now."""
+        """What to ask the leader now."""
         return Consume(
             self._queue, self.credit, True, MAX_WAIT_MS, self._visibility_ms, self._prefetch
         )

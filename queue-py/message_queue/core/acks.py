@@ -11,7 +11,7 @@ from message_queue.core.placement.ring import PARTITIONS
 
 
 class Share(NamedTuple):
-    """What one partition's owner is asked, and where its messages stand among all."""
+    """What one partition's leader is asked, and where its messages stand among all."""
 
     settle: Settle
     places: list[int]
@@ -32,7 +32,7 @@ def shares(ids: Sequence[str], receipt: str | None) -> list[Share]:
 
 
 def statuses_of(count: int, answered: Iterable[tuple[Share, Answer]]) -> list[int] | Answer:
-    """A status for each of `count` ids (404: in no share), or the first refusal of an owner."""
+    """A status for each of `count` ids (404: in no share), or the first refusal of a leader."""
     statuses = [404] * count
     for share, answer in answered:
         if answer.status != 200:

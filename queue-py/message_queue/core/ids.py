@@ -157,9 +157,9 @@ def delivery_text(partition: int, runs: Iterable[tuple[int, int, int, int]]) -> 
     return ".".join([_run_text(partition, *run) for run in runs])
 
 
-def _run_text(partition: int, first: int, count: int, owner_epoch: int, attempt: int) -> str:
+def _run_text(partition: int, first: int, count: int, leader_epoch: int, attempt: int) -> str:
     epoch, seq = unpack_dot(first)
-    text = b"%x-%x-%x-%x-%x-%x" % (partition, epoch, seq, count, owner_epoch, attempt)
+    text = b"%x-%x-%x-%x-%x-%x" % (partition, epoch, seq, count, leader_epoch, attempt)
     return f"{text.decode()}-{crc32(text) & 0xFFFF:04x}"
 
 
@@ -172,16 +172,16 @@ def parse_delivery(text: str) -> tuple[int, list[tuple[int, int, int, int]]] | N
         if len(fields) != 7 or len(part) > 96:
             return None
         try:
-            partition, epoch, seq, count, owner_epoch, attempt = (int(f, 16) for f in fields[:6])
+            partition, epoch, seq, count, leader_epoch, attempt = (int(f, 16) for f in fields[:6])
         except ValueError:
             return None
-        if not (0 <= partition < 4096 and 0 < epoch <= MAX_EPOCH and 0 < owner_epoch <= MAX_EPOCH):
+        if not (0 <= partition < 4096 and 0 < epoch <= MAX_EPOCH and 0 < leader_epoch <= MAX_EPOCH):
             return None
         if not (seq > 0 and count > 0 and seq + count - 1 <= _SEQ_MASK and attempt > 0):
             return None
         # Only one text names it: the canonical one, with its check.
-        if part != _run_text(partition, pack_dot(epoch, seq), count, owner_epoch, attempt):
+        if part != _run_text(partition, pack_dot(epoch, seq), count, leader_epoch, attempt):
             return None
         partitions.add(partition)
-        runs.append((pack_dot(epoch, seq), count, owner_epoch, attempt))
+        runs.append((pack_dot(epoch, seq), count, leader_epoch, attempt))
     return (partitions.pop(), runs) if len(partitions) == 1 else None

@@ -1,14 +1,14 @@
 """What must hold in every state of the replication core; executable, run after simulated steps.
 
-State checks look at one node or at all of them; the ``Ledger`` remembers what was committed, as no
-node does, and judges every new leader by it.
+State checks look at one node or at all of them; the ``CommitHistory`` remembers what was committed,
+as no node does, and judges every new leader by it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from message_queue.core.messages import Ack, Entry, Put, ReplicaStatus
+from message_queue.core.messages import Ack, LogEntry, Put, ReplicaStatus
 from message_queue.core.replication import PartitionState, Replicator
 from message_queue.core.runs import one_by_one
 from message_queue.core.sequence_sets import Intervals, SequenceSet
@@ -53,17 +53,17 @@ def check_leaders(nodes: Iterable[tuple[Replicator, int]]) -> None:
                 )
 
 
-class Ledger:
+class CommitHistory:
     """All that was ever committed, seen from outside the cluster."""
 
     def __init__(self) -> None:
-        self._entries: dict[tuple[int, int, int], Entry] = {}
+        self._entries: dict[tuple[int, int, int], LogEntry] = {}
         self._puts: dict[int, SequenceSet] = {}
         self._acked: dict[int, Intervals] = {}
         self._asked: dict[int, Intervals] = {}
         self._committed: dict[int, Intervals] = {}
 
-    def proposed(self, partition: int, epoch: int, entries: Iterable[Entry]) -> None:
+    def proposed(self, partition: int, epoch: int, entries: Iterable[LogEntry]) -> None:
         """A leader appended these. No dot is ever given twice."""
         for entry in one_by_one(entries):
             key = (partition, epoch, entry.seq)

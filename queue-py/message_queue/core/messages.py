@@ -129,7 +129,7 @@ class Puts(Struct, frozen=True, array_like=True, tag=5):
     bodies: bytes  # one after the other
 
 
-Entry = Put | Ack | Set | LeaveJoint | Puts
+LogEntry = Put | Ack | Set | LeaveJoint | Puts
 
 
 class Copy(Struct, frozen=True, array_like=True):
@@ -282,7 +282,7 @@ class Append(Struct, frozen=True, array_like=True, tag=11):
 
     partition: PartitionId
     epoch: Count
-    entries: tuple[Entry, ...]
+    entries: tuple[LogEntry, ...]
 
 
 class AppendReply(Struct, frozen=True, array_like=True, tag=12):
@@ -390,7 +390,7 @@ class AppendRecord(Struct, frozen=True, array_like=True, tag=1):
 
     partition: PartitionId
     epoch: Count
-    entries: tuple[Entry, ...]
+    entries: tuple[LogEntry, ...]
 
 
 class CopyRecord(Struct, frozen=True, array_like=True, tag=2):

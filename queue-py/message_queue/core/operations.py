@@ -1,8 +1,8 @@
-"""What clients ask of a partition's owner, as data: the api makes them, any node forwards them.
+"""What clients ask of a partition's leader, as data: the api makes them, any node forwards them.
 
-An operation names one queue or messages of one partition. It travels to the owner as it is, and the
-`Answer` comes back as it is: a status and the JSON that the client gets, so that a node in between
-neither reads nor builds anything.
+An operation names one queue or messages of one partition. It travels to the leader as it is, and
+the `Answer` comes back as it is: a status and the JSON that the client gets, so that a node in
+between neither reads nor builds anything.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class Redrive(Struct, frozen=True, array_like=True, tag=10):
 
 
 class ListQueues(Struct, frozen=True, array_like=True, tag=11):
-    """The queues of all partitions that this node owns."""
+    """The queues of all partitions that this node leads."""
 
 
 class ChangeRing(Struct, frozen=True, array_like=True, tag=12):
@@ -243,7 +243,7 @@ class Forward(Struct, frozen=True, array_like=True, tag=101):
 
 
 class Forwarded(Struct, frozen=True, array_like=True, tag=102):
-    """The answer; None: not the owner (any more), nothing was done."""
+    """The answer; None: not the leader (any more), nothing was done."""
 
     number: Count
     answer: Answer | None

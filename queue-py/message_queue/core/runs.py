@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Final
 
-from message_queue.core.messages import Entry, Put, Puts
+from message_queue.core.messages import LogEntry, Put, Puts
 
 SIZE_BYTES: Final = 4
 _SIZES: Final = "I"
@@ -28,12 +28,12 @@ def put_entry(seq: int, meta: bytes, bodies: Sequence[bytes]) -> Put | Puts:
     return Puts(seq, meta, _swapped(sizes).tobytes(), b"".join(bodies))
 
 
-def count(entry: Entry) -> int:
+def count(entry: LogEntry) -> int:
     """How many seqs an entry takes."""
     return len(entry.sizes) // SIZE_BYTES if isinstance(entry, Puts) else 1
 
 
-def last_seq(entry: Entry) -> int:
+def last_seq(entry: LogEntry) -> int:
     """The seq of an entry's last record."""
     if isinstance(entry, Puts):
         return entry.seq + len(entry.sizes) // SIZE_BYTES - 1
@@ -53,7 +53,7 @@ def bodies_of(puts: Puts) -> list[bytes]:
     return [bodies[end - size : end] for end, size in zip(accumulate(sizes), sizes, strict=True)]
 
 
-def one_by_one(entries: Iterable[Entry]) -> Iterator[Entry]:
+def one_by_one(entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
     """The long form: entries of one seq each."""
     for entry in entries:
         if isinstance(entry, Puts):

@@ -28,7 +28,7 @@ from message_queue.storage.index import BLOCK_BITS, FRAME_BYTES, Index
 from message_queue.storage.log import SegmentLog
 from message_queue.storage.records import Bodies, Moved, UnreadableRecord, decode
 from message_queue.storage.segments import segment_path
-from message_queue.storage.snapshot import MAGIC, End, Page, State, encode, pages, path_in
+from message_queue.storage.snapshot import MAGIC, End, Page, SnapshotState, encode, pages, path_in
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ _ROW_BYTES = 48
 """Of a put in a snapshot."""
 
 
-class Housekeeper:
+class Compactor:
     """`barrier` returns when all that was appended is durable and indexed; `replay()` is what
     it takes to replay all that was appended since the start; `behind`: what this start replayed."""
 
@@ -169,9 +169,9 @@ class Housekeeper:
         self.snapshots += 1
         return True
 
-    def _parts(self) -> Iterator[State | Page]:
+    def _parts(self) -> Iterator[SnapshotState | Page]:
         for state in list(self._states.values()):
-            yield State(state.checkpoint())
+            yield SnapshotState(state.checkpoint())
         yield from pages(self._index)
 
     async def drop_snapshot(self) -> None:

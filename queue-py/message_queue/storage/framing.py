@@ -31,7 +31,7 @@ MAX_PAYLOAD = 64 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Frame:
+class LogFrame:
     """A good frame: where it starts in the segment, where it ends, and its payload."""
 
     start: int
@@ -58,7 +58,7 @@ def frame(payload: bytes) -> bytes:
     return b"%b%b%b%b" % (length, _LENGTH.pack(crc), MARK, payload)
 
 
-def frame_at(data: bytes | memoryview, start: int) -> Frame | None:
+def frame_at(data: bytes | memoryview, start: int) -> LogFrame | None:
     """The good frame that starts at `start`, or None (damage, or the end of the data)."""
     body = start + _HEAD.size
     if body + len(MARK) > len(data):
@@ -70,10 +70,10 @@ def frame_at(data: bytes | memoryview, start: int) -> Frame | None:
         return None
     if crc32(data[body : body + length], crc32(data[start : start + 4])) != crc:
         return None
-    return Frame(start, body + length, data[body + len(MARK) : body + length])
+    return LogFrame(start, body + length, data[body + len(MARK) : body + length])
 
 
-def scan(data: bytes, position: int = 0) -> Iterator[Frame | Damage]:
+def scan(data: bytes, position: int = 0) -> Iterator[LogFrame | Damage]:
     """Every good frame of a segment in order, with the damaged stretches between them.
 
     `data` is the whole segment, header included; `position` the end of a frame to go on from, 0 for
@@ -103,7 +103,7 @@ def scan(data: bytes, position: int = 0) -> Iterator[Frame | Damage]:
         position = good.end
 
 
-def _next_good(data: bytes, start: int) -> Frame | None:
+def _next_good(data: bytes, start: int) -> LogFrame | None:
     """The first good frame that begins at `start` or later."""
     view = memoryview(data)
     at = data.find(MARK, start + _HEAD.size)

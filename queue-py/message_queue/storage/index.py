@@ -32,7 +32,7 @@ FRAME_BYTES: Final = 64
 """Counted for a put besides its body: its share of the frame, and its meta."""
 
 
-class Place(NamedTuple):
+class Location(NamedTuple):
     """Where a put lies, and what is known of it without reading it."""
 
     locator: int
@@ -187,10 +187,10 @@ class Index:
         if block is None:
             block = blocks[dot >> BLOCK_BITS] = Block()
         row = dot & _LOW
-        card = digest(meta)
-        if isinstance(card, Plain):
-            kind = self.names.take(card.queue) << PRIORITY_BITS | card.priority
-            enqueued_ms = card.enqueued_ms
+        summary = digest(meta)
+        if isinstance(summary, Plain):
+            kind = self.names.take(summary.queue) << PRIORITY_BITS | summary.priority
+            enqueued_ms = summary.enqueued_ms
         else:
             kind = enqueued_ms = 0
         frame, length = locator >> 32, locator & 0xFFFFFFFF
@@ -218,11 +218,11 @@ class Index:
                 block.sizes.insert(at, body_bytes)
                 block.kinds.insert(at, kind)
                 block.times.insert(at, enqueued_ms)
-        if not isinstance(card, Plain):
+        if not isinstance(summary, Plain):
             if block.extras is None:
                 block.extras = {}
-            block.extras[row] = card
-            self.extra_bytes += len(card)
+            block.extras[row] = summary
+            self.extra_bytes += len(summary)
         block.live += 1
         self._count += 1
         live = self.live.get(locator >> 64)
@@ -236,8 +236,8 @@ class Index:
     ) -> None:
         """`put` for consecutive dots of one frame that share a meta. Costs little more than one
         when they are plain and later than all others."""
-        card = digest(meta) if len(sizes) > 1 else b""
-        if not isinstance(card, Plain):
+        summary = digest(meta) if len(sizes) > 1 else b""
+        if not isinstance(summary, Plain):
             for offset, size in enumerate(sizes):
                 self.put(partition, first + offset, locator, meta, size)
             return
@@ -254,15 +254,15 @@ class Index:
                 for offset, size in enumerate(part):
                     self.put(partition, at + offset, locator, meta, size)
             else:
-                kind = self.names.take(card.queue, count) << PRIORITY_BITS | card.priority
-                block.extend(row, count, locator, part, kind, card.enqueued_ms)
+                kind = self.names.take(summary.queue, count) << PRIORITY_BITS | summary.priority
+                block.extend(row, count, locator, part, kind, summary.enqueued_ms)
                 self._count += count
                 live = self.live.setdefault(locator >> 64, Live())
                 live.puts += count
                 live.bytes += sum(part) + count * FRAME_BYTES
             at += count
 
-    def get(self, partition: int, dot: int) -> Place | None:
+    def get(self, partition: int, dot: int) -> Location | None:
         """The place of a put, None when it is not known (or not needed) here."""
         found = self.row(partition, dot)
         if found is None:
@@ -394,13 +394,13 @@ class Index:
         at = block.find(dot & _LOW)
         return (block, at) if at >= 0 and block.lengths[at] else None
 
-    def _place(self, block: Block, at: int) -> Place:
+    def _place(self, block: Block, at: int) -> Location:
         locator = block.frames[at] << 32 | block.lengths[at]
         kind = block.kinds[at]
         if not kind:
-            return Place(locator, block.sizes[at], None, (block.extras or {})[block.rows[at]])
+            return Location(locator, block.sizes[at], None, (block.extras or {})[block.rows[at]])
         plain = Plain(self.names[kind >> PRIORITY_BITS], kind & _PRIORITY, block.times[at])
-        return Place(locator, block.sizes[at], plain, b"")
+        return Location(locator, block.sizes[at], plain, b"")
 
     def _clear(self, block: Block, at: int, row: int) -> None:
         """Make a row dead, if it is not."""

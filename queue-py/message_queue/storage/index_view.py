@@ -1,4 +1,4 @@
-"""The index as a partition's owner sees it: what is known of messages that are not in memory."""
+"""The index as a partition's leader sees it: what is known of messages that are not in memory."""
 
 from __future__ import annotations
 

@@ -46,8 +46,7 @@ from aiofiles.threadpool.binary import AsyncFileIO
 from message_queue.nodekit.files import unlink
 from message_queue.storage import files
 from message_queue.storage.framing import HEADER, frame, frame_at
-from message_queue.storage.segments import Mark as Mark  # named here by those who recover
-from message_queue.storage.segments import locate, segment_of, segment_path, span_of
+from message_queue.storage.segments import SegmentEnd, locate, segment_of, segment_path, span_of
 from message_queue.storage.space import RESERVE_BYTES, Space
 from message_queue.storage.space import Trouble as Trouble  # named here by those who write
 
@@ -131,7 +130,7 @@ class SegmentLog(Generic[T]):
         self._failure: OSError | _SyncFailed | None = None
         """What became of the batch that waits first: the writer task goes on from there."""
         self._writer: asyncio.Task[None] | None = None
-        self._minder: asyncio.Task[None] | None = None
+        self._monitor: asyncio.Task[None] | None = None
         self._slow_for = 0
         """Batches that the thread shall write, because the disk was slow."""
         self._mean_s = 0.0
@@ -155,7 +154,7 @@ class SegmentLog(Generic[T]):
         await self._next_segment()
         self._writer = asyncio.create_task(self._write_loop(), name="log-writer")
         self._writer.add_done_callback(self._writer_ended)
-        self._minder = asyncio.create_task(self._mind_loop(), name="log-minder")
+        self._monitor = asyncio.create_task(self._monitor_loop(), name="log-monitor")
 
     def append(self, payload: bytes, token: T) -> None:
         """Queue a record; `on_durable` names it by `token`. ValueError when it is too long."""
@@ -184,9 +183,9 @@ class SegmentLog(Generic[T]):
                         found[locator] = bytes(good.payload)
         return found
 
-    def marks(self) -> list[Mark]:
+    def marks(self) -> list[SegmentEnd]:
         """Every segment as far as it was reported durable."""
-        return [Mark(n, size, self.crcs.get(n, 0)) for n, size in self.sizes.items()]
+        return [SegmentEnd(n, size, self.crcs.get(n, 0)) for n, size in self.sizes.items()]
 
     async def synced(self) -> None:
         """Return when the open segment is on the medium, whatever `fsync` says."""
@@ -215,10 +214,10 @@ class SegmentLog(Generic[T]):
         """Write and sync what waits, then stop. A full disk is not waited for."""
         self._closing = True
         self._wake.set()
-        if self._minder is not None:
-            self._minder.cancel()
+        if self._monitor is not None:
+            self._monitor.cancel()
             with suppress(asyncio.CancelledError):
-                await self._minder
+                await self._monitor
         if self._writer is not None:
             done, _ = await asyncio.wait({self._writer}, timeout=2)
             if not done:
@@ -474,7 +473,7 @@ class SegmentLog(Generic[T]):
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────
 
-    async def _mind_loop(self) -> None:
+    async def _monitor_loop(self) -> None:
         """Sync on the interval, watch the free space, and win the reserve back."""
         looked_s, written = 0.0, -1
         while True:
@@ -489,7 +488,7 @@ class SegmentLog(Generic[T]):
             pause_s = SPACE_CHECK_S if busy or troubled else 10 * SPACE_CHECK_S
             if now_s - looked_s >= pause_s:
                 looked_s, written = now_s, self.syncs
-                await self._space.mind(more=bool(self._waiting))
+                await self._space.check(more=bool(self._waiting))
 
 
 class _SyncFailed(Exception):

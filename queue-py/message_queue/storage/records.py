@@ -55,7 +55,7 @@ class UnreadableRecord(Exception):
     """A frame with a good CRC whose payload this version does not understand."""
 
 
-class Run(NamedTuple):
+class StoredRun(NamedTuple):
     """Puts with consecutive dots that share a meta, as a record stores them."""
 
     partition: int
@@ -68,21 +68,25 @@ class Run(NamedTuple):
     """One after the other."""
 
 
-def runs_in(record: LogRecord | Moved) -> Iterator[Run]:
+def runs_in(record: LogRecord | Moved) -> Iterator[StoredRun]:
     """Every put that a record stores."""
     match record:
         case AppendRecord(partition, epoch, entries):
             for entry in entries:
                 if isinstance(entry, Puts):
                     dot = pack_dot(epoch, entry.seq)
-                    yield Run(partition, dot, entry.meta, sizes_of(entry), entry.bodies)
+                    yield StoredRun(partition, dot, entry.meta, sizes_of(entry), entry.bodies)
                 elif isinstance(entry, Put):
                     size = array("I", (len(entry.body),))
-                    yield Run(partition, pack_dot(epoch, entry.seq), entry.meta, size, entry.body)
+                    yield StoredRun(
+                        partition, pack_dot(epoch, entry.seq), entry.meta, size, entry.body
+                    )
         case CopyRecord(partition, _, copies) | Moved(partition, copies):
             for copy in copies:
                 size = array("I", (len(copy.body),))
-                yield Run(partition, pack_dot(copy.epoch, copy.seq), copy.meta, size, copy.body)
+                yield StoredRun(
+                    partition, pack_dot(copy.epoch, copy.seq), copy.meta, size, copy.body
+                )
         case EpochRecord() | SealRecord() | WithdrawRecord() | ClockRecord() | CheckpointRecord():
             return
         case ReleaseRecord():
@@ -160,5 +164,5 @@ class Bodies:
         return len(self._runs) > 1 or any(len(run.sizes) > 1 for run in self._runs)
 
 
-def _first(run: Run) -> int:
+def _first(run: StoredRun) -> int:
     return run.first

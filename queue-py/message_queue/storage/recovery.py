@@ -35,12 +35,11 @@ from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet, joined, runs_in
 from message_queue.nodekit.files import unlink
 from message_queue.storage import files, snapshot
-from message_queue.storage.framing import HEADER, Damage, Frame, scan
+from message_queue.storage.framing import HEADER, Damage, LogFrame, scan
 from message_queue.storage.index import BLOCK_BITS, Index
-from message_queue.storage.log import Mark
 from message_queue.storage.records import Moved, UnreadableRecord, decode, replay_cost
 from message_queue.storage.records import runs_in as runs_stored
-from message_queue.storage.segments import locate, segment_path, segments_in
+from message_queue.storage.segments import SegmentEnd, locate, segment_path, segments_in
 from message_queue.storage.snapshot import Snapshot, SnapshotUnreadable
 
 
@@ -85,7 +84,7 @@ def recover(directory: Path) -> Recovered:
         found.useless_snapshot = True
         found.warnings.append(f"the index snapshot is damaged, the whole log is replayed: {e}")
     ahead: dict[int, PartitionState] = {}
-    marks: dict[int, Mark] = {}
+    marks: dict[int, SegmentEnd] = {}
     start = (0, 0)
     if newest is not None:
         wrong = _unlike(directory, newest)
@@ -122,7 +121,7 @@ def recover(directory: Path) -> Recovered:
 def _unlike(directory: Path, newest: Snapshot) -> list[int]:
     """Segments whose bytes are not those that the snapshot rests on."""
 
-    def differs(mark: Mark) -> bool:
+    def differs(mark: SegmentEnd) -> bool:
         try:
             seen = files.checksum(segment_path(directory, mark.segment), mark.size)
         except FileNotFoundError:
@@ -137,7 +136,7 @@ def _unlike(directory: Path, newest: Snapshot) -> list[int]:
 
 
 def _loaded(
-    directory: Path, numbers: list[int], marks: dict[int, Mark]
+    directory: Path, numbers: list[int], marks: dict[int, SegmentEnd]
 ) -> Iterator[tuple[int, bytes, int]]:
     """(segment, its bytes, their CRC-32); the next one is on its way while one is replayed. What a
     mark vouches for was summed up already."""
@@ -177,7 +176,7 @@ def _read_segment(
         return
     for item in scan(data, offset):
         match item:
-            case Frame():
+            case LogFrame():
                 _replay(found, number, item, checked)
             case Damage(start, end, torn=True) if last:
                 found.cut_bytes += end - start
@@ -192,7 +191,7 @@ def _read_segment(
     found.sizes[number] = len(data)
 
 
-def _replay(found: Recovered, segment: int, frame: Frame, checked: set[int]) -> None:
+def _replay(found: Recovered, segment: int, frame: LogFrame, checked: set[int]) -> None:
     try:
         record = decode(frame.payload)
     except UnreadableRecord:
@@ -217,7 +216,7 @@ def _replay(found: Recovered, segment: int, frame: Frame, checked: set[int]) -> 
         state = found.states[record.partition] = PartitionState(record.partition)
     state.apply(record)
     if isinstance(record, CheckpointRecord | SealRecord):
-        # A seal is the whole state as well, as the partition's owner knew it.
+        # A seal is the whole state as well, as the partition's leader knew it.
         checked.add(record.partition)
 
 

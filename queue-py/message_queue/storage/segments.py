@@ -32,7 +32,7 @@ def segments_in(directory: Path) -> list[int]:
     return sorted(int(name) for name in names if name.isdecimal())
 
 
-class Mark(NamedTuple):
+class SegmentEnd(NamedTuple):
     """A segment up to some byte: what a snapshot of the index rests on."""
 
     segment: int

@@ -1,7 +1,7 @@
 """A snapshot of states and index, so that a start need not read the log from its beginning.
 
 ```
-snapshot = magic  frame(State)*  frame(Page)*  frame(End)      frames as in a segment
+snapshot = magic  frame(SnapshotState)*  frame(Page)*  frame(End)      frames as in a segment
 ```
 
 It is written while the node works on, so it is no picture of one moment: the log is replayed over
@@ -32,7 +32,7 @@ from message_queue.core.sequence_sets import well_formed, well_formed_chunks
 from message_queue.storage import files
 from message_queue.storage.framing import frame, frame_at
 from message_queue.storage.index import BLOCK, BLOCK_BITS, Block, Index
-from message_queue.storage.log import Mark
+from message_queue.storage.segments import SegmentEnd
 
 MAGIC: Final = b"MQIDX\x00\x00\x01"
 NAME: Final = "index.snapshot"
@@ -40,7 +40,7 @@ PAGE_BLOCKS: Final = 16
 _TYPES: Final = "HQIIIQ"
 
 
-class State(Struct, frozen=True, array_like=True, tag=1):
+class SnapshotState(Struct, frozen=True, array_like=True, tag=1):
     """A partition, as a checkpoint in the log would say it."""
 
     checkpoint: CheckpointRecord
@@ -71,15 +71,15 @@ class End(Struct, frozen=True, array_like=True, tag=3):
     byteorder: str
     replay_from: tuple[int, int]
     """(segment, offset)"""
-    marks: tuple[Mark, ...]
+    marks: tuple[SegmentEnd, ...]
     clock_ms: int
     """Of `clock`; older snapshots have only this."""
     clock: ClockRecord | None = None
 
 
 _encoder: Final = msgspec.msgpack.Encoder()
-_decoder: Final[msgspec.msgpack.Decoder[State | Page | End]] = msgspec.msgpack.Decoder(
-    State | Page | End
+_decoder: Final[msgspec.msgpack.Decoder[SnapshotState | Page | End]] = msgspec.msgpack.Decoder(
+    SnapshotState | Page | End
 )
 
 
@@ -100,7 +100,7 @@ def path_in(directory: Path) -> Path:
     return directory / NAME
 
 
-def encode(part: State | Page | End) -> bytes:
+def encode(part: SnapshotState | Page | End) -> bytes:
     """A frame of the file."""
     return frame(_encoder.encode(part))
 
@@ -151,7 +151,7 @@ def parse(data: bytes) -> Snapshot:
         try:
             part = _decoder.decode(good.payload)
             match part:
-                case State(checkpoint):
+                case SnapshotState(checkpoint):
                     found.states[checkpoint.partition] = _state(checkpoint)
                 case Page(rows, names):
                     for row in rows:

@@ -54,7 +54,7 @@ class Space:
         free = await wrap(files.free_bytes)(self._directory, executor=self._read_thread)
         return free > 2 * size + self._reserve_bytes
 
-    async def mind(self, *, more: bool) -> None:
+    async def check(self, *, more: bool) -> None:
         """Look how much is free, and win the reserve back, unless `more` waits to be written."""
         free_bytes = wrap(files.free_bytes)
         free = await free_bytes(self._directory, executor=self._read_thread)

@@ -28,8 +28,8 @@ from message_queue.core.messages import (
     Spans,
     leader_of,
 )
-from message_queue.storage.compaction import Housekeeper
-from message_queue.storage.index import Place
+from message_queue.storage.compaction import Compactor
+from message_queue.storage.index import Location
 from message_queue.storage.index_view import PartitionIndexView
 from message_queue.storage.log import Durable, Fsync, SegmentLog, Trouble
 from message_queue.storage.records import (
@@ -117,12 +117,12 @@ class Store:
         self._frames = _FrameCache(_CACHED_BYTES)
         self._replay = 0
         """What it takes to replay all that was handed to the log in this life."""
-        self._keeper: asyncio.Task[None] | None = None
+        self._compacting: asyncio.Task[None] | None = None
         self.position: int | None = None
         """This node's; what others own is indexed after it was reported."""
         self.on_damage: Callable[[int, Spans], None] = lambda _partition, _lost: None
         """Told of puts that compaction found unreadable."""
-        self.housekeeper = Housekeeper(
+        self.compactor = Compactor(
             self._log,
             self._index,
             self.states,
@@ -165,30 +165,30 @@ class Store:
         if recovered.useless_snapshot:
             # What a snapshot ahead of its segments knew is on disk again before it goes.
             await store.flushed()
-            await store.housekeeper.drop_snapshot()
+            await store.compactor.drop_snapshot()
         return store
 
     def start(self) -> None:
         """Begin to compact. Call when `states` is in the replication core's hands."""
-        self._keeper = asyncio.create_task(self.housekeeper.run(), name="housekeeper")
+        self._compacting = asyncio.create_task(self.compactor.run(), name="compactor")
 
     async def close(self) -> None:
         """Write what waits, and a snapshot if the next start would replay much; close the files."""
-        if self._keeper is not None:
-            self._keeper.cancel()
+        if self._compacting is not None:
+            self._compacting.cancel()
             with suppress(asyncio.CancelledError):
-                await self._keeper
-            if self.housekeeper.tail > _WORTH_A_SNAPSHOT:
+                await self._compacting
+            if self.compactor.tail > _WORTH_A_SNAPSHOT:
                 try:
                     async with asyncio.timeout(_LAST_SNAPSHOT_S):
-                        await self.housekeeper.snapshot()
+                        await self.compactor.snapshot()
                 except (OSError, TimeoutError) as failure:
                     log.warning("no snapshot of the index: %s", failure)
         await self._log.close()
 
     async def compact(self) -> None:
         """One round of compaction, now."""
-        await self.housekeeper.compact()
+        await self.compactor.compact()
 
     # ── records ─────────────────────────────────────────────────────────────────────────────────
 
@@ -219,7 +219,7 @@ class Store:
                 waiting.set_result(None)
         if newest:
             self._on_durable(newest)
-        # The owner waits for the answer; here nobody looks into the index before this call ends.
+        # The leader waits for the answer; here nobody looks into the index before this call ends.
         for locator, record in later:
             self._place(locator, record)
 
@@ -251,7 +251,7 @@ class Store:
 
     # ── bodies ──────────────────────────────────────────────────────────────────────────────────
 
-    def place(self, partition: int, epoch: int, seq: int) -> Place | None:
+    def place(self, partition: int, epoch: int, seq: int) -> Location | None:
         """Meta and size of a stored put; None while it is only in memory, or not held."""
         return self._index.get(partition, pack_dot(epoch, seq))
 
@@ -336,7 +336,7 @@ class Store:
             "log_bytes": sum(self._log.sizes.values()),
             "stored_records": self._index.count(),
             "syncs": self._log.syncs,
-            "compactions": self.housekeeper.compactions,
-            "snapshots": self.housekeeper.snapshots,
+            "compactions": self.compactor.compactions,
+            "snapshots": self.compactor.snapshots,
             "index_bytes": self.index_bytes,
         }

@@ -1,6 +1,6 @@
 """Operations on their way to another node and back, over the peer links.
 
-One hop: who is asked does it or says that it is not the owner, and never asks a third. The links
+One hop: who is asked does it or says that it is not the leader, and never asks a third. The links
 may lose messages: an operation whose link broke, or that is not answered in time, has an unknown
 outcome; one that never left has none.
 """
@@ -48,7 +48,7 @@ class PeerLost(OutcomeUnknown):
 
 
 Reply = Answer | None | type[OutcomeUnknown]
-"""None: not the owner, nothing was done. OutcomeUnknown: no answer came."""
+"""None: not the leader, nothing was done. OutcomeUnknown: no answer came."""
 
 
 class Forwards:
@@ -138,7 +138,7 @@ def _resolve(answered: asyncio.Future[Reply], reply: Reply) -> None:
 
 
 class Asked:
-    """An answer, and the means to give back what it leased. `answer` None: not the owner."""
+    """An answer, and the means to give back what it leased. `answer` None: not the leader."""
 
     __slots__ = ("_forwards", "_number", "_position", "answer")
 
@@ -171,7 +171,7 @@ class Leased(Protocol):
 
 
 class Serving:
-    """The asked side. `do` gives None when this node is not the owner (and did nothing); so does
+    """The asked side. `do` gives None when this node is not the leader (and did nothing); so does
     `begin`, which does the operations that need no task."""
 
     def __init__(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from message_queue.core.placement.ring import Ring, partition_of
+from message_queue.core.placement.ring import HashRing, partition_of
 from testkit.cluster import Reply
 
 from .nodes import queue_cluster, until
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.cluster
 
 def queue_owned_by(node: int) -> str:
     """A queue whose best owner is the node at this position."""
-    ring = Ring(range(3), 128, 3)
+    ring = HashRing(range(3), 128, 3)
     names = (f"full{n}" for n in range(1000))
     return next(q for q in names if ring.preference[partition_of(q)][0] == node)
 

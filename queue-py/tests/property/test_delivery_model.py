@@ -113,15 +113,16 @@ class FakeShelf:
     """What a disk would know."""
 
     def __init__(self) -> None:
-        self.cards: dict[int, IndexEntry] = {}
+        self.entries: dict[int, IndexEntry] = {}
 
     def index_entry(self, dot: int) -> IndexEntry | None:
-        return self.cards.get(dot)
+        return self.entries.get(dot)
 
     def sizes(self, first: int, count: int) -> array[int]:
-        cards = (self.cards.get(dot) for dot in range(first, first + count))
+        entries = (self.entries.get(dot) for dot in range(first, first + count))
         return array(
-            "I", [index_entry.body_bytes if index_entry is not None else 0 for index_entry in cards]
+            "I",
+            [index_entry.body_bytes if index_entry is not None else 0 for index_entry in entries],
         )
 
 
@@ -151,7 +152,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule()
     def the_own_disk_catches_up(self) -> None:
         held = {m.dot for m in self.model.messages}
-        self.index_view.cards |= {
+        self.index_view.entries |= {
             dot: index_entry for dot, index_entry in self.lagging.items() if dot in held
         }
         self.lagging.clear()
@@ -180,9 +181,9 @@ class DeliveryMachine(RuleBasedStateMachine):
                 expires_ms=self.now + ttl if ttl else 0,
             )
             if group is None and not delay and not ttl:
-                cards = self.index_view.cards if on_disk else self.lagging
+                entries = self.index_view.entries if on_disk else self.lagging
                 for dot in range(first, self.next_dot):
-                    cards[dot] = IndexEntry(queue, priority, 1, self.now)
+                    entries[dot] = IndexEntry(queue, priority, 1, self.now)
             bodies = [b"%d" % (dot % 10) for dot in range(first, self.next_dot)]
             self.sut.put_run(first, meta, bodies, not memory_full, self.now)
             where = "delayed" if delay else "ready"
@@ -232,7 +233,7 @@ class DeliveryMachine(RuleBasedStateMachine):
             if self.sut.waiting_batches.holding(first) is not None:
                 continue
             meta = MessageMeta(
-                queue, self.index_view.cards[first].enqueued_ms, 7, priority=priority
+                queue, self.index_view.entries[first].enqueued_ms, 7, priority=priority
             )
             if late:
                 self.take(queue, 17, 5)
@@ -417,20 +418,20 @@ class DeliveryMachine(RuleBasedStateMachine):
     def purge(self, queue: str, refused: bool) -> None:
         expected = [m for m in self.model.messages if m.queue == queue and m.where != "settling"]
         dots, waiting = self.sut.purge(queue)
-        shelved = [pack_dot(*dot) for dot in waiting.all().dots()] if waiting is not None else []
-        assert sorted(dots + shelved) == sorted(m.dot for m in expected)
+        backlog = [pack_dot(*dot) for dot in waiting.all().dots()] if waiting is not None else []
+        assert sorted(dots + backlog) == sorted(m.dot for m in expected)
         assert self.sut.counts(queue).ready == 0
         for m in expected:
-            if m.dot not in shelved:
+            if m.dot not in backlog:
                 m.where = "settling"
         if waiting is None:
             return
-        assert all(self.sut.settle(dot, None) is Verdict.SETTLING for dot in shelved)
+        assert all(self.sut.settle(dot, None) is Verdict.SETTLING for dot in backlog)
         if refused:
             self.sut.unpurge(waiting, self.now)
         else:
             self.sut.purged(waiting)
-            self.model.messages = [m for m in self.model.messages if m.dot not in shelved]
+            self.model.messages = [m for m in self.model.messages if m.dot not in backlog]
 
     @invariant()
     def counts_agree(self) -> None:

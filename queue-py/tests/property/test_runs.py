@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from message_queue.core.messages import Ack, Append, AppendRecord, Entry, Put, Puts
+from message_queue.core.messages import Ack, Append, AppendRecord, LogEntry, Put, Puts
 from message_queue.core.replication.state import RecordSet
 from message_queue.core.replication.validation import plausible
 from message_queue.core.runs import count, last_seq, one_by_one, put_entry, well_formed_run
@@ -15,9 +15,9 @@ EPOCH = 65
 
 
 @st.composite
-def histories(draw: st.DrawFn) -> list[Entry]:
+def histories(draw: st.DrawFn) -> list[LogEntry]:
     """Consecutive entries: runs, and acks of anything before (or after: it may overtake)."""
-    entries: list[Entry] = []
+    entries: list[LogEntry] = []
     seq = draw(st.sampled_from([1, 1020]))
     first = seq
     for _ in range(draw(st.integers(1, 8))):
@@ -31,7 +31,7 @@ def histories(draw: st.DrawFn) -> list[Entry]:
     return entries
 
 
-def fold(entries: list[Entry]) -> RecordSet:
+def fold(entries: list[LogEntry]) -> RecordSet:
     records = RecordSet()
     for entry in entries:
         records.apply(EPOCH, entry)
@@ -51,7 +51,7 @@ def test_a_run_means_what_its_puts_mean_in_any_order_and_twice(data: st.DataObje
 
 @settings(max_examples=100, deadline=None)
 @given(histories())
-def test_every_body_of_a_record_is_found_by_its_dot(history: list[Entry]) -> None:
+def test_every_body_of_a_record_is_found_by_its_dot(history: list[LogEntry]) -> None:
     record = decode(encode(AppendRecord(3, EPOCH, tuple(history))))
     bodies = Bodies(record)
     wanted = {EPOCH << 40 | e.seq: (e.meta, e.body) for e in one_by_one(history)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from message_queue.core.messages import Ack, Entry, Put, Set
+from message_queue.core.messages import Ack, LogEntry, Put, Set
 from message_queue.core.replication.state import RecordSet, merged
 from message_queue.core.sequence_sets import (
     Intervals,
@@ -79,9 +79,9 @@ def test_a_hostile_span_costs_no_more_than_what_is_there() -> None:
 
 
 @st.composite
-def histories(draw: st.DrawFn) -> list[Entry]:
+def histories(draw: st.DrawFn) -> list[LogEntry]:
     """One owner's records: acks name earlier puts, settings overwrite and remove each other."""
-    entries: list[Entry] = []
+    entries: list[LogEntry] = []
     for seq in range(1, draw(st.integers(1, 30)) + 1):
         puts = [e.seq for e in entries if isinstance(e, Put)]
         kind = draw(st.sampled_from(["put", "put", "ack", "set"]))
@@ -97,7 +97,7 @@ def histories(draw: st.DrawFn) -> list[Entry]:
     return entries
 
 
-def fold(entries: list[Entry]) -> RecordSet:
+def fold(entries: list[LogEntry]) -> RecordSet:
     records = RecordSet()
     for entry in entries:
         records.apply(65, entry)

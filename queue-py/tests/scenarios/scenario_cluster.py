@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from message_queue.core.invariants import Ledger, check_leaders, check_node, check_state
+from message_queue.core.invariants import CommitHistory, check_leaders, check_node, check_state
 from message_queue.core.messages import (
     RING_PARTITION,
     AppendRecord,
@@ -75,7 +75,7 @@ class Cluster:
             (a, b): deque() for a in range(self.n) for b in range(self.n) if a != b
         }
         self.cuts: set[tuple[int, int]] = set()
-        self.ledger = Ledger()
+        self.ledger = CommitHistory()
         self.dots: dict[str, tuple[int, int]] = {}
         self.pending: dict[str, tuple[int, int, int]] = {}  # what -> (node, epoch, seq)
         self.outcome: dict[str, str] = {}

@@ -39,7 +39,7 @@ ANSWER_WITHIN_MS = 1_600
 
 
 class DeliveryNode(SimNode):
-    """``hosting.Host`` in miniature, one ``PartitionMachine`` a partition."""
+    """``PartitionLeader`` in miniature, one ``PartitionMachine`` a partition."""
 
     def __init__(self, host: Host, harness: DeliveryHarness) -> None:
         super().__init__(host, harness)

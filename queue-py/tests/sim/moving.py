@@ -110,7 +110,7 @@ class Moving(Stopping):
         return (*range(self.partitions), RING_PARTITION)
 
     def __init__(self, world: World[SimNode]) -> None:
-        self.seats: dict[int, str] = dict(enumerate(world.names[:FOUNDERS]))
+        self.positions_given: dict[int, str] = dict(enumerate(world.names[:FOUNDERS]))
         super().__init__(world)
         self.rings: dict[int, Membership] = {}
         self.joiners = set(world.names[FOUNDERS:])
@@ -138,17 +138,19 @@ class Moving(Stopping):
     # -- who is who ------------------------------------------------------------------------------
 
     def seated(self, name: str, position: int) -> None:
-        assert self.seats.setdefault(position, name) == name, f"position {position} given twice"
+        assert self.positions_given.setdefault(position, name) == name, (
+            f"position {position} given twice"
+        )
 
     def position_of(self, name: str) -> int:
         node = self.world.nodes.get(name)
         if node is not None:
             return node.position
-        positions = [p for p, n in self.seats.items() if n == name]
+        positions = [p for p, n in self.positions_given.items() if n == name]
         return positions[-1] if positions else NOBODY
 
     def name_of(self, position: int, *, gone: bool = False) -> str | None:
-        name = self.seats.get(position)
+        name = self.positions_given.get(position)
         if gone or name is None:
             return name
         node = self.world.nodes.get(name)
@@ -182,7 +184,7 @@ class Moving(Stopping):
         return () if leadership is None else leadership.quorum.groups
 
     def durable(self, partition: int) -> dict[int, list[Any]]:
-        return {p: [self.shadows[name][partition]] for p, name in self.seats.items()}
+        return {p: [self.shadows[name][partition]] for p, name in self.positions_given.items()}
 
     def adopted(self, node: SimNode, ring: Membership) -> None:
         assert self.rings.setdefault(ring.version, ring) == ring, "two rings of one version"
@@ -304,7 +306,7 @@ class Moving(Stopping):
                     assert other.sealed == state.sealed
                 else:
                     assert not other.held, f"{position} still holds partition {partition}"
-            self.ledger.gained(partition, state)
+            self.commits.gained(partition, state)
             if partition != RING_PARTITION:
                 leftovers.extend(self.leftovers(partition, state))
         self.judge(leftovers)

@@ -7,7 +7,7 @@ from typing import Any
 
 from sim_node import VISIBILITY_MS, SimNode
 
-from message_queue.core.invariants import Ledger, check_leaders, check_node, check_state
+from message_queue.core.invariants import CommitHistory, check_leaders, check_node, check_state
 from message_queue.core.messages import (
     Membership,
 )
@@ -48,7 +48,7 @@ class QueueHarness(Harness[SimNode]):
         self.shadows: dict[str, dict[int, PartitionState]] = {
             name: {p: PartitionState(p) for p in self.all_partitions} for name in world.names
         }
-        self.ledger = Ledger()
+        self.commits = CommitHistory()
         self.rotten: dict[tuple[str, int], list[PartitionState]] = {}
         self.delivered: set[tuple[int, int, int]] = set()
         self.stopped = False
@@ -104,7 +104,7 @@ class QueueHarness(Harness[SimNode]):
             check_node(node.core)
             for partition, replica in node.core.replicas.items():
                 if node.core.may_serve(partition, node.host.now_ms()):
-                    self.ledger.check_held(partition, replica.state)
+                    self.commits.check_held(partition, replica.state)
         if self.world.events % 16 == 0:
             if node is not None and node.core is not None:
                 for partition, replica in node.core.replicas.items():
@@ -216,7 +216,7 @@ class QueueHarness(Harness[SimNode]):
                 other = core.state(partition)
                 assert other.held == state.held, f"partition {partition}: node {node} differs"
                 assert other.sealed == state.sealed
-            self.ledger.gained(partition, state)
+            self.commits.gained(partition, state)
             leftovers.extend(self.leftovers(partition, state))
         self.judge(leftovers)
 

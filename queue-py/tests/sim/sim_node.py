@@ -142,7 +142,7 @@ class SimNode:
                 disk.append(record, "log")
                 self.keep_bodies(record)
                 if isinstance(record, AppendRecord) and leader_of(record.epoch) == self.position:
-                    self.harness.ledger.proposed(record.partition, record.epoch, record.entries)
+                    self.harness.commits.proposed(record.partition, record.epoch, record.entries)
             disk.flush()
             self.batches.append((fx.batch, list(fx.persist)))
             self.sync()
@@ -159,7 +159,7 @@ class SimNode:
         for done in fx.committed:
             first = self.marks[done.partition, done.epoch] + 1
             self.marks[done.partition, done.epoch] = done.upto
-            self.harness.ledger.committed(
+            self.harness.commits.committed(
                 done.partition,
                 done.epoch,
                 first,
@@ -175,7 +175,7 @@ class SimNode:
             state = self.core.state(gained.partition)
             if self.core.may_serve(gained.partition, self.host.now_ms()):
                 # Not one that was paused while it was elected, and is long deposed.
-                self.harness.ledger.gained(gained.partition, state)
+                self.harness.commits.gained(gained.partition, state)
             self.marks[gained.partition, gained.epoch] = 0
             for dot in state.held.dots():
                 assert (gained.partition, *dot) in self.bodies, "held without a body"

@@ -16,8 +16,8 @@ from message_queue.core.ids import parse_id, unpack_dot
 from message_queue.core.messages import (
     Ack,
     AppendRecord,
-    Entry,
     EpochRecord,
+    LogEntry,
     Put,
     SealRecord,
     Set,
@@ -52,7 +52,7 @@ from message_queue.storage.log import Fsync
 from message_queue.storage.store import Store
 
 
-class House:
+class SoloNode:
     """A node without peers: what is on its disk is committed."""
 
     def __init__(self) -> None:
@@ -68,16 +68,16 @@ class House:
 
     @classmethod
     @asynccontextmanager
-    async def opened(cls, directory: Path) -> AsyncIterator[House]:
+    async def opened(cls, directory: Path) -> AsyncIterator[SoloNode]:
         """One to use; at its end all stops, and nothing may have failed in the background."""
-        house = cls()
-        await house.open(directory)
-        yield house
-        house.crash()
-        for task in house.tasks:
+        node = cls()
+        await node.open(directory)
+        yield node
+        node.crash()
+        for task in node.tasks:
             task.cancel()
-        failures = await asyncio.gather(*house.tasks, return_exceptions=True)
-        await house.store.close()
+        failures = await asyncio.gather(*node.tasks, return_exceptions=True)
+        await node.store.close()
         assert not [f for f in failures if isinstance(f, Exception)]
 
     async def open(self, directory: Path) -> None:
@@ -184,8 +184,8 @@ class House:
                 leader.committed(upto, self.now_ms)
 
 
-def stamped(drafts: Sequence[Draft], seq: int) -> tuple[Entry, ...]:
-    entries: list[Entry] = []
+def stamped(drafts: Sequence[Draft], seq: int) -> tuple[LogEntry, ...]:
+    entries: list[LogEntry] = []
     for draft in drafts:
         match draft:
             case PutDraft(meta, body):
@@ -206,27 +206,27 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def fill(house: House, queue: str, count: int, **fields: Any) -> list[str]:
+async def fill(node: SoloNode, queue: str, count: int, **fields: Any) -> list[str]:
     messages = tuple(NewMessage(b"%d" % n, b'{"n":%d}' % n, **fields) for n in range(count))
-    answer = await house.ask(Produce(queue, messages, batch=True))
+    answer = await node.ask(Produce(queue, messages, batch=True))
     assert answer.status == 201, answer
     ids: list[str] = msgspec.json.decode(answer.body)["ids"]
     return ids
 
 
-async def consume(house: House, queue: str, most: int) -> list[dict[str, Any]]:
-    answer = await house.ask(Consume(queue, most, batch=True))
+async def consume(node: SoloNode, queue: str, most: int) -> list[dict[str, Any]]:
+    answer = await node.ask(Consume(queue, most, batch=True))
     found: list[dict[str, Any]] = (
         msgspec.json.decode(answer.body)["messages"] if answer.body else []
     )
     return found
 
 
-async def exhaust(house: House, queue: str, count: int) -> None:
+async def exhaust(node: SoloNode, queue: str, count: int) -> None:
     """Deliver once, give back: with one delivery allowed, they are dead letters."""
-    await house.ask(Configure(queue, b'{"max_deliveries":1}'))
-    leader = await house.leader(queue)
-    for message in await consume(house, queue, count):
+    await node.ask(Configure(queue, b'{"max_deliveries":1}'))
+    leader = await node.leader(queue)
+    for message in await consume(node, queue, count):
         name = parse_id(message["id"])
         assert name is not None
         answer = await leader.perform(Nack(name.partition, name.dot))
@@ -234,6 +234,6 @@ async def exhaust(house: House, queue: str, count: int) -> None:
         assert answer.status == 200
 
 
-def length(house: House, queue: str) -> int:
-    leader = house.leaders.get(partition_of(queue))
+def length(node: SoloNode, queue: str) -> int:
+    leader = node.leaders.get(partition_of(queue))
     return leader.machine.queues.length(queue) if leader is not None else 0

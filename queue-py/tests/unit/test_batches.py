@@ -57,7 +57,7 @@ def test_a_large_take_across_runs_gives_each_message_its_own_body() -> None:
     assert take(sut, 3 * RUN) == [*range(1, 41), *range(50, 70)]
 
 
-def test_a_parcel_is_taken_in_parts_and_each_message_keeps_its_own_body() -> None:
+def test_a_waiting_batch_is_taken_in_parts_and_each_message_keeps_its_own_body() -> None:
     sut = PartitionQueues(3)
     store(sut, 1, count=3 * RUN)
     assert take(sut, 17) == list(range(1, 18))

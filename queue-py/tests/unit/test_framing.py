@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from message_queue.storage.framing import HEADER, MAX_PAYLOAD, Damage, Frame, frame, scan
+from message_queue.storage.framing import HEADER, MAX_PAYLOAD, Damage, LogFrame, frame, scan
 
 PAYLOADS = [b"first", b"x", bytes(range(256)), b"last one"]
 LOG = HEADER + b"".join(frame(p) for p in PAYLOADS)
@@ -12,7 +12,7 @@ ENDS = [len(HEADER) + sum(len(frame(p)) for p in PAYLOADS[:n]) for n in range(le
 
 
 def payloads(data: bytes) -> list[bytes]:
-    return [item.payload for item in scan(data) if isinstance(item, Frame)]
+    return [item.payload for item in scan(data) if isinstance(item, LogFrame)]
 
 
 def damages(data: bytes) -> list[Damage]:

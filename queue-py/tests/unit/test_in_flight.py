@@ -90,7 +90,7 @@ def test_an_ack_of_some_leaves_the_others_leased_with_their_own_bodies_and_times
     assert sut.settle_span(9, 9, "3.1") == [(9, 9, OVERTAKEN)]
 
 
-def test_a_receipt_of_no_or_another_delivery_settles_nothing_of_a_lot() -> None:
+def test_a_receipt_of_no_or_another_delivery_settles_nothing_of_a_batch() -> None:
     for text in ("3.2", "3.0", "4.1", "x", "2.1"):
         sut = machine()
         take(sut)
@@ -99,7 +99,7 @@ def test_a_receipt_of_no_or_another_delivery_settles_nothing_of_a_lot() -> None:
         check(sut)
 
 
-def test_a_lot_whose_ack_is_in_doubt_is_not_delivered_again_when_its_lease_ends() -> None:
+def test_a_batch_whose_ack_is_in_doubt_is_not_delivered_again_when_its_lease_ends() -> None:
     sut = machine()
     take(sut)
     sut.settle_span(1, 10, None)
@@ -123,7 +123,7 @@ def test_a_nack_or_an_extend_in_the_middle_takes_one_out() -> None:
     assert take(sut, now=500, most=30) == [*range(1, COUNT + 1)]
 
 
-def test_a_lot_that_reached_nobody_was_no_attempt_and_its_receipt_is_good_for_nothing() -> None:
+def test_a_batch_that_reached_nobody_was_no_attempt_and_its_receipt_is_good_for_nothing() -> None:
     sut = machine(max_deliveries=1)
     spans = receipts_of(sut.take("q", COUNT, 100, 0))
     sut.settle_span(3, 4, None)
@@ -151,7 +151,7 @@ def test_an_ack_that_was_refused_leaves_the_lease_as_it_was() -> None:
     assert take(sut, now=100) == [*range(1, 11), *range(16, COUNT + 1)]
 
 
-def test_who_waits_for_several_gets_several_when_a_lot_comes_back() -> None:
+def test_who_waits_for_several_gets_several_when_a_batch_comes_back() -> None:
     sut = machine()
     take(sut)
     sut.wait(7, "q", COUNT, 100)
@@ -160,7 +160,7 @@ def test_who_waits_for_several_gets_several_when_a_lot_comes_back() -> None:
     assert [entry.dot for entry in singly(grant.entries)] == list(range(1, COUNT + 1))
 
 
-def test_the_last_attempt_of_a_lot_ends_with_its_lease() -> None:
+def test_the_last_attempt_of_a_batch_ends_with_its_lease() -> None:
     sut = machine(max_deliveries=1)
     take(sut)
     sut.tick(100)
@@ -171,7 +171,7 @@ def test_the_last_attempt_of_a_lot_ends_with_its_lease() -> None:
     check(sut)
 
 
-def test_a_purge_ends_leased_lots_too() -> None:
+def test_a_purge_ends_leased_batches_too() -> None:
     sut = machine()
     take(sut)
     dots, waiting = sut.purge("q")
@@ -182,7 +182,7 @@ def test_a_purge_ends_leased_lots_too() -> None:
     assert sut.held == 0
 
 
-def test_a_jump_of_cluster_time_ends_no_lot_early() -> None:
+def test_a_jump_of_cluster_time_ends_no_batch_early() -> None:
     sut = machine()
     take(sut)
     sut.postpone(1_000)
@@ -192,7 +192,7 @@ def test_a_jump_of_cluster_time_ends_no_lot_early() -> None:
     assert take(sut, now=1_100) == list(range(1, COUNT + 1))
 
 
-def test_a_successor_honours_a_lot_to_its_end_and_takes_its_receipt() -> None:
+def test_a_successor_honours_a_batch_to_its_end_and_takes_its_receipt() -> None:
     sut = machine()
     take(sut)
     sut.settle_span(1, 4, None)  # not stored when the owner went
@@ -209,7 +209,7 @@ def test_a_successor_honours_a_lot_to_its_end_and_takes_its_receipt() -> None:
     assert take(later, now=100, most=30) == [5, *range(9, COUNT + 1)]
 
 
-def test_a_successor_that_lacks_some_of_a_lot_honours_the_rest() -> None:
+def test_a_successor_that_lacks_some_of_a_batch_honours_the_rest() -> None:
     sut = machine()
     take(sut)
     leases = decode_leases(encode_leases([], sut.in_flight))

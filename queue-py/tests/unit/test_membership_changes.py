@@ -22,7 +22,7 @@ FOUNDING = founding(("a:1", "b:1", "c:1"), 8, 3)
 
 
 class Around(SimpleNamespace):
-    """As much of a node as the keeper of its ring needs."""
+    """As much of a node as its membership needs."""
 
     def __init__(self, ring: Membership) -> None:
         super().__init__(

@@ -32,37 +32,37 @@ from message_queue.memory import MessageMemory
 from message_queue.storage.log import Trouble
 
 sys.path.insert(0, str(Path(__file__).parent))
-from led_partitions import House, consume, exhaust, fill, length, until
+from led_partitions import SoloNode, consume, exhaust, fill, length, until
 
 
 @pytest_asyncio.fixture
-async def house(tmp_path: Path) -> AsyncIterator[House]:
-    async with House.opened(tmp_path) as house:
-        yield house
+async def node(tmp_path: Path) -> AsyncIterator[SoloNode]:
+    async with SoloNode.opened(tmp_path) as node:
+        yield node
 
 
 async def test_messages_without_memory_are_delivered_in_order_with_their_headers(
-    house: House,
+    node: SoloNode,
 ) -> None:
-    (await house.leader("q")).machine.keep_bodies = house.memory.keep_bodies = False
-    ids = await fill(house, "q", 700)
-    queues = (await house.leader("q")).machine.queues
+    (await node.leader("q")).machine.keep_bodies = node.memory.keep_bodies = False
+    ids = await fill(node, "q", 700)
+    queues = (await node.leader("q")).machine.queues
     assert queues.length("q") == 700
     assert queues.memory_bytes == QUEUE_BYTES
-    house.memory.keep_bodies = True
-    ids += await fill(house, "q", 300)
+    node.memory.keep_bodies = True
+    ids += await fill(node, "q", 300)
     for first in range(0, 1000, 90):
-        got = await consume(house, "q", 90)
+        got = await consume(node, "q", 90)
         assert [m["id"] for m in got] == ids[first : first + 90]
         assert all(m["headers"] == {"n": m["body"]} for m in got)
 
 
 async def test_what_is_ready_is_leased_at_once_and_what_lies_on_disk_is_left_to_those_who_wait(
-    house: House,
+    node: SoloNode,
 ) -> None:
-    leader = await house.leader("q")
+    leader = await node.leader("q")
     assert leader.consume_now(Consume("q", 5, True)) is None, "nothing is there"
-    ids = await fill(house, "q", 7)
+    ids = await fill(node, "q", 7)
     delivered = leader.consume_now(Consume("q", 5, True))
     assert delivered is not None
     assert [m["id"] for m in msgspec.json.decode(delivered.answer.body)["messages"]] == ids[:5]
@@ -71,26 +71,26 @@ async def test_what_is_ready_is_leased_at_once_and_what_lies_on_disk_is_left_to_
     assert again is not None
     assert msgspec.json.decode(again.answer.body)["attempt"] == 1, "what was undone was no attempt"
     again.undo()
-    leader.machine.keep_bodies = house.memory.keep_bodies = False
-    ids = await fill(house, "p", 3)
-    other = await house.leader("p")
+    leader.machine.keep_bodies = node.memory.keep_bodies = False
+    ids = await fill(node, "p", 3)
+    other = await node.leader("p")
     other.machine.keep_bodies = False
-    ids += await fill(house, "p", 3)
+    ids += await fill(node, "p", 3)
     for _ in range(3):
         assert other.consume_now(Consume("p", 6, True)) is None
-    got = await consume(house, "p", 6)
+    got = await consume(node, "p", 6)
     assert [m["id"] for m in got] == ids
     assert {m["attempt"] for m in got} == {1}
 
 
 async def test_who_stops_waiting_in_the_moment_of_the_grant_leaves_nothing_leased(
-    house: House,
+    node: SoloNode,
 ) -> None:
-    leader = await house.leader("q")
+    leader = await node.leader("q")
     waiting = asyncio.create_task(leader.consume(Consume("q", 1, False, 10_000)))
     await asyncio.sleep(0)
     polled = next(iter(leader._polls.values()))
-    produced = asyncio.create_task(fill(house, "q", 1))
+    produced = asyncio.create_task(fill(node, "q", 1))
     passes_on = leader.after
 
     def after() -> None:
@@ -102,7 +102,7 @@ async def test_who_stops_waiting_in_the_moment_of_the_grant_leaves_nothing_lease
     with pytest.raises(asyncio.CancelledError):
         await waiting
     await produced
-    (message,) = await consume(house, "q", 1)
+    (message,) = await consume(node, "q", 1)
     assert message["attempt"] == 1
     timed = await leader.consume(Consume("q", 1, False, 1))
     assert timed is not None
@@ -110,32 +110,32 @@ async def test_who_stops_waiting_in_the_moment_of_the_grant_leaves_nothing_lease
     assert not leader.machine.queues.waiting()
 
 
-async def test_a_purge_ends_what_lies_only_on_disk_for_the_next_owner_too(house: House) -> None:
-    await house.leader("q")
-    house.leaders[partition_of("q")].machine.keep_bodies = house.memory.keep_bodies = False
-    await fill(house, "q", 300)
-    await fill(house, "q", 5, group_id="g")
-    answer = await house.ask(Purge("q"))
+async def test_a_purge_ends_what_lies_only_on_disk_for_the_next_owner_too(node: SoloNode) -> None:
+    await node.leader("q")
+    node.leaders[partition_of("q")].machine.keep_bodies = node.memory.keep_bodies = False
+    await fill(node, "q", 300)
+    await fill(node, "q", 5, group_id="g")
+    answer = await node.ask(Purge("q"))
     assert msgspec.json.decode(answer.body)["messages"] == 305
-    assert length(house, "q") == 0
-    house.crash()
-    assert (await house.leader("q")).machine.queues.length("q") == 0
-    assert house.store.figures()["stored_records"] == 0
+    assert length(node, "q") == 0
+    node.crash()
+    assert (await node.leader("q")).machine.queues.length("q") == 0
+    assert node.store.figures()["stored_records"] == 0
 
 
-async def test_an_ack_of_what_is_being_purged_waits_for_the_purge(house: House) -> None:
-    leader = await house.leader("q")
-    leader.machine.keep_bodies = house.memory.keep_bodies = False
-    name = parse_id((await fill(house, "q", 3))[1])
+async def test_an_ack_of_what_is_being_purged_waits_for_the_purge(node: SoloNode) -> None:
+    leader = await node.leader("q")
+    leader.machine.keep_bodies = node.memory.keep_bodies = False
+    name = parse_id((await fill(node, "q", 3))[1])
     assert name is not None
     leader.machine.purge(99, "q", delete=False)
     assert leader.machine.settle(98, Settle(name.partition, (name.dot,), (None,))) is None
-    house.flush(leader)
+    node.flush(leader)
     await until(lambda: not leader.machine.in_flight)
-    assert length(house, "q") == 0
+    assert length(node, "q") == 0
 
 
-async def test_a_letter_stays_at_its_source_until_its_target_has_it(house: House) -> None:
+async def test_a_letter_stays_at_its_source_until_its_target_has_it(node: SoloNode) -> None:
     refused = 0
 
     def refuse_some(operation: Operation) -> Answer | None:
@@ -143,13 +143,13 @@ async def test_a_letter_stays_at_its_source_until_its_target_has_it(house: House
         refused += isinstance(operation, Produce) and operation.queue == "s.dead"
         return refusal(503, "not now") if 0 < refused <= 2 else None
 
-    house.refuse = refuse_some
-    ids = await fill(house, "s", 150)
-    await exhaust(house, "s", 150)
+    node.refuse = refuse_some
+    ids = await fill(node, "s", 150)
+    await exhaust(node, "s", 150)
     await until(lambda: refused == 2)
-    assert length(house, "s") == 150
-    await until(lambda: length(house, "s") == 0)
-    letters = await consume(house, "s.dead", 1000)
+    assert length(node, "s") == 150
+    await until(lambda: length(node, "s") == 0)
+    letters = await consume(node, "s.dead", 1000)
     assert [m["source_id"] for m in letters] == ids
     assert all((m["source"], m["reason"]) == ("s", "max_deliveries") for m in letters)
     assert [m["body"] for m in letters] == list(range(150))
@@ -157,62 +157,62 @@ async def test_a_letter_stays_at_its_source_until_its_target_has_it(house: House
 
 
 async def test_a_move_cut_short_by_a_failover_is_taken_up_and_leaves_one_copy(
-    house: House,
+    node: SoloNode,
 ) -> None:
-    await fill(house, "s", 40)
+    await fill(node, "s", 40)
     stored = asyncio.Event()
-    begun = house.ask
+    begun = node.ask
 
     async def cut(operation: Operation) -> Answer:
         answer = await begun(operation)
         if isinstance(operation, Produce) and operation.queue == "s.dead" and not stored.is_set():
             stored.set()
-            house.crash()  # the letters are stored, their end is not
+            node.crash()  # the letters are stored, their end is not
         return answer
 
-    house.ask = cut  # type: ignore[method-assign]
-    await exhaust(house, "s", 40)
+    node.ask = cut  # type: ignore[method-assign]
+    await exhaust(node, "s", 40)
     await stored.wait()
     # The next owner does not wait for another delivery to fail.
-    leader = await house.leader("s")
+    leader = await node.leader("s")
     await until(lambda: leader.machine.queues.length("s") == 0)
-    letters = await consume(house, "s.dead", 1000)
+    letters = await consume(node, "s.dead", 1000)
     assert [m["body"] for m in letters] == list(range(40))
 
 
-async def test_a_clients_dedupe_id_does_not_swallow_a_letter(house: House) -> None:
-    (source_id,) = await fill(house, "s", 1)
+async def test_a_clients_dedupe_id_does_not_swallow_a_letter(node: SoloNode) -> None:
+    (source_id,) = await fill(node, "s", 1)
     decoy = NewMessage(b'"decoy"', dedupe_id=f"dead/{source_id}")
-    assert (await house.ask(Produce("s.dead", (decoy,)))).status == 201
-    await exhaust(house, "s", 1)
-    await until(lambda: length(house, "s") == 0)
-    assert [m["body"] for m in await consume(house, "s.dead", 9)] == ["decoy", 0]
+    assert (await node.ask(Produce("s.dead", (decoy,)))).status == 201
+    await exhaust(node, "s", 1)
+    await until(lambda: length(node, "s") == 0)
+    assert [m["body"] for m in await consume(node, "s.dead", 9)] == ["decoy", 0]
 
 
-async def test_one_redrive_at_a_time_all_letters_and_nothing_else(house: House) -> None:
-    await fill(house, "s", 250)
-    await exhaust(house, "s", 250)
-    await until(lambda: length(house, "s") == 0)
-    await house.ask(Produce("s.dead", (NewMessage(b'"stays"'),)))
+async def test_one_redrive_at_a_time_all_letters_and_nothing_else(node: SoloNode) -> None:
+    await fill(node, "s", 250)
+    await exhaust(node, "s", 250)
+    await until(lambda: length(node, "s") == 0)
+    await node.ask(Produce("s.dead", (NewMessage(b'"stays"'),)))
     first, second = await asyncio.gather(
-        house.ask(Redrive("s.dead", "s")), house.ask(Redrive("s.dead", "s"))
+        node.ask(Redrive("s.dead", "s")), node.ask(Redrive("s.dead", "s"))
     )
     assert second.status == 409
     body = msgspec.json.decode(first.body)
     assert (first.status, body["status"], body["messages"]) == (200, "redriven", 250)
-    assert sorted(m["body"] for m in await consume(house, "s", 1000)) == list(range(250))
-    assert [m["body"] for m in await consume(house, "s.dead", 9)] == ["stays"]
-    some = await house.ask(Redrive("s.dead", "s", 3))
+    assert sorted(m["body"] for m in await consume(node, "s", 1000)) == list(range(250))
+    assert [m["body"] for m in await consume(node, "s.dead", 9)] == ["stays"]
+    some = await node.ask(Redrive("s.dead", "s", 3))
     assert msgspec.json.decode(some.body)["messages"] == 0
 
 
 async def test_a_redrive_cut_short_by_a_failover_is_finished_by_the_next_owner(
-    house: House,
+    node: SoloNode,
 ) -> None:
-    await fill(house, "s", 350)
-    await exhaust(house, "s", 350)
-    await until(lambda: length(house, "s") == 0)
-    begun, sent = house.ask, 0
+    await fill(node, "s", 350)
+    await exhaust(node, "s", 350)
+    await until(lambda: length(node, "s") == 0)
+    begun, sent = node.ask, 0
 
     async def cut(operation: Operation) -> Answer:
         nonlocal sent
@@ -220,24 +220,24 @@ async def test_a_redrive_cut_short_by_a_failover_is_finished_by_the_next_owner(
         if isinstance(operation, Produce) and operation.queue == "s":
             sent += 1
             if sent == 2:
-                house.crash()
+                node.crash()
         return answer
 
-    house.ask = cut  # type: ignore[method-assign]
-    await house.ask(Redrive("s.dead", "s"))
-    leader = await house.leader("s.dead")
+    node.ask = cut  # type: ignore[method-assign]
+    await node.ask(Redrive("s.dead", "s"))
+    leader = await node.leader("s.dead")
     assert leader.mover.redriving == {"s.dead"}
     await until(lambda: not leader.mover.redriving)
-    await house.leader("s")
-    assert sorted(m["body"] for m in await consume(house, "s", 1000)) == list(range(350))
+    await node.leader("s")
+    assert sorted(m["body"] for m in await consume(node, "s", 1000)) == list(range(350))
     assert leader.machine.queues.length("s.dead") == 0
 
 
 async def test_letters_whose_note_could_not_be_kept_at_once_are_moved_all_the_same(
-    house: House,
+    node: SoloNode,
 ) -> None:
-    await fill(house, "s", 2)
-    leader = await house.leader("s")
+    await fill(node, "s", 2)
+    leader = await node.leader("s")
     keeps, failed = leader.keep_note, 0
 
     async def fails_once(key: str, value: bytes) -> bool:
@@ -246,76 +246,76 @@ async def test_letters_whose_note_could_not_be_kept_at_once_are_moved_all_the_sa
         return failed > 1 and await keeps(key, value)
 
     leader.keep_note = fails_once  # type: ignore[method-assign]  # no quorum for a moment
-    await exhaust(house, "s", 2)
-    await until(lambda: (length(house, "s.dead"), length(house, "s")) == (2, 0))
+    await exhaust(node, "s", 2)
+    await until(lambda: (length(node, "s.dead"), length(node, "s")) == (2, 0))
 
 
-async def test_a_full_dead_letter_queue_keeps_no_other_queue_waiting(house: House) -> None:
+async def test_a_full_dead_letter_queue_keeps_no_other_queue_waiting(node: SoloNode) -> None:
     other = next(name for n in range(999) if partition_of(name := f"o{n}") == partition_of("s"))
-    house.refuse = lambda op: (
+    node.refuse = lambda op: (
         refusal(429, "Queue is full", 1)
         if isinstance(op, Produce) and op.queue == "s.dead"
         else None
     )
-    await fill(house, "s", 3)
-    await fill(house, other, 3)
-    await exhaust(house, "s", 3)
-    await exhaust(house, other, 3)
-    await until(lambda: length(house, f"{other}.dead") == 3)
-    assert length(house, "s") == 3
+    await fill(node, "s", 3)
+    await fill(node, other, 3)
+    await exhaust(node, "s", 3)
+    await exhaust(node, other, 3)
+    await until(lambda: length(node, f"{other}.dead") == 3)
+    assert length(node, "s") == 3
     # Who then wants them delivered on instead has them back.
-    await house.ask(Configure("s", b'{"dead_letter":null}'))
+    await node.ask(Configure("s", b'{"dead_letter":null}'))
     got: list[dict[str, Any]] = []
     async with asyncio.timeout(20):
         while len(got) < 3:
-            got += await consume(house, "s", 9)
+            got += await consume(node, "s", 9)
             await asyncio.sleep(0.01)
     assert [m["body"] for m in got] == [0, 1, 2]
-    house.crash()
-    await house.leader("s")
-    assert length(house, "s") == 3
-    assert len(await consume(house, "s", 9)) == 3, "nothing is noted any more"
+    node.crash()
+    await node.leader("s")
+    assert length(node, "s") == 3
+    assert len(await consume(node, "s", 9)) == 3, "nothing is noted any more"
 
 
 @pytest.mark.parametrize(
     ("trouble", "status"), [(Trouble.FULL, 507), (Trouble.FAILING, 503), (None, 429)]
 )
 async def test_without_room_messages_are_refused_and_acks_are_taken(
-    house: House, trouble: Trouble | None, status: int
+    node: SoloNode, trouble: Trouble | None, status: int
 ) -> None:
-    await fill(house, "q", 3)
+    await fill(node, "q", 3)
     once = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
-    assert (await house.ask(once)).status == 201
-    house.store._log.trouble = trouble
-    house.memory.full = trouble is None
-    answer = await house.ask(Produce("q", (NewMessage(b"1"),)))
+    assert (await node.ask(once)).status == 201
+    node.store._log.trouble = trouble
+    node.memory.full = trouble is None
+    answer = await node.ask(Produce("q", (NewMessage(b"1"),)))
     assert answer.status == status
     assert answer.retry_after_s
-    assert (await house.ask(once)).status == 200, "it was stored, whatever there is room for now"
-    got = await consume(house, "q", 9)
+    assert (await node.ask(once)).status == 200, "it was stored, whatever there is room for now"
+    got = await consume(node, "q", 9)
     assert len(got) == 4
-    leader = await house.leader("q")
+    leader = await node.leader("q")
     for message in got:
         name = parse_id(message["id"])
         assert name is not None
         acked = await leader.perform(Settle(name.partition, (name.dot,), (None,)))
         assert acked is not None
-    assert length(house, "q") == 0
+    assert length(node, "q") == 0
 
 
-async def test_retention_ends_messages_that_lie_only_on_disk(house: House) -> None:
-    leader = await house.leader("q")
-    leader.machine.keep_bodies = house.memory.keep_bodies = False
-    await house.ask(Configure("q", b'{"retention_ms":5000}'))
-    await fill(house, "q", 600)
-    house.now_ms += 4_000
-    await fill(house, "q", 10)
-    house.now_ms += 1_500
-    while leader.machine.due(house.now_ms):
-        leader.machine.tick(house.now_ms)
+async def test_retention_ends_messages_that_lie_only_on_disk(node: SoloNode) -> None:
+    leader = await node.leader("q")
+    leader.machine.keep_bodies = node.memory.keep_bodies = False
+    await node.ask(Configure("q", b'{"retention_ms":5000}'))
+    await fill(node, "q", 600)
+    node.now_ms += 4_000
+    await fill(node, "q", 10)
+    node.now_ms += 1_500
+    while leader.machine.due(node.now_ms):
+        leader.machine.tick(node.now_ms)
         leader.after()
-    await until(lambda: length(house, "q") == 10)
-    assert len(await consume(house, "q", 100)) == 10
+    await until(lambda: length(node, "q") == 10)
+    assert len(await consume(node, "q", 100)) == 10
 
 
 def test_memory_is_full_only_of_what_cannot_leave_it() -> None:

@@ -355,7 +355,7 @@ def test_a_claim_above_what_was_sent_is_ignored() -> None:
     assert not bench.hear(0, AppendReply(P, bench.epoch, 99, False)).committed
 
 
-def test_a_blank_node_among_members_claims_nothing() -> None:
+def test_a_blank_node_among_members_does_not_stand_for_election() -> None:
     bench = Bench(fresh=True)
     bench.later(5_000)
     bench.stand()

@@ -6,14 +6,14 @@ from statistics import pstdev
 
 import pytest
 
-from message_queue.core.placement.ring import PARTITIONS, Ring, partition_of, stable_hash
+from message_queue.core.placement.ring import PARTITIONS, HashRing, partition_of, stable_hash
 
 
 def test_hashes_never_change() -> None:
     """Fixed for ever: a node of another version must find the same queue in the same place."""
     assert stable_hash("queue/jobs") == 18081859006871735185
     assert partition_of("jobs") == stable_hash("queue/jobs") % PARTITIONS
-    assert Ring((0, 1, 2), 128, 3).preference[:4] == (
+    assert HashRing((0, 1, 2), 128, 3).preference[:4] == (
         (0, 2, 1),
         (1, 0, 2),
         (0, 2, 1),
@@ -23,7 +23,7 @@ def test_hashes_never_change() -> None:
 
 def test_every_partition_has_distinct_replicas() -> None:
     for nodes, copies in ((1, 3), (2, 3), (3, 3), (5, 3), (64, 5)):
-        ring = Ring(range(nodes), 128, copies)
+        ring = HashRing(range(nodes), 128, copies)
         assert len(ring.preference) == PARTITIONS
         for replicas in ring.preference:
             assert len(set(replicas)) == len(replicas) == min(nodes, copies)
@@ -31,7 +31,7 @@ def test_every_partition_has_distinct_replicas() -> None:
 
 def test_load_is_even_enough() -> None:
     """sigma of the share of the hash space is about 1/sqrt(virtual nodes)."""
-    ring = Ring((0, 1, 2), 128, 1)
+    ring = HashRing((0, 1, 2), 128, 1)
     shares = [0] * 3
     for i in range(20_000):
         shares[ring._walk(stable_hash(f"sample/{i}"), 1)[0]] += 1
@@ -39,7 +39,7 @@ def test_load_is_even_enough() -> None:
 
 
 def test_a_join_moves_about_one_nth() -> None:
-    before, after = Ring(range(4), 128, 1), Ring(range(5), 128, 1)
+    before, after = HashRing(range(4), 128, 1), HashRing(range(5), 128, 1)
     moved = [p for p in range(PARTITIONS) if before.preference[p] != after.preference[p]]
     assert all(after.preference[p] == (4,) for p in moved), "only to the new node"
     assert 1 <= len(moved) <= 2 * PARTITIONS // 5
@@ -50,4 +50,4 @@ def test_a_join_moves_about_one_nth() -> None:
 )
 def test_nonsense_is_refused(members: tuple[int, ...], points: int, copies: int) -> None:
     with pytest.raises(ValueError, match=r"a ring needs|counted from"):
-        Ring(members, points, copies)
+        HashRing(members, points, copies)

@@ -13,7 +13,7 @@ from zlib import crc32
 import pytest
 
 from message_queue.storage import files
-from message_queue.storage.framing import HEADER, Frame, scan
+from message_queue.storage.framing import HEADER, LogFrame, scan
 from message_queue.storage.log import Durable, Fsync, SegmentLog, Trouble
 from message_queue.storage.segments import segment_of, segment_path, segments_in
 
@@ -60,7 +60,7 @@ def on_disk(directory: Path) -> list[bytes]:
         item.payload
         for number in segments_in(directory)
         for item in scan(segment_path(directory, number).read_bytes())
-        if isinstance(item, Frame)
+        if isinstance(item, LogFrame)
     ]
 
 

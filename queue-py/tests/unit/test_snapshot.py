@@ -9,7 +9,7 @@ import pytest
 
 from message_queue.core.messages import EpochRecord, ReplicaStatus
 from message_queue.storage import compaction
-from message_queue.storage.framing import Frame, scan
+from message_queue.storage.framing import LogFrame, scan
 from message_queue.storage.recovery import Recovered, recover
 from message_queue.storage.segments import segment_path, segments_in
 from message_queue.storage.snapshot import SnapshotUnreadable, parse, path_in, read
@@ -26,7 +26,7 @@ async def write_with_snapshot(directory: Path) -> StoreBench:
     bench.persist(puts(2, 1, 1, size=4))
     bench.persist(ack(1, 4, 2))
     await bench.settled()
-    assert await bench.store.housekeeper.snapshot()
+    assert await bench.store.compactor.snapshot()
     bench.persist(plain_puts(1, 5, 2))
     bench.persist(ack(1, 7, 1, 5))
     await bench.settled()
@@ -92,7 +92,7 @@ async def test_segments_cut_behind_a_snapshot_withdraw_what_only_it_knew(tmp_pat
     later = [n for n in segments_in(tmp_path) if n > mark.segment]
     for number in later:
         segment_path(tmp_path, number).unlink()
-    *_, clock = (item for item in scan(whole[: mark.size]) if isinstance(item, Frame))
+    *_, clock = (item for item in scan(whole[: mark.size]) if isinstance(item, LogFrame))
     for size in range(8, clock.start):
         segment_path(tmp_path, mark.segment).write_bytes(whole[:size])
         found = recover(tmp_path)
@@ -148,7 +148,7 @@ async def test_a_segment_goes_only_when_no_snapshot_rests_on_it(tmp_path: Path) 
         # Nothing is left of the first segments, and a part of the later ones.
         bench.persist(ack(1, first + 4, *range(first, first + (4 if first < 120 else 3))))
         await bench.settled()
-    assert await bench.store.housekeeper.snapshot()
+    assert await bench.store.compactor.snapshot()
     under = set(segments_in(tmp_path))
     await bench.store.compact()
     assert under - set(segments_in(tmp_path)), "nothing was deleted under the snapshot"
@@ -169,13 +169,13 @@ async def test_a_full_disk_takes_no_snapshot_and_keeps_none(tmp_path: Path) -> N
     bench = await StoreBench(tmp_path).open()
     bench.persist(seal(1), puts(1, 1, 3))
     await bench.settled()
-    assert await bench.store.housekeeper.snapshot()
+    assert await bench.store.compactor.snapshot()
 
     async def no_room(size: int) -> bool:
         return size < 0
 
     bench.store._log.has_room = no_room  # type: ignore[method-assign]
-    assert not await bench.store.housekeeper.snapshot()
+    assert not await bench.store.compactor.snapshot()
     assert not path_in(tmp_path).exists()
     await bench.store.close()
     assert len(recover(tmp_path).states[1].held) == 3
@@ -187,27 +187,27 @@ async def test_a_snapshot_is_worth_it_by_what_a_start_would_replay_and_by_what_w
     """Batches cost a start little; a snapshot, which costs by the message, waits for many."""
     monkeypatch.setattr(compaction, "TAIL_COST", 100)
     bench = await StoreBench(tmp_path, segment_bytes=1 << 20).open()
-    housekeeper = bench.store.housekeeper
+    compactor = bench.store.compactor
     bench.persist(seal(1))
     at = 1
     for _ in range(10):
         bench.persist(plain_puts(1, at, 320))
         at += 320
     await bench.settled()
-    assert 100 < housekeeper.tail < 130, "ten for the puts of a run, one for the run"
-    assert not housekeeper.due, "less was written than four snapshots take"
+    assert 100 < compactor.tail < 130, "ten for the puts of a run, one for the run"
+    assert not compactor.due, "less was written than four snapshots take"
     for _ in range(10):
         bench.persist(plain_puts(1, at, 320, size=2_000))
         at += 320
     await bench.settled()
-    assert housekeeper.due
-    assert await housekeeper.snapshot()
-    assert housekeeper.tail < 10
+    assert compactor.due
+    assert await compactor.snapshot()
+    assert compactor.tail < 10
     for _ in range(9):
         bench.persist(plain_puts(1, at, 320, size=2_000))
         at += 320
     await bench.settled()
-    assert not housekeeper.due, "a start would replay nine runs"
+    assert not compactor.due, "a start would replay nine runs"
     await bench.store.close()
 
 
@@ -216,8 +216,8 @@ async def test_a_start_counts_what_it_replayed(tmp_path: Path) -> None:
     bench.persist(seal(1))
     bench.persist(plain_puts(1, 1, 640))
     await bench.settled()
-    tail = bench.store.housekeeper.tail
+    tail = bench.store.compactor.tail
     await bench.store.close()
     await bench.open()
-    assert tail <= bench.store.housekeeper.tail <= tail + 3, "or it would never write one"
+    assert tail <= bench.store.compactor.tail <= tail + 3, "or it would never write one"
     await bench.store.close()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from message_queue.core.ids import unpack_dot
 from message_queue.core.messages import EpochRecord, ReplicaStatus
-from message_queue.storage.framing import HEADER, Frame, scan
+from message_queue.storage.framing import HEADER, LogFrame, scan
 from message_queue.storage.recovery import recover
 from message_queue.storage.segments import segment_path, segments_in
 
@@ -176,7 +176,7 @@ async def test_a_flip_of_every_byte_withdraws_the_partition_or_cuts_the_tail(
     tmp_path: Path,
 ) -> None:
     data = await write_a_log(tmp_path / "whole")
-    promise = next(item for item in scan(data) if isinstance(item, Frame))
+    promise = next(item for item in scan(data) if isinstance(item, LogFrame))
     directory = tmp_path / "flip"
     directory.mkdir()
     for at in range(len(data)):
@@ -292,7 +292,7 @@ async def test_the_disk_does_not_grow_while_all_but_one_message_a_segment_is_ack
         kept += {seq: 3000, seq + 1: 10}.get(stays or 0, 0)
         seq += 11
         await bench.settled()
-        if bench.store.housekeeper._worth_it():
+        if bench.store.compactor._worth_it():
             await bench.store.compact()
         most = max(most, bench.store.figures()["log_bytes"])
     assert bench.store.figures()["compactions"] > 3

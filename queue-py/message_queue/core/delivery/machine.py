@@ -42,7 +42,7 @@ from message_queue.core.delivery.message import (
     parse_receipt,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
-from message_queue.core.delivery.waiting import IndexChunk, IndexView, Purged
+from message_queue.core.delivery.waiting import IndexChunk, IndexView, PurgedBacklog
 from message_queue.core.ids import id_bytes, message_id, pack_dot, unpack_dot
 from message_queue.core.messages import Spans
 from message_queue.core.operations import (
@@ -96,7 +96,7 @@ class Settling(_Proposal):
     spans: tuple[tuple[int, int], ...] = ()
     """(first, last) of what follows each other: sorted, disjoint."""
     answer: Answer | None = None
-    purged: Purged | None = None
+    purged: PurgedBacklog | None = None
     """Messages of a backlog that end with it."""
 
 
@@ -351,7 +351,11 @@ class PartitionMachine:
         self._gathered.append(Settling(token=token, answer=Answer(200)))
 
     def _end(
-        self, token: int, messages: DotSpans, answer: Answer | None, purged: Purged | None = None
+        self,
+        token: int,
+        messages: DotSpans,
+        answer: Answer | None,
+        purged: PurgedBacklog | None = None,
     ) -> None:
         own = joined(messages)
         spans = unpacked(own)

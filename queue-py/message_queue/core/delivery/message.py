@@ -45,7 +45,7 @@ DEDUPE_WINDOW_MS = 5 * 60 * 1000
 
 
 class State(IntEnum):
-    """Where a message stands. The owner's memory only: what is durable is stored or gone."""
+    """Where a message stands. The leader's memory only: what is durable is stored or gone."""
 
     BEHIND = 0
     """An earlier message of its group has not left yet."""
@@ -113,7 +113,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     body_bytes: int
     enqueued_ms: int
     wall_ms: int = 0
-    """The owner's wall clock when it was enqueued: for people, decides nothing."""
+    """The leader's wall clock when it was enqueued: for people, decides nothing."""
     headers: bytes | None = None
     origin: bytes | None = None
     """JSON members that tell a dead letter's past."""
@@ -134,7 +134,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     suspect: bool = False
     """Its last consumer vanished at work, and one more failure will be the last."""
     epoch: int = 0
-    """Of the owner that made the last delivery; with `attempt` it is the receipt."""
+    """Of the leader that made the last delivery; with `attempt` it is the receipt."""
     leased_ms: int = 0
     due_ms: int = 0
     """When the present delay or lease ends. In READY: when the last lease ended, 0 if the message
@@ -341,7 +341,7 @@ def complete(entry: Entry, raw: bytes) -> None:
 
 
 def entry_of(dot: int, meta: MessageMeta, body: bytes | None, body_bytes: int) -> Entry:
-    """The owner's view of a stored message."""
+    """The leader's view of a stored message."""
     return Entry(
         dot=dot,
         queue=meta.queue,

@@ -51,8 +51,8 @@ from message_queue.core.delivery.waiting import (
     SLOT_BYTES,
     Backlog,
     IndexView,
-    Line,
-    Purged,
+    PurgedBacklog,
+    ReadyList,
     WaitingBatches,
 )
 from message_queue.core.ids import unpack_dot
@@ -71,7 +71,7 @@ DRAWN_AT_LEAST = 16
 """Consumers that ask for fewer take them from the line: 64 at least come into play at a time."""
 CHUNK_BITS = 10
 """No batch reaches across a multiple of 1,024."""
-Settled = tuple[int, int, Verdict]
+SpanVerdict = tuple[int, int, Verdict]
 """(first, last, what became of them)"""
 
 
@@ -116,7 +116,7 @@ class Queue:
         self.configured = False
         self.used = False
         """It held a message in this epoch: it stays listed, empty or not."""
-        self.line = Line()
+        self.line = ReadyList()
         self.backlog = Backlog()
         self.counts = [0] * len(State)
         """Of messages in play, by state."""
@@ -570,11 +570,11 @@ class PartitionQueues:
         self._move(self.by_name[entry.queue], entry, State.SETTLING)
         return Verdict.DONE
 
-    def settle_span(self, first: int, last: int, text: str | None) -> list[Settled]:
+    def settle_span(self, first: int, last: int, text: str | None) -> list[SpanVerdict]:
         """`settle` for messages that follow each other, with one receipt, as its text: a verdict
         for each part of them that has one."""
         receipt = parse_receipt(text) if text is not None else None
-        found: list[Settled] = []
+        found: list[SpanVerdict] = []
         dot = first
         while dot <= last:
             batch = self.in_flight.holding(dot) if dot not in self.entries else None
@@ -725,7 +725,7 @@ class PartitionQueues:
 
     # ── purges ──────────────────────────────────────────────────────────────────────────────────
 
-    def purge(self, queue_name: str) -> tuple[list[int], Purged | None]:
+    def purge(self, queue_name: str) -> tuple[list[int], PurgedBacklog | None]:
         """Move every message of a queue to SETTLING; returns those that were not already: in play,
         and waiting in the backlog (`purged` or `unpurge` follows)."""
         queue = self.by_name.get(queue_name)
@@ -744,7 +744,7 @@ class PartitionQueues:
             self.ending.update(purged.all())
         return dots, purged
 
-    def purged(self, purged: Purged) -> None:
+    def purged(self, purged: PurgedBacklog) -> None:
         """The end of these is durable."""
         self._queue(purged.queue).backlog.gone(purged)
         gone = purged.all()
@@ -752,7 +752,7 @@ class PartitionQueues:
         if self.waiting_batches.bytes:
             self.waiting_batches.drop(gone)
 
-    def unpurge(self, purged: Purged, now_ms: int) -> None:
+    def unpurge(self, purged: PurgedBacklog, now_ms: int) -> None:
         """Their end was refused."""
         queue = self._queue(purged.queue)
         queue.backlog.back(purged)
@@ -986,7 +986,7 @@ class PartitionQueues:
     def _draw(self, queue: Queue, most: int, room_bytes: int) -> list[InFlightBatch]:
         """Up to `most` messages from the head of the backlog, as far as they come before those in
         line and (but for the last ones of a waiting batch) fit: in no state yet, and in none of the
-        books. [] also if their lifetime must be watched."""
+        counts. [] also if their lifetime must be watched."""
         head = queue.backlog.head()
         if head is None or queue.settings.retention_ms is not None:
             return []

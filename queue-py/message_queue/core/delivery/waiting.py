@@ -72,7 +72,7 @@ class IndexChunk(NamedTuple):
 # --- in line --------------------------------------------------------------------------------------
 
 
-class Line:
+class ReadyList:
     """Ready messages of one queue by priority, then in the order they were stored.
 
     New ones come in order and go to a deque; those that come back (a lease or a delay that ended)
@@ -149,7 +149,7 @@ class Line:
 # --- the backlog ----------------------------------------------------------------------------------
 
 
-class Purged(NamedTuple):
+class PurgedBacklog(NamedTuple):
     """What a purge took out of a backlog; its end is being stored."""
 
     queue: str
@@ -299,12 +299,12 @@ class Backlog:
         """The smallest dot that waits."""
         return min((dot for p in range(PRIORITIES) for dot in self.first(p)), default=None)
 
-    def end_all(self, queue: str) -> Purged | None:
+    def end_all(self, queue: str) -> PurgedBacklog | None:
         """A purge: all that wait begin to end."""
         if not self.count:
             return None
         levels = tuple((p, level) for p, level in enumerate(self._levels) if level is not None)
-        purged = Purged(queue, levels, self.bytes)
+        purged = PurgedBacklog(queue, levels, self.bytes)
         self.ending += self.count
         self.ending_bytes += self.bytes
         self._levels = [None] * PRIORITIES
@@ -312,12 +312,12 @@ class Backlog:
         self.count = self.bytes = 0
         return purged
 
-    def gone(self, purged: Purged) -> None:
+    def gone(self, purged: PurgedBacklog) -> None:
         """The end of these is stored."""
         self.ending -= purged.messages
         self.ending_bytes -= purged.bytes
 
-    def back(self, purged: Purged) -> None:
+    def back(self, purged: PurgedBacklog) -> None:
         """Their end was refused: they wait again."""
         self.gone(purged)
         for priority, dots in purged.levels:

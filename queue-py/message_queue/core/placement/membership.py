@@ -21,7 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from message_queue.core.messages import MAX_NODES, RING_PARTITION, Member, Membership
-from message_queue.core.placement.ring import Ring
+from message_queue.core.placement.ring import HashRing
 
 MAX_MEMBERS = 64
 """At a time; MAX_NODES bounds the positions ever given."""
@@ -133,9 +133,9 @@ def finish(ring: Membership) -> Membership:
 
 
 def placement(ring: Membership) -> dict[int, tuple[int, ...]]:
-    """Partition -> its replicas, best owner first; the ring's own partition is everywhere."""
+    """Partition -> its replicas, best leader first; the ring's own partition is everywhere."""
     positions = [position for position, _ in ring.members]
-    placed = Ring(positions, ring.virtual_nodes, ring.copies, ring.version)
+    placed = HashRing(positions, ring.virtual_nodes, ring.copies, ring.version)
     found = dict(enumerate(placed.preference))
     found[RING_PARTITION] = tuple(positions)
     return found

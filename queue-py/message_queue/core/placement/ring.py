@@ -26,7 +26,7 @@ def partition_of(queue: str) -> int:
     return stable_hash(f"queue/{queue}") % PARTITIONS
 
 
-class Ring:
+class HashRing:
     """An immutable ring of virtual nodes.
 
     ``members``: positions of the nodes that take part; ``virtual_nodes``: points per node (the
@@ -57,7 +57,7 @@ class Ring:
             self._walk(stable_hash(f"partition/{partition}"), copies)
             for partition in range(PARTITIONS)
         )
-        """Per partition its replicas, best owner first."""
+        """Per partition its replicas, best leader first."""
 
     def _walk(self, point: int, copies: int) -> tuple[int, ...]:
         """The first distinct nodes clockwise from a point."""

@@ -33,7 +33,7 @@ from message_queue.core.replication.state import PartitionState
 if TYPE_CHECKING:
     from message_queue.core.replication.clock import ClusterClock
     from message_queue.core.replication.heartbeats import Peer
-    from message_queue.core.replication.membership import Placement
+    from message_queue.core.replication.membership import ReplicaPlacement
 
 NEVER_MS: Final = 1 << 40
 WORD: Final = (1 << 64) - 1
@@ -195,14 +195,14 @@ class Effects(Struct):
 # --- inside ---------------------------------------------------------------------------------------
 
 
-class Reply(Struct, frozen=True):
+class DeferredReply(Struct, frozen=True):
     """A message that speaks of something that may not be durable yet."""
 
     to: int
     message: PeerMessage
 
 
-class Own(Struct, frozen=True):
+class OwnWrite(Struct, frozen=True):
     """This node's own vote (``upto`` -1), seal (0) or records up to ``upto`` count when they are
     durable."""
 
@@ -222,7 +222,7 @@ class Step:
     def __init__(
         self,
         config: ReplicationConfig,
-        placement: Placement,
+        placement: ReplicaPlacement,
         peers: dict[int, Peer],
         clock: ClusterClock,
         now_ms: int,
@@ -241,7 +241,7 @@ class Step:
         """Rounds of heartbeats sent."""
         self.leaving = False
         """This node hands over all that it leads, and stands for nothing."""
-        self._waiting: deque[tuple[int, Reply | Own]] = deque()
+        self._waiting: deque[tuple[int, DeferredReply | OwnWrite]] = deque()
         """Each with the batch that it waits for."""
         self._chance = config.seed & WORD
 
@@ -265,7 +265,7 @@ class Step:
     def send(self, to: int, message: PeerMessage) -> None:
         self.fx.send.append((to, message))
 
-    def later(self, item: Reply | Own) -> None:
+    def later(self, item: DeferredReply | OwnWrite) -> None:
         """To be done when all that was persisted so far is durable."""
         self._waiting.append((self.batch, item))
 
@@ -274,16 +274,16 @@ class Step:
         """Something waits for nothing any more."""
         return bool(self._waiting) and self._waiting[0][0] <= self.durable
 
-    def ready(self, batch: int) -> list[Reply | Own]:
+    def ready(self, batch: int) -> list[DeferredReply | OwnWrite]:
         """What may be done now that ``batch`` is durable (0: what waits for nothing). Replies about
         how far a partition is stored are thinned out to the last one each."""
         self.durable = max(self.durable, batch)
-        items: list[Reply | Own] = []
+        items: list[DeferredReply | OwnWrite] = []
         stored: dict[tuple[int, int], int] = {}
         waiting = self._waiting
         while waiting and waiting[0][0] <= self.durable:
             item = waiting.popleft()[1]
-            if isinstance(item, Reply) and isinstance(item.message, AppendReply):
+            if isinstance(item, DeferredReply) and isinstance(item.message, AppendReply):
                 at = stored.setdefault((item.to, item.message.partition), len(items))
                 if at < len(items):
                     items[at] = item

@@ -34,7 +34,7 @@ from message_queue.core.messages import (
     Summary,
     Vote,
 )
-from message_queue.core.replication.effects import Own, Step
+from message_queue.core.replication.effects import OwnWrite, Step
 from message_queue.core.replication.follower import Fetch
 from message_queue.core.replication.membership import Quorum
 from message_queue.core.replication.state import PartitionState, RecordSet, merged
@@ -198,7 +198,7 @@ class Election:
         step.note("takeover_started", state.partition, self.epoch)
         ring = step.placement.version(state)
         step.persist(EpochRecord(state.partition, self.epoch, ring), state)
-        step.later(Own(state.partition, self.epoch, -1))
+        step.later(OwnWrite(state.partition, self.epoch, -1))
         self._request_votes()
 
     def _request_votes(self) -> None:

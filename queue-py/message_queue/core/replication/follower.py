@@ -38,7 +38,7 @@ from message_queue.core.messages import (
     Vote,
     leader_of,
 )
-from message_queue.core.replication.effects import Read, Reply, Step
+from message_queue.core.replication.effects import DeferredReply, Read, Step
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.runs import last_seq
 from message_queue.core.sequence_sets import Intervals, SequenceSet, joined
@@ -90,7 +90,8 @@ def on_request_vote(replica: Replica, sender: int, message: RequestVote) -> None
         replica.agreed_epoch = message.epoch
     replica.grant(message.epoch, message.beat)
     replica.reset_timer()
-    step.later(Reply(sender, Vote(state.partition, message.epoch, state.status, state.summary())))
+    vote = Vote(state.partition, message.epoch, state.status, state.summary())
+    step.later(DeferredReply(sender, vote))
     replica.follow()
 
 
@@ -165,7 +166,7 @@ def on_append(replica: Replica, sender: int, message: Append) -> None:
 def _reply_stored(replica: Replica, to: int, *, gap: bool) -> None:
     state = replica.state
     upto = state.records.context.contiguous(state.sealed)
-    replica.step.later(Reply(to, AppendReply(state.partition, state.sealed, upto, gap)))
+    replica.step.later(DeferredReply(to, AppendReply(state.partition, state.sealed, upto, gap)))
 
 
 def on_leases(replica: Replica, epoch: int, leases: bytes) -> None:
@@ -209,7 +210,7 @@ def on_release(replica: Replica, message: Release) -> None:
 def on_recovery(replica: Replica, sender: int, message: RecoveryRequest) -> None:
     state = replica.state
     reply = RecoveryReply(state.partition, message.nonce, state.current_epoch, state.status)
-    replica.step.later(Reply(sender, reply))
+    replica.step.later(DeferredReply(sender, reply))
 
 
 def on_recovery_reply(replica: Replica, sender: int, message: RecoveryReply) -> None:

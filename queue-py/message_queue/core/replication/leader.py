@@ -27,8 +27,8 @@ from message_queue.core.messages import (
     Append,
     AppendRecord,
     AppendReply,
-    Entry,
     LeaveJoint,
+    LogEntry,
     Seal,
     Set,
 )
@@ -37,7 +37,7 @@ from message_queue.core.replication.effects import (
     Committed,
     Draft,
     Gained,
-    Own,
+    OwnWrite,
     PutDraft,
     RunDraft,
     SetDraft,
@@ -165,7 +165,7 @@ class Leadership:
         """Appends the drafts as one atomic batch; returns the first seq. The caller checked that
         this leader serves.
         """
-        entries: list[Entry] = []
+        entries: list[LogEntry] = []
         size = 0
         seq = self.last + 1
         for meta, group in groupby(drafts, _meta_of):
@@ -196,12 +196,12 @@ class Leadership:
                 seq += 1
         return self._append(tuple(entries), size)
 
-    def _append(self, batch: tuple[Entry, ...], size: int) -> int:
+    def _append(self, batch: tuple[LogEntry, ...], size: int) -> int:
         step, partition = self._step, self._state.partition
         first, seq = self.last + 1, last_seq(batch[-1])
         append = Append(partition, self.epoch, batch)
         step.persist(AppendRecord(partition, self.epoch, batch), self._state)
-        step.later(Own(partition, self.epoch, seq))
+        step.later(OwnWrite(partition, self.epoch, seq))
         self.last = seq
         if self.followers:
             self._window.append((first, append, size))

@@ -1,8 +1,8 @@
 """Membership: who decides about a partition, where the ring wants it, and how it gets there.
 
 Two questions are kept apart. *Where shall a partition be?* says the ring, a versioned configuration
-(`Placement`). *Who may decide about it?* says the partition's own latest seal, which names its
-replicas (`Quorum`). So safety never depends on who knows which ring.
+(`ReplicaPlacement`). *Who may decide about it?* says the partition's own latest seal, which names
+its replicas (`Quorum`). So safety never depends on who knows which ring.
 
 ```
  leader: learners copy ──▶ they are up to date ──▶ transfer (a planned one: nothing in flight,
@@ -126,7 +126,7 @@ class Quorum(Struct, frozen=True):
         return len(self.replicas) - len(self.replicas) // 2
 
 
-class Placement:
+class ReplicaPlacement:
     """The ring in force, and where it wants each partition."""
 
     def __init__(self, config: ReplicationConfig) -> None:
@@ -343,7 +343,7 @@ class Changed(Struct, frozen=True):
     effects: Effects
 
 
-RingAnswer = Changed | Declined | NotLeader
+ChangeOutcome = Changed | Declined | NotLeader
 
 
 class RingChanges:

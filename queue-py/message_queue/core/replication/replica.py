@@ -26,7 +26,7 @@ from message_queue.core.messages import (
     WithdrawRecord,
     leader_of,
 )
-from message_queue.core.replication.effects import Lost, Own, Step
+from message_queue.core.replication.effects import Lost, OwnWrite, Step
 from message_queue.core.replication.election import Election, Phase
 from message_queue.core.replication.follower import CatchUp, settle
 from message_queue.core.replication.leader import Leadership
@@ -192,7 +192,7 @@ class Replica:
         self.lease_until_ms = 0
         if not step.clock.ms and step.config.wall_ms:
             step.clock.hear(step.config.wall_ms + step.now_ms - step.born_ms)
-        step.later(Own(state.partition, epoch, 0))
+        step.later(OwnWrite(state.partition, epoch, 0))
         for peer in self.leadership.followers:
             self.leadership.send_seal(peer)
 
@@ -230,7 +230,7 @@ class Replica:
             self._finish_transfer()
 
     def own_durable(self, epoch: int, upto: int) -> None:
-        """This node's own vote, or records (see `Own`)."""
+        """This node's own vote, or records (see `OwnWrite`)."""
         if self.election is not None:
             self.election.own_vote(epoch)
             self._proceed()

@@ -45,23 +45,23 @@ from message_queue.core.replication import follower
 from message_queue.core.replication.clock import JUMP_MS, ClusterClock
 from message_queue.core.replication.effects import (
     Accepted,
+    DeferredReply,
     Draft,
     Effects,
     NotLeader,
-    Own,
+    OwnWrite,
     Read,
     ReplicationConfig,
-    Reply,
     Step,
 )
 from message_queue.core.replication.heartbeats import Heartbeats, Peer
 from message_queue.core.replication.membership import (
     Changed,
+    ChangeOutcome,
     Join,
     Leave,
-    Placement,
     Rebalancing,
-    RingAnswer,
+    ReplicaPlacement,
     RingChanges,
 )
 from message_queue.core.replication.replica import Replica
@@ -85,7 +85,7 @@ class Replicator:
         """``states``: what storage replayed (a partition without records may be left out);
         ``restored_ms``: the highest ``ClockRecord``, 0 if none."""
         self.config = config
-        placement = Placement(config)
+        placement = ReplicaPlacement(config)
         self.peers = {node: Peer() for node in nodes(placement.ring) if node != config.node}
         self._clock = ClusterClock(restored_ms, now_ms, config.stopped_ms)
         self._clock_kept_ms = restored_ms
@@ -292,7 +292,7 @@ class Replicator:
 
     def change_ring(
         self, asked: Join | Leave, now_ms: int, heard: Mapping[int, Member] = NOBODY
-    ) -> RingAnswer:
+    ) -> ChangeOutcome:
         """Take a change of the ring in. It is in force when ``ring.version`` has reached that of
         ``Changed``, and over when it names nobody who joins or leaves. ``heard``: nodes as they
         announced themselves."""
@@ -333,9 +333,9 @@ class Replicator:
         """Does what waited for the disk."""
         for item in self._step.ready(batch):
             match item:
-                case Reply(to, message):
+                case DeferredReply(to, message):
                     self._step.send(to, message)
-                case Own(partition, epoch, upto):
+                case OwnWrite(partition, epoch, upto):
                     self.replicas[partition].own_durable(epoch, upto)
                 case _:
                     assert_never(item)

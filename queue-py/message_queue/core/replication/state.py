@@ -21,9 +21,9 @@ from message_queue.core.messages import (
     CheckpointRecord,
     ClockRecord,
     CopyRecord,
-    Entry,
     EpochRecord,
     LeaveJoint,
+    LogEntry,
     LogRecord,
     Put,
     Puts,
@@ -77,7 +77,7 @@ class RecordSet:
             before=before,
         )
 
-    def apply(self, epoch: int, entry: Entry) -> Spans:
+    def apply(self, epoch: int, entry: LogEntry) -> Spans:
         """One entry of ``epoch``; idempotent and in any order. Returns the dots no longer held."""
         covered = self.context.has(epoch, entry.seq)
         match entry:

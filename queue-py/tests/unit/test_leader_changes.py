@@ -1,4 +1,4 @@
-"""A node whose offices come and go faster than it builds their delivery machines: the look across
+"""A node whose terms come and go faster than it builds their delivery machines: the look across
 steps in `Node.apply`. The replication is played by hand, the disk is real."""
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ EARLIER, FIRST, SECOND = 1025, 2048, 3072
 """Epochs: another node's, and two of this one, which stands at position 0."""
 
 
-class Offices:
+class Terms:
     """Says what the replication core would say, when the test wants it."""
 
     def __init__(self, node: Node) -> None:
@@ -104,7 +104,7 @@ class NoPeers:
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
     async with lone_node(tmp_path) as node:
         node.store.start()
-        node.replicator = Offices(node)  # type: ignore[assignment]  # all that is asked of it here
+        node.replicator = Terms(node)  # type: ignore[assignment]  # all that is asked of it here
         node.links = NoPeers()  # type: ignore[assignment]
         yield node
         for leader in node.leaders.values():
@@ -126,8 +126,8 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return epochs
 
 
-def offices(node: Node) -> Offices:
-    assert isinstance(node.replicator, Offices)
+def terms(node: Node) -> Terms:
+    assert isinstance(node.replicator, Terms)
     return node.replicator
 
 
@@ -143,15 +143,15 @@ def fill(node: Node, chunks: int) -> AppendRecord:
     record that the disk does not have yet."""
     meta = encode_meta(MessageMeta(QUEUE, 0, 7))
     run = put_entry(1, meta, [b"0"] * (1024 * chunks - 1))
-    offices(node).seal(EARLIER)
+    terms(node).seal(EARLIER)
     record = AppendRecord(P, EARLIER, (run,))
-    offices(node).state(P).apply(record)
+    terms(node).state(P).apply(record)
     return record
 
 
 @pytest.mark.parametrize("chunks", [0, 3])
 @pytest.mark.parametrize("turns", [0, 1, 2])
-async def test_an_office_that_ends_while_its_machine_is_built_gets_none(
+async def test_a_term_that_ends_while_its_machine_is_built_gets_none(
     node: Node, made: list[int], chunks: int, turns: int
 ) -> None:
     if chunks:
@@ -159,26 +159,26 @@ async def test_an_office_that_ends_while_its_machine_is_built_gets_none(
         await node.store.flushed()
     elif turns:
         return  # nothing to look at: it is built in one turn
-    node.apply(offices(node).elect(FIRST))
+    node.apply(terms(node).elect(FIRST))
     for _ in range(turns):
         await asyncio.sleep(0)
-    node.apply(offices(node).oust())
+    node.apply(terms(node).oust())
     await at_rest(node)
     assert (made, node.leaders) == ([], {})
 
 
 @pytest.mark.parametrize("chunks", [0, 3])
-async def test_who_is_elected_again_meanwhile_has_one_machine_and_it_is_the_new_offices(
+async def test_who_is_elected_again_meanwhile_has_one_machine_and_it_is_the_new_terms(
     node: Node, made: list[int], chunks: int
 ) -> None:
     if chunks:
         node.store.persist(0, [fill(node, chunks)])
         await node.store.flushed()
-    node.apply(offices(node).elect(FIRST))
+    node.apply(terms(node).elect(FIRST))
     if chunks:
         await asyncio.sleep(0)
-    node.apply(offices(node).oust())
-    node.apply(offices(node).elect(SECOND))
+    node.apply(terms(node).oust())
+    node.apply(terms(node).elect(SECOND))
     await at_rest(node)
     assert made == [SECOND]
     assert node.leaders[P].machine.epoch == SECOND
@@ -199,21 +199,21 @@ async def test_a_machine_that_waited_for_the_disk_does_not_replace_its_successor
         await flushed()
 
     monkeypatch.setattr(node.store, "flushed", slow)
-    node.apply(offices(node).elect(FIRST))
+    node.apply(terms(node).elect(FIRST))
     async with asyncio.timeout(20):
         await waiting.wait()
     monkeypatch.setattr(node.store, "flushed", flushed)
     node.store.persist(0, [late])
     await flushed()
-    node.apply(offices(node).oust())
-    node.apply(offices(node).elect(SECOND))
+    node.apply(terms(node).oust())
+    node.apply(terms(node).elect(SECOND))
     async with asyncio.timeout(20):
         while P not in node.leaders:  # noqa: ASYNC110 - polls what has no event
             await asyncio.sleep(0)
     assert node.leaders[P].machine.queues.held == 2047
     # All are acked in the meantime: what the first one still looks for is no damage.
     acked = AppendRecord(P, SECOND, (Ack(1, ((EARLIER, 1, 2047),)),))
-    node.store.forget(P, offices(node).state(P).apply(acked))
+    node.store.forget(P, terms(node).state(P).apply(acked))
     disk.set()
     await at_rest(node)
     assert made == [SECOND]
@@ -223,14 +223,14 @@ async def test_a_machine_that_waited_for_the_disk_does_not_replace_its_successor
 async def test_lost_and_gained_in_one_step_the_old_machine_ends_and_the_new_one_begins(
     node: Node, made: list[int]
 ) -> None:
-    node.apply(offices(node).elect(FIRST))
+    node.apply(terms(node).elect(FIRST))
     await at_rest(node)
     old = node.leaders[P]
     poll = asyncio.create_task(old.consume(Consume(QUEUE, 1, wait_ms=20_000)))
     produced = asyncio.create_task(old.perform(Produce(QUEUE, (NewMessage(b"1"),))))
-    while not offices(node).proposed:  # noqa: ASYNC110 - polls what has no event
+    while not terms(node).proposed:  # noqa: ASYNC110 - polls what has no event
         await asyncio.sleep(0)
-    over, begun = offices(node).oust(), offices(node).elect(SECOND)
+    over, begun = terms(node).oust(), terms(node).elect(SECOND)
     node.apply(Effects(lost=over.lost, gained=begun.gained))
     answer = await produced
     assert isinstance(answer, Answer)
@@ -240,15 +240,15 @@ async def test_lost_and_gained_in_one_step_the_old_machine_ends_and_the_new_one_
     assert made == [FIRST, SECOND]
     assert old.ended
     assert node.leaders[P].machine.epoch == SECOND
-    # What comes late about the first office is none of the second one's business.
+    # What comes late about the first term is none of the second one's business.
     waits = asyncio.create_task(node.leaders[P].perform(Produce(QUEUE, (NewMessage(b"2"),))))
-    while len(offices(node).proposed) < 2:  # noqa: ASYNC110 - polls what has no event
+    while len(terms(node).proposed) < 2:  # noqa: ASYNC110 - polls what has no event
         await asyncio.sleep(0)
     node.apply(Effects(committed=[Committed(P, FIRST, 99)], lost=[Lost(P, FIRST, clean=False)]))
     await asyncio.sleep(0)
     assert not waits.done()
     assert node.leaders[P].machine.epoch == SECOND
-    node.apply(Effects(committed=[Committed(P, SECOND, offices(node).proposed[-1])]))
+    node.apply(Effects(committed=[Committed(P, SECOND, terms(node).proposed[-1])]))
     stored = await waits
     assert isinstance(stored, Answer)
     assert stored.status == 201

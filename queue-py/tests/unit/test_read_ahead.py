@@ -13,25 +13,25 @@ from message_queue.core.operations import Consume, NewMessage, Produce
 from message_queue.reading import AHEAD_BYTES
 
 sys.path.insert(0, str(Path(__file__).parent))
-from led_partitions import House, consume, fill, until
+from led_partitions import SoloNode, consume, fill, until
 
 
 @pytest_asyncio.fixture
-async def house(tmp_path: Path) -> AsyncIterator[House]:
-    async with House.opened(tmp_path) as house:
-        yield house
+async def node(tmp_path: Path) -> AsyncIterator[SoloNode]:
+    async with SoloNode.opened(tmp_path) as node:
+        yield node
 
 
 async def test_what_lies_on_disk_is_read_before_its_turn_where_there_is_memory(
-    house: House,
+    node: SoloNode,
 ) -> None:
-    leader = await house.leader("q")
-    leader.machine.keep_bodies = house.memory.keep_bodies = False
-    ids = await fill(house, "q", 900)
-    got = await consume(house, "q", 50)
+    leader = await node.leader("q")
+    leader.machine.keep_bodies = node.memory.keep_bodies = False
+    ids = await fill(node, "q", 900)
+    got = await consume(node, "q", 50)
     assert leader.machine.queues.waiting_batches.bytes == 0, "there is no room"
-    house.memory.keep_bodies = True
-    got += await consume(house, "q", 50)
+    node.memory.keep_bodies = True
+    got += await consume(node, "q", 50)
     while len(got) < 900:
         await until(lambda: leader.machine.queues.at_hand("q"))
         delivered = leader.consume_now(Consume("q", 50, True))
@@ -43,30 +43,30 @@ async def test_what_lies_on_disk_is_read_before_its_turn_where_there_is_memory(
 
 
 async def test_what_is_half_in_memory_is_left_to_those_who_wait_and_not_leased_meanwhile(
-    house: House,
+    node: SoloNode,
 ) -> None:
-    leader = await house.leader("q")
-    ids = await fill(house, "q", 20)
-    leader.machine.keep_bodies = house.memory.keep_bodies = False
-    ids += await fill(house, "q", 20)
+    leader = await node.leader("q")
+    ids = await fill(node, "q", 20)
+    leader.machine.keep_bodies = node.memory.keep_bodies = False
+    ids += await fill(node, "q", 20)
     assert leader.consume_now(Consume("q", 40, True)) is None
-    got = await consume(house, "q", 40)
+    got = await consume(node, "q", 40)
     assert [m["id"] for m in got] == ids
     assert {m["attempt"] for m in got} == {1}
 
 
 async def test_no_more_is_read_ahead_than_there_is_room_for_whatever_most_messages_are_like(
-    house: House,
+    node: SoloNode,
 ) -> None:
-    leader = await house.leader("q")
-    leader.machine.keep_bodies = house.memory.keep_bodies = False
+    leader = await node.leader("q")
+    leader.machine.keep_bodies = node.memory.keep_bodies = False
     large = NewMessage(b'"' + b"x" * 999_998 + b'"')
     for _ in range(3):
-        await house.ask(Produce("q", (large, large), batch=True))
+        await node.ask(Produce("q", (large, large), batch=True))
     for _ in range(2):
-        await fill(house, "q", 1000)
-    house.memory.keep_bodies = True
+        await fill(node, "q", 1000)
+    node.memory.keep_bodies = True
     await leader._ahead.wait("q")
     assert AHEAD_BYTES <= leader.machine.queues.waiting_batches.bytes < AHEAD_BYTES + 1_000_000
-    got = await consume(house, "q", 50)
+    got = await consume(node, "q", 50)
     assert len(got[0]["body"]) == 999_998
