@@ -21,8 +21,8 @@ import msgspec
 from lock_manager.core import raft
 from message_queue.core import messages as m
 from message_queue.core import replication
+from message_queue.core.messages import put_entry
 from message_queue.core.replication.state import RecordSet
-from message_queue.core.runs import put_entry
 
 META = b"m" * 24
 BODY = b"b" * 256

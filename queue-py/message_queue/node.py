@@ -22,7 +22,6 @@ from typing import Any
 from message_queue.admission import Place
 from message_queue.clocks import monotonic_ms, wall_ms
 from message_queue.config import Config
-from message_queue.copying import read_page
 from message_queue.core.delivery.machine import NOTE_KEY, SETTINGS_KEY, PartitionMachine
 from message_queue.core.ids import unpack_dot
 from message_queue.core.messages import RING_PARTITION, PeerMessage, Spans
@@ -56,6 +55,7 @@ from message_queue.nodekit.lecture import Lecture
 from message_queue.notes import Notes
 from message_queue.partition_leader import PartitionLeader
 from message_queue.proposing import Proposer
+from message_queue.reading import read_page
 from message_queue.routing import Router, target_of
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.log import Fsync, Trouble

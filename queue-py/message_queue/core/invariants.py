@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from message_queue.core.messages import Ack, LogEntry, Put, ReplicaStatus
+from message_queue.core.messages import Ack, LogEntry, Put, ReplicaStatus, one_by_one
 from message_queue.core.replication import PartitionState, Replicator
-from message_queue.core.runs import one_by_one
 from message_queue.core.sequence_sets import Intervals, SequenceSet
 
 

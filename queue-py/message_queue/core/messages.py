@@ -22,7 +22,11 @@ past the decoder is at least well-formed; whether it is *plausible* is judged by
 
 from __future__ import annotations
 
+import sys
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
+from itertools import accumulate
 from typing import Annotated, Final
 
 import msgspec
@@ -121,7 +125,11 @@ class LeaveJoint(Struct, frozen=True, array_like=True, tag=4):
 
 
 class Puts(Struct, frozen=True, array_like=True, tag=5):
-    """Consecutive puts ``seq``, ``seq`` + 1, ... that share a meta (``core.runs``)."""
+    """Consecutive puts ``seq``, ``seq`` + 1, ... that share a meta: a *run*.
+
+    It means what its `Put`s mean, seq by seq, and a thousand cost about as much as one. An ack in
+    its middle splits nothing, because nobody keeps the run as such.
+    """
 
     seq: Count
     meta: bytes
@@ -481,3 +489,70 @@ LogRecord = (
 
 frame_decoder: Final = msgspec.msgpack.Decoder(Frame)
 record_decoder: Final[msgspec.msgpack.Decoder[LogRecord]] = msgspec.msgpack.Decoder(LogRecord)
+
+
+# --- runs: consecutive puts that share a meta -----------------------------------------------------
+
+
+SIZE_BYTES: Final = 4
+_SIZES: Final = "I"
+
+
+def put_entry(seq: int, meta: bytes, bodies: Sequence[bytes]) -> Put | Puts:
+    """Stamps the puts of `bodies`, from `seq` on."""
+    if len(bodies) == 1:
+        return Put(seq, meta, bodies[0])
+    sizes = array(_SIZES, map(len, bodies))
+    return Puts(seq, meta, _swapped(sizes).tobytes(), b"".join(bodies))
+
+
+def count(entry: LogEntry) -> int:
+    """How many seqs an entry takes."""
+    return len(entry.sizes) // SIZE_BYTES if isinstance(entry, Puts) else 1
+
+
+def last_seq(entry: LogEntry) -> int:
+    """The seq of an entry's last record."""
+    if isinstance(entry, Puts):
+        return entry.seq + len(entry.sizes) // SIZE_BYTES - 1
+    return entry.seq
+
+
+def sizes_of(puts: Puts) -> array[int]:
+    """Bytes of each body."""
+    sizes = array(_SIZES)
+    sizes.frombytes(puts.sizes)
+    return _swapped(sizes)
+
+
+def bodies_of(puts: Puts) -> list[bytes]:
+    """Each body."""
+    sizes, bodies = sizes_of(puts), puts.bodies
+    return [bodies[end - size : end] for end, size in zip(accumulate(sizes), sizes, strict=True)]
+
+
+def one_by_one(entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
+    """The long form: entries of one seq each."""
+    for entry in entries:
+        if isinstance(entry, Puts):
+            for offset, body in enumerate(bodies_of(entry)):
+                yield Put(entry.seq + offset, entry.meta, body)
+        else:
+            yield entry
+
+
+def well_formed_run(puts: Puts) -> bool:
+    """What a peer or a file must send: at least one body, and sizes that add up."""
+    sizes = puts.sizes
+    return (
+        len(sizes) >= SIZE_BYTES
+        and len(sizes) % SIZE_BYTES == 0
+        and sum(sizes_of(puts)) == len(puts.bodies)
+    )
+
+
+def _swapped(sizes: array[int]) -> array[int]:
+    """Little-endian on every machine, as the log and the wire have it."""
+    if sys.byteorder == "big":
+        sizes.byteswap()
+    return sizes

@@ -24,10 +24,10 @@ from message_queue.core.messages import ClockRecord, Copy, LogRecord, Spans
 from message_queue.core.replication import PartitionState
 from message_queue.nodekit.files import replace, unlink
 from message_queue.storage import files
+from message_queue.storage.framing import segment_path
 from message_queue.storage.index import BLOCK_BITS, FRAME_BYTES, Index
 from message_queue.storage.log import SegmentLog
 from message_queue.storage.records import Bodies, Moved, UnreadableRecord, decode
-from message_queue.storage.segments import segment_path
 from message_queue.storage.snapshot import MAGIC, End, Page, SnapshotState, encode, pages, path_in
 
 log = logging.getLogger(__name__)

@@ -1,4 +1,4 @@
-"""How a record lies in a segment: length, CRC-32, payload. Pure: bytes in, bytes out.
+"""How a record lies in a segment: length, CRC-32, payload.
 
 ```
 segment  = header frame*
@@ -17,14 +17,14 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
 from zlib import crc32
 
 HEADER = b"MQLOG\x00\x00\x01"
 MARK = b"\xd6Q"
 _HEAD = struct.Struct("<II")
 _LENGTH = struct.Struct("<I")
-OVERHEAD = _HEAD.size + len(MARK)
-"""Bytes that a frame adds to its payload."""
 
 MAX_PAYLOAD = 64 * 1024 * 1024
 """A longer length field is damage, not data: no request body reaches this size."""
@@ -113,3 +113,41 @@ def _next_good(data: bytes, start: int) -> LogFrame | None:
             return good
         at = data.find(MARK, at + 1)
     return None
+
+
+# --- segments by number: their files, and places in them ------------------------------------------
+
+
+def locate(segment: int, offset: int, length: int) -> int:
+    """Segment, byte offset and frame length in one integer (three times smaller than a tuple)."""
+    return segment << 64 | offset << 32 | length
+
+
+def segment_of(locator: int) -> int:
+    """The segment that a locator points into."""
+    return locator >> 64
+
+
+def span_of(locator: int) -> tuple[int, int]:
+    """(offset, length) of the frame that a locator points at."""
+    return locator >> 32 & 0xFFFFFFFF, locator & 0xFFFFFFFF
+
+
+def segment_path(directory: Path, segment: int) -> Path:
+    """The file of a segment."""
+    return directory / f"segment-{segment:08d}.log"
+
+
+def segments_in(directory: Path) -> list[int]:
+    """Numbers of the segments in a directory, oldest first."""
+    names = (path.stem.removeprefix("segment-") for path in directory.glob("segment-*.log"))
+    return sorted(int(name) for name in names if name.isdecimal())
+
+
+class SegmentEnd(NamedTuple):
+    """A segment up to some byte: what a snapshot of the index rests on."""
+
+    segment: int
+    size: int
+    crc: int
+    """CRC-32 of the bytes before `size`."""

@@ -45,8 +45,16 @@ from aiofiles.threadpool.binary import AsyncFileIO
 
 from message_queue.nodekit.files import unlink
 from message_queue.storage import files
-from message_queue.storage.framing import HEADER, frame, frame_at
-from message_queue.storage.segments import SegmentEnd, locate, segment_of, segment_path, span_of
+from message_queue.storage.framing import (
+    HEADER,
+    SegmentEnd,
+    frame,
+    frame_at,
+    locate,
+    segment_of,
+    segment_path,
+    span_of,
+)
 from message_queue.storage.space import RESERVE_BYTES, Space
 from message_queue.storage.space import Trouble as Trouble  # named here by those who write
 

@@ -30,9 +30,11 @@ from message_queue.core.messages import (
     ReleaseRecord,
     SealRecord,
     WithdrawRecord,
+    count,
     record_decoder,
+    sizes_of,
+    well_formed_run,
 )
-from message_queue.core.runs import count, sizes_of, well_formed_run
 
 _CORE: Final = b"\x00"
 _MOVED: Final = b"\x01"

@@ -35,11 +35,19 @@ from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet, joined, runs_in
 from message_queue.nodekit.files import unlink
 from message_queue.storage import files, snapshot
-from message_queue.storage.framing import HEADER, Damage, LogFrame, scan
+from message_queue.storage.framing import (
+    HEADER,
+    Damage,
+    LogFrame,
+    SegmentEnd,
+    locate,
+    scan,
+    segment_path,
+    segments_in,
+)
 from message_queue.storage.index import BLOCK_BITS, Index
 from message_queue.storage.records import Moved, UnreadableRecord, decode, replay_cost
 from message_queue.storage.records import runs_in as runs_stored
-from message_queue.storage.segments import SegmentEnd, locate, segment_path, segments_in
 from message_queue.storage.snapshot import Snapshot, SnapshotUnreadable
 
 

@@ -30,9 +30,8 @@ from message_queue.core.messages import CheckpointRecord, ClockRecord, Count, Pa
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import well_formed, well_formed_chunks
 from message_queue.storage import files
-from message_queue.storage.framing import frame, frame_at
+from message_queue.storage.framing import SegmentEnd, frame, frame_at
 from message_queue.storage.index import BLOCK, BLOCK_BITS, Block, Index
-from message_queue.storage.segments import SegmentEnd
 
 MAGIC: Final = b"MQIDX\x00\x00\x01"
 NAME: Final = "index.snapshot"

@@ -29,8 +29,8 @@ from message_queue.core.messages import (
     leader_of,
 )
 from message_queue.storage.compaction import Compactor
-from message_queue.storage.index import Location
-from message_queue.storage.index_view import PartitionIndexView
+from message_queue.storage.framing import span_of
+from message_queue.storage.index import Location, PartitionIndexView
 from message_queue.storage.log import Durable, Fsync, SegmentLog, Trouble
 from message_queue.storage.records import (
     Bodies,
@@ -42,7 +42,6 @@ from message_queue.storage.records import (
     runs_in,
 )
 from message_queue.storage.recovery import Recovered, recover
-from message_queue.storage.segments import span_of
 
 log = logging.getLogger(__name__)
 

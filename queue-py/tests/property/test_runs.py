@@ -5,10 +5,21 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from message_queue.core.messages import Ack, Append, AppendRecord, LogEntry, Put, Puts
+from message_queue.core.messages import (
+    Ack,
+    Append,
+    AppendRecord,
+    LogEntry,
+    Put,
+    Puts,
+    count,
+    last_seq,
+    one_by_one,
+    put_entry,
+    well_formed_run,
+)
 from message_queue.core.replication.state import RecordSet
 from message_queue.core.replication.validation import plausible
-from message_queue.core.runs import count, last_seq, one_by_one, put_entry, well_formed_run
 from message_queue.storage.records import Bodies, UnreadableRecord, decode, encode
 
 EPOCH = 65

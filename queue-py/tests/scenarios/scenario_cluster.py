@@ -24,6 +24,7 @@ from message_queue.core.messages import (
     WithdrawRecord,
     frame_decoder,
     leader_of,
+    one_by_one,
 )
 from message_queue.core.placement.membership import founding
 from message_queue.core.replication import (
@@ -33,7 +34,6 @@ from message_queue.core.replication import (
     ReplicationConfig,
     Replicator,
 )
-from message_queue.core.runs import one_by_one
 
 P = 0
 COPIES = 3

@@ -19,6 +19,7 @@ from message_queue.core.messages import (
     WithdrawRecord,
     frame_decoder,
     leader_of,
+    one_by_one,
 )
 from message_queue.core.replication import (
     Accepted,
@@ -32,7 +33,6 @@ from message_queue.core.replication import (
     PutDraft,
     Replicator,
 )
-from message_queue.core.runs import one_by_one
 from testkit.sim import (
     Damaged,
     Disk,

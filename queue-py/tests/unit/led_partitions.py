@@ -22,6 +22,8 @@ from message_queue.core.messages import (
     SealRecord,
     Set,
     Spans,
+    last_seq,
+    put_entry,
 )
 from message_queue.core.operations import (
     Answer,
@@ -44,7 +46,6 @@ from message_queue.core.replication import (
     RunDraft,
     SetDraft,
 )
-from message_queue.core.runs import last_seq, put_entry
 from message_queue.memory import MessageMemory
 from message_queue.metrics import Metrics
 from message_queue.partition_leader import PartitionLeader

@@ -16,9 +16,9 @@ from message_queue.core.messages import (
     Put,
     SealRecord,
     Summary,
+    put_entry,
 )
 from message_queue.core.replication import PartitionState
-from message_queue.core.runs import put_entry
 from message_queue.storage.log import Fsync
 from message_queue.storage.store import Store
 

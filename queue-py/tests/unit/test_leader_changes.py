@@ -16,7 +16,15 @@ import pytest_asyncio
 
 from message_queue import node as node_module
 from message_queue.core.delivery.message import MessageMeta, encode_meta
-from message_queue.core.messages import Ack, AppendRecord, EpochRecord, LogRecord, SealRecord
+from message_queue.core.messages import (
+    Ack,
+    AppendRecord,
+    EpochRecord,
+    LogRecord,
+    SealRecord,
+    last_seq,
+    put_entry,
+)
 from message_queue.core.operations import Answer, Consume, NewMessage, Produce
 from message_queue.core.placement.ring import partition_of
 from message_queue.core.replication import (
@@ -29,7 +37,6 @@ from message_queue.core.replication import (
     PartitionState,
     RunDraft,
 )
-from message_queue.core.runs import last_seq, put_entry
 from message_queue.node import Node
 from message_queue.partition_leader import PartitionLeader
 

@@ -24,7 +24,7 @@ from message_queue.core.placement.membership import (
 )
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import plausible_ring
-from message_queue.core.replication.membership import Quorum
+from message_queue.core.replication.step import Quorum
 
 THREE = founding(("a:1", "b:1", "c:1"), 128, 3)
 

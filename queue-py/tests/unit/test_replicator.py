@@ -32,6 +32,8 @@ from message_queue.core.messages import (
     Summary,
     Vote,
     WithdrawRecord,
+    bodies_of,
+    put_entry,
 )
 from message_queue.core.replication import (
     NEVER_MS,
@@ -45,7 +47,6 @@ from message_queue.core.replication import (
     Replicator,
     RunDraft,
 )
-from message_queue.core.runs import bodies_of, put_entry
 from message_queue.core.sequence_sets import SequenceSet
 
 P = 0

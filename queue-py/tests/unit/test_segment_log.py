@@ -13,9 +13,15 @@ from zlib import crc32
 import pytest
 
 from message_queue.storage import files
-from message_queue.storage.framing import HEADER, LogFrame, scan
+from message_queue.storage.framing import (
+    HEADER,
+    LogFrame,
+    scan,
+    segment_of,
+    segment_path,
+    segments_in,
+)
 from message_queue.storage.log import Durable, Fsync, SegmentLog, Trouble
-from message_queue.storage.segments import segment_of, segment_path, segments_in
 
 
 class Bench:

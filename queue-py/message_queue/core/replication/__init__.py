@@ -38,10 +38,11 @@ Reading on
     core/messages.py    what nodes say to each other, and what they store
     effects.py          the boundary: proposals in, `Effects` out
     state.py            what a node durably knows of a partition
+    step.py             quorums, peers, and "durable before told"
     replica.py          follower, candidate, leader, and the ways between them
     election.py         votes, and the new leader's state out of them
     leader.py           appending and committing
-    follower.py         what is accepted and answered when; copying what is missing
+    follower.py         what is accepted and answered when; catch_up.py: copying what is missing
     heartbeats.py       leases, for all partitions at once; clock.py: cluster time
     membership.py       other replicas for a partition; nodes that join and leave
     replicator.py       all partitions of a node; validation.py: what no peer may say

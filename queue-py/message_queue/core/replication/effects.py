@@ -20,23 +20,15 @@ A failed write or fsync ends the node: the core is never told that something was
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import Struct
 
-from message_queue.core.messages import AppendReply, LogRecord, Membership, PeerMessage, Spans
+from message_queue.core.messages import LogRecord, Membership, PeerMessage, Spans
 from message_queue.core.placement.membership import placement
-from message_queue.core.replication.state import PartitionState
-
-if TYPE_CHECKING:
-    from message_queue.core.replication.clock import ClusterClock
-    from message_queue.core.replication.heartbeats import Peer
-    from message_queue.core.replication.membership import ReplicaPlacement
 
 NEVER_MS: Final = 1 << 40
-WORD: Final = (1 << 64) - 1
 
 
 class ReplicationConfig(Struct, frozen=True):
@@ -190,126 +182,3 @@ class Effects(Struct):
     ring: Membership | None = None
     forget: list[tuple[int, Spans]] = []
     notes: list[Note] = []
-
-
-# --- inside ---------------------------------------------------------------------------------------
-
-
-class DeferredReply(Struct, frozen=True):
-    """A message that speaks of something that may not be durable yet."""
-
-    to: int
-    message: PeerMessage
-
-
-class OwnWrite(Struct, frozen=True):
-    """This node's own vote (``upto`` -1), seal (0) or records up to ``upto`` count when they are
-    durable."""
-
-    partition: int
-    epoch: int
-    upto: int
-
-
-class Step:
-    """The step under way: its time, its effects so far, and what every part of the core looks at.
-
-    Here alone is decided what is "durable before told". Everything handed to ``persist`` in a step
-    belongs to that step's batch; ``later`` keeps something back until the newest batch, and with it
-    all that it may speak of, is durable.
-    """
-
-    def __init__(
-        self,
-        config: ReplicationConfig,
-        placement: ReplicaPlacement,
-        peers: dict[int, Peer],
-        clock: ClusterClock,
-        now_ms: int,
-    ) -> None:
-        self.config = config
-        self.me = config.node
-        self.placement = placement
-        self.peers = peers
-        self.clock = clock
-        self.born_ms = now_ms
-        self.now_ms = now_ms
-        self.fx = Effects()
-        self.batch = 0
-        self.durable = 0
-        self.beat = 0
-        """Rounds of heartbeats sent."""
-        self.leaving = False
-        """This node hands over all that it leads, and stands for nothing."""
-        self._waiting: deque[tuple[int, DeferredReply | OwnWrite]] = deque()
-        """Each with the batch that it waits for."""
-        self._chance = config.seed & WORD
-
-    def begin(self) -> Effects:
-        """A new step."""
-        self.fx = Effects()
-        return self.fx
-
-    def persist(self, record: LogRecord, state: PartitionState | None = None) -> None:
-        """Hands a record to the log, and applies it to the state that replaying it would change."""
-        fx = self.fx
-        if not fx.batch:
-            self.batch += 1
-            fx.batch = self.batch
-        fx.persist.append(record)
-        if state is not None:
-            gone = state.apply(record)
-            if gone:
-                fx.forget.append((state.partition, gone))
-
-    def send(self, to: int, message: PeerMessage) -> None:
-        self.fx.send.append((to, message))
-
-    def later(self, item: DeferredReply | OwnWrite) -> None:
-        """To be done when all that was persisted so far is durable."""
-        self._waiting.append((self.batch, item))
-
-    @property
-    def due(self) -> bool:
-        """Something waits for nothing any more."""
-        return bool(self._waiting) and self._waiting[0][0] <= self.durable
-
-    def ready(self, batch: int) -> list[DeferredReply | OwnWrite]:
-        """What may be done now that ``batch`` is durable (0: what waits for nothing). Replies about
-        how far a partition is stored are thinned out to the last one each."""
-        self.durable = max(self.durable, batch)
-        items: list[DeferredReply | OwnWrite] = []
-        stored: dict[tuple[int, int], int] = {}
-        waiting = self._waiting
-        while waiting and waiting[0][0] <= self.durable:
-            item = waiting.popleft()[1]
-            if isinstance(item, DeferredReply) and isinstance(item.message, AppendReply):
-                at = stored.setdefault((item.to, item.message.partition), len(items))
-                if at < len(items):
-                    items[at] = item
-                    continue
-            items.append(item)
-        return items
-
-    def note(self, name: str, partition: int, epoch: int, detail: str = "") -> None:
-        self.fx.notes.append(Note(name, partition, epoch, detail))
-
-    def heard(self, node: int, within_ms: int) -> bool:
-        """Whether anything came from that peer lately."""
-        peer = self.peers.get(node)
-        return peer is not None and peer.alive(self.now_ms, within_ms)
-
-    def is_up(self, node: int) -> bool:
-        return self.heard(node, self.config.lease_ms)
-
-    def word(self) -> int:
-        """64 bits of chance: splitmix64 (Steele, Lea, Flood 2014), seeded by the configuration."""
-        self._chance = (self._chance + 0x9E3779B97F4A7C15) & WORD
-        z = self._chance
-        z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & WORD
-        z = ((z ^ (z >> 27)) * 0x94D049BB133111EB) & WORD
-        return z ^ (z >> 31)
-
-    def below(self, limit: int) -> int:
-        """By chance, 0..limit-1, evenly enough."""
-        return self.word() % limit

@@ -34,10 +34,9 @@ from message_queue.core.messages import (
     Summary,
     Vote,
 )
-from message_queue.core.replication.effects import OwnWrite, Step
-from message_queue.core.replication.follower import Fetch
-from message_queue.core.replication.membership import Quorum
+from message_queue.core.replication.catch_up import Fetch
 from message_queue.core.replication.state import PartitionState, RecordSet, merged
+from message_queue.core.replication.step import OwnWrite, Quorum, Step
 from message_queue.core.sequence_sets import SequenceSet
 
 VOTE_TIMEOUTS = 3

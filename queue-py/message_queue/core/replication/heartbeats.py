@@ -8,8 +8,6 @@ it hands nothing out and takes nothing in: its successor cannot exist before tha
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from message_queue.core.messages import (
     EpochRecord,
     Heartbeat,
@@ -18,59 +16,11 @@ from message_queue.core.messages import (
     RingUpdate,
     leader_of,
 )
+from message_queue.core.replication.replica import Replica
+from message_queue.core.replication.step import Peer, Step
 
-if TYPE_CHECKING:
-    from message_queue.core.replication.effects import Step
-    from message_queue.core.replication.replica import Replica
-
-BEATS_KEPT = 64
 RING_EVERY = 5
 """Beats. A peer that does not know this node can't ask for the ring, and is not heard."""
-
-
-class Peer:
-    """Another node, as this one sees it."""
-
-    def __init__(self) -> None:
-        self.incarnation = 0
-        """Its present life; messages of an earlier one are void."""
-        self.beat = 0
-        """Its latest heartbeat."""
-        self.full_ms = 0
-        """Its cluster time, had it never stood still; as it said last."""
-        self.heard_ms: int | None = None
-        self.alive_since_ms = 0
-        self.hears_me = False
-        """Its last heartbeat named this life of this node: it was sent after this node's start."""
-        self.ring = 0
-        """The version of its ring, as its last heartbeat said."""
-        self.outlived = False
-        """It knows a later life of this node, and does not listen to this one."""
-        self.beats: dict[int, tuple[int, tuple[tuple[int, int], ...]]] = {}
-        """Own heartbeats on their way to it: when sent, and for which (partition, epoch)."""
-
-    def alive(self, now_ms: int, within_ms: int) -> bool:
-        return self.heard_ms is not None and now_ms - self.heard_ms <= within_ms
-
-    def hear(self, now_ms: int, gap_ms: int) -> None:
-        """Anything came from it."""
-        if self.heard_ms is None or now_ms - self.heard_ms > gap_ms:
-            self.alive_since_ms = now_ms
-        self.heard_ms = now_ms
-
-    def reborn(self, incarnation: int) -> None:
-        """It restarted: what it said before says nothing about now."""
-        self.incarnation = incarnation
-        self.beat = 0
-        self.hears_me = False
-        self.ring = 0
-        self.heard_ms = None
-
-    def sent(self, beat: int, named: tuple[tuple[int, int], ...], now_ms: int) -> None:
-        """A heartbeat that names these (partition, epoch) was sent."""
-        self.beats[beat] = (now_ms, named)
-        if len(self.beats) > BEATS_KEPT:
-            del self.beats[next(iter(self.beats))]
 
 
 class Heartbeats:

@@ -31,21 +31,20 @@ from message_queue.core.messages import (
     LogEntry,
     Seal,
     Set,
+    last_seq,
+    put_entry,
 )
 from message_queue.core.replication.effects import (
     AckDraft,
     Committed,
     Draft,
     Gained,
-    OwnWrite,
     PutDraft,
     RunDraft,
     SetDraft,
-    Step,
 )
-from message_queue.core.replication.membership import Quorum
 from message_queue.core.replication.state import PartitionState
-from message_queue.core.runs import last_seq, put_entry
+from message_queue.core.replication.step import OwnWrite, Quorum, Step
 
 IN_FLIGHT_MAX = 16_384
 """Records sent to a replica and not yet acknowledged by it; beyond that it has to catch up first.

@@ -19,12 +19,10 @@ next leader is elected by whomever the latest seal names, and begins again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
 
 from message_queue.core.messages import (
     RING_PARTITION,
@@ -39,7 +37,6 @@ from message_queue.core.messages import (
 from message_queue.core.placement.membership import (
     Declined,
     admit,
-    before,
     changing,
     departed,
     dismiss,
@@ -47,20 +44,11 @@ from message_queue.core.placement.membership import (
     named,
     nodes,
 )
-from message_queue.core.replication.effects import (
-    Effects,
-    NotLeader,
-    ReplicationConfig,
-    SetDraft,
-    Step,
-)
-from message_queue.core.replication.heartbeats import Peer
-from message_queue.core.replication.state import PartitionState
+from message_queue.core.replication.effects import Effects, NotLeader, SetDraft
+from message_queue.core.replication.leader import Leadership
+from message_queue.core.replication.replica import Replica
+from message_queue.core.replication.step import Peer, Step
 from message_queue.core.replication.validation import plausible_ring
-
-if TYPE_CHECKING:
-    from message_queue.core.replication.leader import Leadership
-    from message_queue.core.replication.replica import Replica
 
 LEARNING_AT_ONCE = 4
 """Partitions of one leader that are copied at the same time."""
@@ -71,142 +59,6 @@ TRANSFERS_AT_ONCE = 8
 RING_KEY = "ring"
 _decoder = msgspec.msgpack.Decoder(Membership)
 _encoder = msgspec.msgpack.Encoder()
-
-
-class Quorum(Struct, frozen=True):
-    """``replicas`` decide; together with ``before``, while those hand over.
-
-    A seal names the replicas. One that hands over from others names those too: then a majority of
-    *both* is needed, to elect, to renew and to commit, until the seal itself is known to be on both
-    majorities (``LeaveJoint``). Why two leaders can't be: whoever knows only the old set needs a
-    majority of it, meets one that has the new seal, and learns that the new set must agree (joint
-    consensus, Ongaro and Ousterhout 2014, §6, with seals for log entries; the sealing of the old
-    set is that of Stoppable Paxos, Lamport et al. 2008). The new set therefore decides alone from
-    then on.
-    """
-
-    replicas: tuple[int, ...]
-    before: tuple[int, ...] = ()
-
-    @property
-    def groups(self) -> tuple[tuple[int, ...], ...]:
-        """Each must agree by majority."""
-        return (self.replicas, self.before) if self.before else (self.replicas,)
-
-    @property
-    def nodes(self) -> tuple[int, ...]:
-        """All of them, the replicas first."""
-        return self.replicas + tuple(node for node in self.before if node not in self.replicas)
-
-    def others(self, me: int) -> tuple[int, ...]:
-        """All but one."""
-        return tuple(node for node in self.nodes if node != me)
-
-    def enough(self, agreed: Collection[int]) -> bool:
-        """A majority of each group is among them."""
-        return all(sum(n in agreed for n in g) > len(g) // 2 for g in self.groups)
-
-    def everybody(self, agreed: Collection[int]) -> bool:
-        return all(node in agreed for node in self.nodes)
-
-    def hopeless(self, refused: Collection[int]) -> bool:
-        """Some group can't reach a majority without these."""
-        return any(len(g) - sum(n in refused for n in g) <= len(g) // 2 for g in self.groups)
-
-    def reached(self, marks: Mapping[int, int]) -> int:
-        """The highest mark that a majority of each group has reached."""
-        if not self.before:
-            found = sorted([marks[n] for n in self.replicas], reverse=True)
-            return found[len(found) // 2]
-        return min(sorted((marks[n] for n in g), reverse=True)[len(g) // 2] for g in self.groups)
-
-    @property
-    def witnesses(self) -> int:
-        """So many of the replicas that one of them took part in every election so far."""
-        return len(self.replicas) - len(self.replicas) // 2
-
-
-class ReplicaPlacement:
-    """The ring in force, and where it wants each partition."""
-
-    def __init__(self, config: ReplicationConfig) -> None:
-        self._config = config
-        self.ring: Membership
-        """The latest that is known to be committed."""
-        self.preference: dict[int, tuple[int, ...]]
-        """Its replicas for each partition, best leader first."""
-        self.moved: frozenset[int]
-        """Partitions that the change under way takes to other replicas."""
-        self.in_place: dict[int, int] = {}
-        """Partition -> the version of the ring for which its leader said that it is in place."""
-        first = config.membership or Membership(
-            1, config.nodes, 1, 3, tuple((n, Member("")) for n in range(config.nodes)),
-            next_position=config.nodes,
-        )  # fmt: skip
-        self._founders = self._placed(first)
-        founders = {p: member for p, member in nodes(first).items() if p < first.founders}
-        if first.version > 1 and founders:
-            known = next(iter(founders.values()))
-            every = tuple((p, founders.get(p, known)) for p in range(first.founders))
-            self._founders = self._placed(replace(first, members=every))
-        self.adopt(first)
-
-    def _placed(self, ring: Membership) -> dict[int, tuple[int, ...]]:
-        config = self._config
-        return dict(enumerate(config.preference)) if config.preference else config.place(ring)
-
-    def adopt(self, ring: Membership) -> None:
-        """Another ring is in force: it says where partitions shall go."""
-        self.ring = ring
-        self.preference = self._placed(ring)
-        self.moved = frozenset()
-        if changing(ring):
-            old = self._placed(before(ring))
-            self.moved = frozenset(p for p, n in self.preference.items() if set(n) != set(old[p]))
-
-    def viable(self, ring: Membership, up: Collection[int]) -> bool:
-        """With that ring, each partition would have a majority that is up."""
-        placed = self._placed(ring).values()
-        return all(sum(node in up for node in r) > len(r) // 2 for r in placed)
-
-    def version(self, state: PartitionState) -> int:
-        """The version under which this node stands for a partition and seals it: the latest that it
-        knows, or has voted under. Who told it of that one may have lost it with its disk before
-        telling anybody what is in it; only a leader of the ring's partition can find it again, and
-        replicas accept no version below their own."""
-        return max(self.ring.version, state.ring)
-
-    def quorum(self, state: PartitionState) -> Quorum:
-        """Who decides about a partition, as this node knows from its seal."""
-        if not state.sealed:
-            return Quorum(self.preference[state.partition])
-        return self.named(state.partition, state.replicas, state.before)
-
-    def named(
-        self, partition: int, replicas: tuple[int, ...], before: tuple[int, ...] = ()
-    ) -> Quorum:
-        """Who decides if a seal names these. If it names nobody, it is the founders' own."""
-        if not replicas:
-            return Quorum(self._founders[partition])
-        return Quorum(self.ranked(partition, replicas), before)
-
-    def ranked(self, partition: int, replicas: tuple[int, ...]) -> tuple[int, ...]:
-        """Replicas in the ring's order: best leader first, those that it does not want last."""
-        wanted = self.preference[partition]
-        if replicas == wanted:
-            return replicas
-        rank = {node: i for i, node in enumerate(wanted)}
-        return tuple(sorted(replicas, key=lambda node: (rank.get(node, len(rank)), node)))
-
-    def rank(self, state: PartitionState, node: int) -> int:
-        """A node's place among the replicas; beyond the last if it is none."""
-        replicas = self.quorum(state).replicas
-        return replicas.index(node) if node in replicas else len(replicas)
-
-    def progress(self) -> tuple[int, int]:
-        """How many partitions the change under way has moved, and how many it has to."""
-        version = self.ring.version
-        return sum(self.in_place.get(p) == version for p in self.moved), len(self.moved)
 
 
 class Rebalancing:

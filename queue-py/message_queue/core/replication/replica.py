@@ -26,11 +26,12 @@ from message_queue.core.messages import (
     WithdrawRecord,
     leader_of,
 )
-from message_queue.core.replication.effects import Lost, OwnWrite, Step
+from message_queue.core.replication.catch_up import CatchUp
+from message_queue.core.replication.effects import Lost
 from message_queue.core.replication.election import Election, Phase
-from message_queue.core.replication.follower import CatchUp, settle
 from message_queue.core.replication.leader import Leadership
 from message_queue.core.replication.state import PartitionState
+from message_queue.core.replication.step import DeferredReply, OwnWrite, Step
 
 STAGGER_MS = 40
 """Better leaders stand for election this much earlier than the next."""
@@ -222,7 +223,20 @@ class Replica:
             self._proceed()
         elif self.catch_up is not None:
             self.catch_up.on_copies(sender, message)
-            settle(self)
+            self.install_seal()
+
+    def install_seal(self) -> None:
+        """Installs a seal whose last piece may have come."""
+        catch_up = self.catch_up
+        if catch_up is not None and catch_up.finish():
+            self.catch_up = None
+            self.step.note("sealed", self.partition, catch_up.epoch)
+            self.reply_stored(leader_of(catch_up.epoch), gap=False)
+
+    def reply_stored(self, to: int, *, gap: bool) -> None:
+        state = self.state
+        upto = state.records.context.contiguous(state.sealed)
+        self.step.later(DeferredReply(to, AppendReply(state.partition, state.sealed, upto, gap)))
 
     def on_append_reply(self, sender: int, message: AppendReply) -> None:
         if self.leadership is not None and self.leadership.epoch == message.epoch:

@@ -45,27 +45,30 @@ from message_queue.core.replication import follower
 from message_queue.core.replication.clock import JUMP_MS, ClusterClock
 from message_queue.core.replication.effects import (
     Accepted,
-    DeferredReply,
     Draft,
     Effects,
     NotLeader,
-    OwnWrite,
     Read,
     ReplicationConfig,
-    Step,
 )
-from message_queue.core.replication.heartbeats import Heartbeats, Peer
+from message_queue.core.replication.heartbeats import Heartbeats
 from message_queue.core.replication.membership import (
     Changed,
     ChangeOutcome,
     Join,
     Leave,
     Rebalancing,
-    ReplicaPlacement,
     RingChanges,
 )
 from message_queue.core.replication.replica import Replica
 from message_queue.core.replication.state import PartitionState
+from message_queue.core.replication.step import (
+    DeferredReply,
+    OwnWrite,
+    Peer,
+    ReplicaPlacement,
+    Step,
+)
 from message_queue.core.replication.validation import plausible
 
 CLOCK_RECORD_MS = 1_000

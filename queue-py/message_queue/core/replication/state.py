@@ -36,8 +36,8 @@ from message_queue.core.messages import (
     Spans,
     Summary,
     WithdrawRecord,
+    last_seq,
 )
-from message_queue.core.runs import last_seq
 from message_queue.core.sequence_sets import Intervals, SequenceSet, joined
 
 

@@ -34,10 +34,11 @@ from message_queue.core.messages import (
     Summary,
     TransferLeadership,
     Vote,
+    count,
     leader_of,
+    well_formed_run,
 )
 from message_queue.core.placement.membership import MAX_MEMBERS
-from message_queue.core.runs import count, well_formed_run
 from message_queue.core.sequence_sets import CHUNK, Intervals, mask, well_formed, well_formed_chunks
 
 
