@@ -62,11 +62,10 @@ async def run(mains: list[Path], root: Path, seconds: float, rounds: int) -> Non
     clusters: list[tuple[str, Ours]] = []
     try:
         for number, main in enumerate(mains):
-            systems.MAIN = main
             for http in (False, True):
                 place = root / f"{number}{http}"
                 place.mkdir()
-                ours = Ours(place, http=http, port=18400 + 20 * number + 10 * http)
+                ours = Ours(place, http=http, port=18400 + 20 * number + 10 * http, main=main)
                 clusters.append((f"{number} {ours.name}", ours))
                 await ours.start()
         for _ in range(rounds):

@@ -56,10 +56,10 @@ class Table:
     def print(self) -> None:
         """With `ours ÷ theirs` in brackets."""
         systems = list(dict.fromkeys(name for row in self.rows.values() for name in row))
-        print(f"{'':<38}" + "".join(f"{name:>22}" for name in systems))
+        print(f"{'':<54}" + "".join(f"{name:>22}" for name in systems))
         for row, cells in self.rows.items():
             medians = {name: statistics.median(values) for name, values in cells.items()}
-            line = f"{row:<38}"
+            line = f"{row:<54}"
             for name in systems:
                 if name not in medians:
                     line += f"{'–':>22}"
@@ -137,17 +137,19 @@ class Bench:
         before = cpu_s(system.pids())
         rate, latencies = await closed_loop(work, sessions, self.args.seconds)
         used = (cpu_s(system.pids()) - before) / max(1, len(latencies) * batch) * 1e6
-        of = f"{size} B, {clients} clients" + (f", batches of {batch}" if batch > 1 else "")
+        of = f"{size} B, {clients} client{'s' * (clients > 1)}" + (
+            f", batches of {batch}" if batch > 1 else ""
+        )
         if clients == 1:
             self.table.add(f"produce p50 ms, {size} B, 1 client", system.name, median(latencies))
         else:
             self.table.add(f"produce/s, {of}", system.name, rate)
-            self.table.add(f"  CPU us a message, {of}", system.name, used)
+        self.table.add(f"  CPU us a message, {of}", system.name, used)
         for session in sessions:
             session.close()
 
     async def consume(self) -> None:
-        await self.each(lambda system: self._consume(system, 32, 1, 8_000))
+        await self.each(lambda system: self._consume(system, 32, 1, 40_000))
         await self.each(lambda system: self._consume(system, 4, BATCH, 200_000))
 
     async def _consume(self, system: System, clients: int, batch: int, depth: int) -> None:
@@ -312,6 +314,11 @@ async def run(args: argparse.Namespace, root: Path) -> None:
     systems: list[System] = [Ours(_made(root / "ours"))]
     if args.http:
         systems.append(Ours(_made(root / "http"), http=True, port=18440))
+    if args.tree:
+        systems.append(
+            Ours(_made(root / "other"), port=18460, main=args.tree.resolve() / "main.py")
+        )
+        systems[-1].name = "other tree"
     wanted = args.peers.split(",") if args.peers is not None else None
     for peer in PEERS:
         if wanted is not None and peer.name.split()[0].lower() not in wanted:
@@ -353,6 +360,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="one round of half a second")
     parser.add_argument("--deep", action="store_true", help="depth: 10^6 too (ours)")
     parser.add_argument("--http", action="store_true", help="ours over HTTP/1.1 too")
+    parser.add_argument("--tree", type=Path, help="queue-py of another checkout, as a column")
     args = parser.parse_args()
     if args.quick:
         args.seconds, args.rounds = 0.5, 1

@@ -195,9 +195,10 @@ class Ours(System):
 
     def __init__(
         self, root: Path, *, nodes: int = 3, http: bool = False, forwarded: bool = False,
-        port: int = 18400,
+        port: int = 18400, main: Path = MAIN,
     ) -> None:  # fmt: skip
         super().__init__(root)
+        self.main = main
         self.http = http
         self.forwarded = forwarded
         self.addresses = [f"127.0.0.1:{port + n}" for n in range(nodes)]
@@ -213,7 +214,7 @@ class Ours(System):
 
     async def _start(self, settled: bool) -> None:
         for n, address in enumerate(self.addresses):
-            self.run([sys.executable, str(MAIN), f"--id=node{n}", f"--addr={address}",
+            self.run([sys.executable, str(self.main), f"--id=node{n}", f"--addr={address}",
                       f"--peers={','.join(self.addresses)}", f"--dataDir={self.root}/data{n}"],
                      f"node{n}.log", compiled(self.root))  # fmt: skip
         for address, process in zip(self.addresses, self.processes, strict=True):

@@ -17,17 +17,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from typing import Any, Protocol
 
 import msgspec
 
+from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import Entry, State, Verdict
 from message_queue.core.ids import message_id
-from message_queue.core.operations import Answer, NewMessage, Produce, Redrive, refusal
-
-if TYPE_CHECKING:
-    from message_queue.partition_leader import PartitionLeader
+from message_queue.core.operations import Answer, NewMessage, Operation, Produce, Redrive, refusal
+from message_queue.metrics import Metrics
+from message_queue.reading import Reader
 
 log = logging.getLogger(__name__)
 
@@ -81,12 +81,34 @@ _redriving = msgspec.msgpack.Decoder(Redriving)
 _msgpack = msgspec.msgpack.Encoder()
 
 
+class MovingLeader(Protocol):
+    """What a `Mover` asks of its `PartitionLeader`,"""
+
+    partition: int
+    ended: bool
+    machine: PartitionMachine
+    reader: Reader
+    metrics: Metrics
+
+    def after(self) -> None: ...
+    async def keep_note(self, key: str, value: bytes) -> bool: ...
+
+
+class MovingNode(Protocol):
+    """and of `Node`."""
+
+    def cluster_ms(self) -> int: ...
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None: ...
+    async def ask(self, operation: Operation) -> Answer: ...
+
+
 class Mover:
     """One for each `PartitionLeader`, and as long: what it has not done is done by the next
     leader's."""
 
-    def __init__(self, leader: PartitionLeader) -> None:
+    def __init__(self, leader: MovingLeader, node: MovingNode) -> None:
         self._leader = leader
+        self._node = node
         self._exhausted: dict[str, deque[Entry]] = {}
         """By queue; a task for each, which ends when there is nothing left."""
         self.redriving: set[str] = set()
@@ -100,7 +122,7 @@ class Mover:
             waiting = self._exhausted.get(entry.queue)
             if waiting is None:
                 waiting = self._exhausted[entry.queue] = deque()
-                self._leader.node.spawn(self._bury_all(entry.queue, waiting))
+                self._node.spawn(self._bury_all(entry.queue, waiting))
             waiting.append(entry)
 
     async def _bury_all(self, queue: str, waiting: deque[Entry]) -> None:
@@ -125,7 +147,7 @@ class Mover:
             target = queues.settings(queue).dead_letter
             if target is None:
                 # They have no place to go to (any more): they are delivered on.
-                now_ms = leader.node.cluster_ms()
+                now_ms = self._node.cluster_ms()
                 for entry in left:
                     queues.unsettle(entry.dot, now_ms)
                     queues.nack(entry.dot, None, 0, now_ms)  # its lease was over
@@ -161,7 +183,7 @@ class Mover:
                     body, entry.headers, dedupe_id=f"dead/{source_id}", origin=past, moved=True
                 )
             )
-        answer = await leader.node.ask(Produce(target, tuple(letters), batch=True))
+        answer = await self._node.ask(Produce(target, tuple(letters), batch=True))
         if answer.status not in _STORED:
             log.warning("%d dead letters not stored at %s yet: %d", len(letters), target,
                         answer.status)  # fmt: skip
@@ -183,7 +205,7 @@ class Mover:
             return refusal(503, "No quorum", 1, definite=False)
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         progress = _Progress()
-        leader.node.spawn(self._redrive(op.queue, task, progress, done))
+        self._node.spawn(self._redrive(op.queue, task, progress, done))
         await asyncio.wait({done}, timeout=_ANSWER_WITHIN_S)
         word = "redriven" if done.done() and not leader.ended else "redriving"
         left = leader.machine.queues.length(op.queue)
@@ -203,7 +225,7 @@ class Mover:
                     queue = key.removeprefix(REDRIVE_NOTE)
                     task = _redriving.decode(value)
                     self.redriving.add(queue)
-                    self._leader.node.spawn(self._redrive(queue, task, _Progress(), None))
+                    self._node.spawn(self._redrive(queue, task, _Progress(), None))
             except msgspec.MsgspecError as e:
                 log.error("partition %d: unreadable %s: %s", self._leader.partition, key, e)
 
@@ -285,7 +307,7 @@ class Mover:
         stored = False
         try:
             messages = tuple(message for _, message in taken)
-            answer = await leader.node.ask(Produce(source, messages, batch=True))
+            answer = await self._node.ask(Produce(source, messages, batch=True))
             stored = answer.status in _STORED
             progress.refused = 0 if stored else answer.status
         finally:
@@ -295,7 +317,7 @@ class Mover:
                     progress.moved += len(taken)
                 else:
                     for entry, _ in taken:
-                        queues.unsettle(entry.dot, leader.node.cluster_ms())
+                        queues.unsettle(entry.dot, self._node.cluster_ms())
                 leader.after()
         return stored
 

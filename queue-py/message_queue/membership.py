@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
+from collections.abc import Coroutine
 from pathlib import Path
-from typing import TYPE_CHECKING, assert_never
+from typing import Any, Protocol, assert_never
 
 import msgspec
 
 from message_queue.admission import JoinRequest, Place, asking, keep_ring, place_from
 from message_queue.clocks import monotonic_ms
+from message_queue.config import Config
 from message_queue.core.messages import MAX_NODES, Member, Membership
 from message_queue.core.operations import (
     Answer,
     ChangeRing,
+    Operation,
     certain_refusal,
     refusal,
     unknown_outcome,
@@ -27,12 +30,18 @@ from message_queue.core.placement.membership import (
     named,
     nodes,
 )
-from message_queue.core.replication import Changed, Join, Leave, Note, NotLeader
+from message_queue.core.replication import (
+    Changed,
+    Effects,
+    Join,
+    Leave,
+    Note,
+    NotLeader,
+    Replicator,
+)
 from message_queue.nodekit.addresses import read_address
-
-if TYPE_CHECKING:
-    from message_queue.node import Node
-    from message_queue.transport.links import Hello
+from message_queue.nodekit.events import EventHub
+from message_queue.transport.links import Hello, Links
 
 log = logging.getLogger(__name__)
 
@@ -47,10 +56,27 @@ LAST_WORD_S = 1.0
 _json = msgspec.json.Encoder()
 
 
+class MemberNode(Protocol):
+    """What its membership asks of `Node`."""
+
+    config: Config
+    events: EventHub
+    replicator: Replicator
+    links: Links[Any]
+    ids: dict[int, str]
+    addresses: dict[int, str]
+
+    def apply(self, fx: Effects) -> None: ...
+    def wake(self) -> None: ...
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None: ...
+    async def changes(self, timeout_s: float) -> None: ...
+    async def ask(self, operation: Operation) -> Answer: ...
+
+
 class ClusterMembership:
     """One per node. `ring` is what the replication core knows to be committed."""
 
-    def __init__(self, node: Node, place: Place, data_dir: Path) -> None:
+    def __init__(self, node: MemberNode, place: Place, data_dir: Path) -> None:
         self._node = node
         self._place = place
         self._data_dir = data_dir
@@ -318,7 +344,7 @@ class ClusterMembership:
             if member.addr == addr and member.id == asked.id:
                 # Its disk is lost. It may be needed for the very quorum that would be asked.
                 return Place(position, self._place.cluster, self.ring)
-        answer = await self._node.router.ask(ChangeRing(True, addr, asked.id))
+        answer = await self._node.ask(ChangeRing(True, addr, asked.id))
         if answer.status not in (200, 202):
             return answer
         if not await self.heard_of(answer, IN_FORCE_WITHIN_S):

@@ -7,17 +7,20 @@ clients ─▶ leaders ──▶ drafts ───┘     2 links.send       (in 
 ```
 
 Each partition that this node leads has a `PartitionLeader`. What clients ask gathers there while
-the batches
-before it are on their way, and leaves together, without a timer (`proposing`, `batching`).
+earlier batches are on their way, and leaves together, without a timer.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Sequence
+import math
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
+
+import msgspec
 
 from message_queue.admission import Place
 from message_queue.clocks import monotonic_ms, wall_ms
@@ -27,15 +30,21 @@ from message_queue.core.ids import unpack_dot
 from message_queue.core.messages import RING_PARTITION, PeerMessage, Spans
 from message_queue.core.operations import (
     Answer,
+    Cancel,
+    ChangeRing,
     Forward,
     Forwarded,
     ForwardEnded,
+    ListQueues,
     NodeMessage,
+    OnReply,
     Operation,
 )
 from message_queue.core.placement.membership import nodes
+from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import (
     NEVER_MS,
+    Accepted,
     Effects,
     Gained,
     Lost,
@@ -53,10 +62,9 @@ from message_queue.nodekit.data_dir import DataDir
 from message_queue.nodekit.events import EventHub
 from message_queue.nodekit.lecture import Lecture
 from message_queue.notes import Notes
-from message_queue.partition_leader import PartitionLeader
-from message_queue.proposing import Proposer
+from message_queue.partition_leader import PartitionLeader, reply_when_done
 from message_queue.reading import read_page
-from message_queue.routing import Router, target_of
+from message_queue.routing import Router
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.log import Fsync, Trouble
 from message_queue.storage.store import Store
@@ -78,6 +86,9 @@ RESTLESS_MS = 2_000
 WATCH_MS = 200
 CALM_WATCH_MS = 1_000
 FOUNDING_MS = 3_000
+BATCH_BYTES = 4 << 20
+BATCHES_UNDER_WAY = 2
+"""Of a partition: while one is on the disks, the next is taken in."""
 
 
 class Node:
@@ -92,6 +103,8 @@ class Node:
         data_dir: DataDir[Identity],
     ) -> None:
         self.config = config
+        self.position = config.position
+        self._loop = asyncio.get_running_loop()
         self.metrics = metrics
         self.events = events
         self.incarnation = data_dir.next_incarnation(wall_ms())
@@ -114,7 +127,9 @@ class Node:
         self.store: Store
         self.replicator: Replicator
         self.links: Links[AnyMessage]
-        self._proposer = Proposer(self)
+        self._proposing: list[PartitionLeader] = []
+        self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
+        """Partition -> loop time, as of the last look."""
         self._time_matters = asyncio.Event()
         self._timed: set[PartitionLeader] = set()
         """Leaders in which something waits for a moment: an idle node looks at none."""
@@ -124,10 +139,10 @@ class Node:
             config.position,
             lambda position: self.ids.get(position, f"node {position}"),
             lambda: self.links.connected,
-            self.router.known_queues,
+            lambda p: self.leaders[p].names() if p in self.leaders else self.router.passed(p),
         )
         self._tasks: set[asyncio.Task[None]] = set()
-        self._serving = Serving(self.send, self.router.here, self.router.begin_here, target_of)
+        self._serving = Serving(self.send, self.begin)
         self.memory = MessageMemory(config.memory_bytes)
         self._stirred = True
         """Something was stored since the memory was looked at."""
@@ -206,6 +221,7 @@ class Node:
     async def stop(self) -> None:
         """Hand every partition over, flush, close. Within 3 s."""
         self.stopping = True
+        self.router.refuse_waiting()
         self.wake()
         self._leases_due.clear()
         self._pass_leases_on(monotonic_ms())
@@ -219,10 +235,45 @@ class Node:
             self._ticker.cancel()
         for task in self._tasks:
             task.cancel()
-        self._serving.stop()
         for leader in list(self.leaders.values()):
             leader.end(clean=False)
         await self.store.close()
+
+    # ── operations, of own clients and of peers' ────────────────────────────────────────────────
+
+    def leader(self, partition: int) -> int | None:
+        """Its position, as known here."""
+        return self.position if partition in self.leaders else self.replicator.leader(partition)
+
+    def serving(self, partition: int) -> PartitionLeader | None:
+        """The partition's leader, if it is here and may act now."""
+        if self.stopping or not self.may_serve(partition):
+            return None
+        return self.leaders.get(partition)
+
+    def begin(self, partition: int, op: Operation, done: OnReply) -> Cancel | None:
+        """Do it here, or reply that this node is not the leader."""
+        leader = self.serving(partition)
+        if leader is not None:
+            return leader.begin(op, done)
+        if isinstance(op, ListQueues):
+            done(Answer(200, msgspec.json.encode(list(self.queues_here()))))
+        elif isinstance(op, ChangeRing) and not self.stopping:
+            self.spawn(reply_when_done(partial(self.membership.change, op), done))
+        else:
+            done(None)
+        return None
+
+    def queues_here(self) -> Iterator[dict[str, Any]]:
+        """The figures of those that this node leads."""
+        for leader in list(self.leaders.values()):
+            yield from map(leader.figures, leader.names())
+
+    def refuses_all(self) -> str | None:
+        """Why nothing is done here any more, if so."""
+        if self.stopping:
+            return "Node is stopping"
+        return "Node has left the cluster" if self.membership.departed else None
 
     # ── the core's effects ──────────────────────────────────────────────────────────────────────
 
@@ -300,7 +351,7 @@ class Node:
                 await self.store.flushed()
                 flushed = True
                 part = index_view.part(*chunk)
-            if state.sealed != epoch or not self.owns(partition):
+            if state.sealed != epoch or not self.leads(partition):
                 return
             missing += runs_in(*unpack_dot(part.base), part.missing)
             unreadable += machine.restore_part(part, self.cluster_ms())
@@ -308,7 +359,7 @@ class Node:
             log.error("partition %d: bodies are not on this disk: %s", partition, missing[:9])
             self.report_damage(partition, joined(missing))
             return
-        if state.sealed != epoch or not self.owns(partition):
+        if state.sealed != epoch or not self.leads(partition):
             return  # lost before it began, and nothing was there to look at on the way
         machine.restore_leases(gained.leases, self.cluster_ms())
         for sentence in unreadable:
@@ -321,7 +372,7 @@ class Node:
         leader.after()
         self.wake()
 
-    def owns(self, partition: int) -> bool:
+    def leads(self, partition: int) -> bool:
         """This node is the leader as far as it knows."""
         return self.replicator.leader(partition) == self.config.position
 
@@ -333,7 +384,7 @@ class Node:
             return  # the peer asks again
         self.apply(self.replicator.bodies_read(read, found, lost, monotonic_ms()))
 
-    # ── what leaders ask (see partition_leader.NodeServices) ──────────────────────────────────────
+    # ── what leaders ask (see partition_leader.LeadingNode) ───────────────────────────────────────
 
     def cluster_ms(self) -> int:
         """Cluster time."""
@@ -356,8 +407,47 @@ class Node:
         return serves
 
     def flush_soon(self, leader: PartitionLeader) -> None:
-        """Propose what it has gathered, when it is its turn."""
-        self._proposer.flush_soon(leader)
+        """Propose at the end of a turn of the loop, unless enough batches are under way."""
+        if len(leader.batches) < BATCHES_UNDER_WAY and not leader.flushing:
+            leader.flushing = True
+            self._line_up(leader)
+
+    def _line_up(self, leader: PartitionLeader) -> None:
+        if not self._proposing:
+            self._loop.call_soon(self._flush)
+        self._proposing.append(leader)
+
+    def _flush(self) -> None:
+        leaders, self._proposing = self._proposing, []
+        # Batches of several partitions leave as one frame a peer.
+        with self.links.together():
+            for leader in leaders:
+                if leader.batching.goes_on(leader.machine.gathered, leader.machine.gathered_bytes):
+                    self._line_up(leader)
+                else:
+                    leader.flushing = False
+                    self._propose(leader)
+
+    def _propose(self, leader: PartitionLeader) -> None:
+        machine = leader.machine
+        if leader.ended or not machine.gathered:
+            return
+        now_ms = self.cluster_ms()
+        drafts, gathered = machine.gather(BATCH_BYTES)
+        if not drafts:
+            machine.proposed(gathered, 0, now_ms)
+            leader.after()
+            return
+        accepted = self.replicator.propose(leader.partition, drafts, monotonic_ms())
+        if not isinstance(accepted, Accepted):
+            machine.refused(gathered, now_ms)
+            leader.after()
+            return
+        if accepted.epoch != machine.epoch:
+            raise AssertionError("a leader outlived its epoch")
+        machine.proposed(gathered, accepted.first, now_ms)
+        leader.batches.append(machine.assigned)
+        self.apply(accepted.effects)
 
     def time_matters(self, leader: PartitionLeader) -> None:
         """Something waits for a moment there: tick it."""
@@ -435,7 +525,7 @@ class Node:
             if self._timed:
                 self._core_due_ms = min(self._core_due_ms, now_ms + BUSY_TICK_MS)
             if now_ms >= self._core_due_ms:
-                calm = self.router.every_partition_is_served and now_ms > self._restless_until_ms
+                calm = not self.leaderless_since and now_ms > self._restless_until_ms
                 every_ms = BUSY_TICK_MS if self._timed else IDLE_TICK_MS
                 self._core_due_ms = now_ms + (every_ms if calm else CORE_TICK_MS)
                 # First: a tick may hand a partition over, with the leases that were told last.
@@ -447,9 +537,9 @@ class Node:
                 self.apply(self.replicator.tick(now_ms))
             loop_s = loop.time()
             if now_ms >= watch_due_ms:
-                calm = self.router.every_partition_is_served
+                calm = not self.leaderless_since
                 watch_due_ms = now_ms + (CALM_WATCH_MS if calm else WATCH_MS)
-                self.router.watch_owners(loop_s)
+                self._watch_leaders(loop_s)
             cluster_ms = self.cluster_ms()
             pause_s = (self._core_due_ms - now_ms) / 1000
             for leader in list(self._timed):
@@ -459,7 +549,6 @@ class Node:
                 else:
                     pause_s = min(pause_s, due_s)
             self._serving.tick(loop_s)
-            self.router.forwards.tick(loop_s)
             # Until something is due, or somebody says that time matters; at most 100 times a
             # second, however often it is said.
             self._time_matters.clear()
@@ -467,6 +556,17 @@ class Node:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._time_matters.wait(), pause_s)
             await asyncio.sleep(max(0.0, loop_s + TICK_S - loop.time()))
+
+    def _watch_leaders(self, now_s: float) -> None:
+        for p in range(PARTITIONS):
+            position = self.replicator.leader(p)
+            if position is None or (position == self.position and self.serving(p) is None):
+                self.leaderless_since.setdefault(p, now_s)
+            else:
+                self.leaderless_since.pop(p, None)
+                self.commentary.leads(p, position)
+        if self.config.classroom:
+            self.commentary.count_down(now_s)
 
     def _stir(self) -> None:
         """Something may have to be done before long: an election, a hand-over."""

@@ -5,30 +5,31 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Protocol, assert_never
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
 
 from message_queue.api.rendering import Slice, delivery_receipt, message, messages
-from message_queue.batching import Batching
 from message_queue.core.delivery.in_flight import Spanned, Taken, receipts_of
 from message_queue.core.delivery.intake import repeats
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.delivery.message import Entry, State
+from message_queue.core.delivery.message import State
 from message_queue.core.messages import Spans
 from message_queue.core.operations import (
     MAX_ANSWER_BYTES,
     Answer,
+    Cancel,
     ChangeRing,
     Configure,
     Consume,
-    Direct,
+    Delivered,
     Extend,
     ListQueues,
     Nack,
+    OnReply,
     Operation,
     Peek,
     Produce,
@@ -40,7 +41,7 @@ from message_queue.core.operations import (
     refusal,
     unknown_outcome,
 )
-from message_queue.dead_letters import Mover
+from message_queue.dead_letters import Mover, MovingNode
 from message_queue.memory import MessageMemory
 from message_queue.metrics import Metrics
 from message_queue.reading import ReadAhead, Reader
@@ -60,8 +61,7 @@ HELD = {
     "delayed": frozenset({State.DELAYED}),
 }
 _NOTHING = Answer(204)
-Done = Callable[[Answer | None], None]
-"""Takes the answer; None: not the leader any more, nothing was done."""
+_UNREADABLE = refusal(503, "Message unreadable here", 1, definite=True)
 _json = msgspec.json.Encoder()
 
 
@@ -70,67 +70,50 @@ def _resolve(answered: asyncio.Future[Answer | None], answer: Answer | None) -> 
         answered.set_result(answer)
 
 
-def _time_is_over(polled: asyncio.Future[list[Taken] | None]) -> None:
-    if not polled.done():
-        polled.set_result([])
+async def reply_when_done(work: Callable[[], Awaitable[Answer | None]], done: OnReply) -> None:
+    """For operations that have to wait for something else than a commit. One that fails is its
+    client's trouble, not the node's."""
+    try:
+        answer = await work()
+    except asyncio.CancelledError:
+        done(unknown_outcome("Node is stopping"))
+        raise
+    except Exception:
+        log.exception("an operation failed")
+        answer = refusal(500, "Internal error", definite=False)
+    done(answer)
 
 
-class Delivered:
-    """An answer that leased messages; `undo` ends those leases as if nothing had been delivered."""
+class Poll(msgspec.Struct, eq=False):
+    """A consume at its leader."""
 
-    __slots__ = ("_undo", "answer")
-
-    def __init__(self, answer: Answer, undo: Callable[[], None] | None = None) -> None:
-        self.answer = answer
-        self._undo = undo
-
-    @property
-    def leased(self) -> bool:
-        """Whether there is something to undo."""
-        return self._undo is not None
-
-    def undo(self) -> None:
-        """The client never saw it."""
-        if self._undo is not None:
-            self._undo()
-            self._undo = None
+    token: int
+    op: Consume
+    done: OnReply | None
+    """None: it was answered, or its client is gone."""
+    timer: asyncio.TimerHandle | None = None
+    """While it stands in line."""
+    leased: Spanned = ()
+    """With the receipts as they were given: another delivery may have come since."""
 
 
-class NodeServices(Protocol):
-    """What a leader asks of the node."""
+class LeadingNode(MovingNode, Protocol):
+    """What a leader asks of `Node`."""
 
     memory: MessageMemory
 
-    def cluster_ms(self) -> int:
-        """Cluster time."""
-
-    def wall_ms(self) -> int:
-        """The wall clock: for people only."""
-
-    def may_serve(self, partition: int) -> bool:
-        """This node holds the partition's lease."""
-
-    def flush_soon(self, leader: PartitionLeader) -> None:
-        """Propose what the leader has gathered, when it is its turn."""
-
-    def time_matters(self, leader: PartitionLeader) -> None:
-        """Call `leader.tick` from now on, until it says that nothing waits."""
-
-    def report_damage(self, partition: int, lost: Spans) -> None:
-        """Stored records turned out unreadable."""
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run in the background."""
-
-    async def ask(self, operation: Operation) -> Answer:
-        """Have the leader of another partition do something."""
+    def wall_ms(self) -> int: ...
+    def may_serve(self, partition: int) -> bool: ...
+    def flush_soon(self, leader: PartitionLeader) -> None: ...
+    def time_matters(self, leader: PartitionLeader) -> None: ...
+    def report_damage(self, partition: int, lost: Spans) -> None: ...
 
 
 class PartitionLeader:
     """Lives as long as the leadership. Everything runs on the event loop."""
 
     def __init__(
-        self, machine: PartitionMachine, store: Store, node: NodeServices, metrics: Metrics
+        self, machine: PartitionMachine, store: Store, node: LeadingNode, metrics: Metrics
     ) -> None:
         self.machine = machine
         self.partition = machine.partition
@@ -143,74 +126,59 @@ class PartitionLeader:
         self.store = store
         self.node = node
         self.metrics = metrics
-        self.mover = Mover(self)
+        self.mover = Mover(self, node)
         self.reader = Reader(machine, store, node.report_damage)
         self._ahead = ReadAhead(self.reader, node.memory, node.spawn)
         self._loop = asyncio.get_running_loop()
         self._token = 0
-        self._asked: dict[int, tuple[Done, float]] = {}
+        self._asked: dict[int, tuple[OnReply, float]] = {}
         """Who waits for something to be stored, and since when (loop time), the oldest first."""
-        self._polls: dict[int, asyncio.Future[list[Taken] | None]] = {}
+        self._polls: dict[int, Poll] = {}
+        """Those that stand in line."""
 
     # ── operations ──────────────────────────────────────────────────────────────────────────────
 
-    async def perform(self, op: Operation) -> Answer | None:
-        """Do it. None: not the leader any more and nothing was done."""
-        machine = self.machine
-        match op:
-            case Produce() | Settle() | SettleRuns() | Nack() | Extend() | Configure() | Purge():
-                answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
-                self.begin(op, partial(_resolve, answered))
-                return await answered
-            case Show(queue):
-                return self._show(queue)
-            case Peek(queue, most, "ready"):
-                return await self._peek(machine.queues.browse(queue, most), most)
-            case Peek(queue, most, state):
-                return await self._peek(machine.queues.browse_held(queue, HELD[state], most), most)
-            case Consume():
-                delivered = await self.consume(op)
-                return delivered.answer if delivered is not None else None
-            case Redrive():
-                return await self.mover.redrive(op)
-            case ListQueues():
-                return Answer(200, _json.encode([self.figures(q) for q in self.names()]))
-            case ChangeRing():
-                return None  # no queue's leader decides that
-            case _:
-                assert_never(op)
-
-    def begin(self, op: Direct | Configure | Purge, done: Done) -> None:
-        """Do it and call `done` once, maybe at once: no task and no future for what is asked most.
-        What is stored first is answered when it is, or after `ANSWER_WITHIN_S`."""
+    def begin(self, op: Operation, done: OnReply) -> Cancel | None:
+        """Do it and call `done` once, maybe at once. What is stored first is answered when it is,
+        or after `ANSWER_WITHIN_S`. A consume can be cancelled."""
         node, machine = self.node, self.machine
         answer: Answer | None
         token = self._token = self._token + 1
-        match op:
-            case Produce():
-                now_ms = node.cluster_ms()
-                answer = self._cannot_store()
-                if answer is None or repeats(op, machine.window, now_ms):
-                    answer = machine.produce(token, op, now_ms, node.wall_ms())
-            case Settle() | SettleRuns():
-                answer = machine.settle(token, op)
-            case Nack():
-                answer = machine.nack(op, node.cluster_ms())
-            case Extend():
-                answer = machine.extend(op, node.cluster_ms())
-            case Configure():
-                answer = machine.configure(token, op)
-            case Purge(queue, delete):
-                answer = machine.purge(token, queue, delete)
-            case _:
-                assert_never(op)
-        if answer is not None:
+        if isinstance(op, Produce):
+            now_ms = node.cluster_ms()
+            answer = self._cannot_store()
+            if answer is None or repeats(op, machine.window, now_ms):
+                answer = machine.produce(token, op, now_ms, node.wall_ms())
+        elif isinstance(op, (Settle, SettleRuns)):
+            answer = machine.settle(token, op)
+        elif isinstance(op, Consume):
+            return self._consume(Poll(token, op, done))
+        elif isinstance(op, Nack):
+            answer = machine.nack(op, node.cluster_ms())
+        elif isinstance(op, Extend):
+            answer = machine.extend(op, node.cluster_ms())
+        elif isinstance(op, Configure):
+            answer = machine.configure(token, op)
+        elif isinstance(op, Purge):
+            answer = machine.purge(token, op.queue, op.delete)
+        elif isinstance(op, Show):
+            answer = self._show(op.queue)
+        else:
+            node.spawn(reply_when_done(partial(self._perform, op), done))
+            return None
+        if answer is None:
+            self._wait_for(token, done)
+        else:
             self.after()
             done(answer)
-            return
-        self._wait_for(token, done)
+        return None
 
-    def _wait_for(self, token: int, done: Done) -> None:
+    async def _perform(self, op: Peek | Redrive | ListQueues | ChangeRing) -> Answer | None:
+        if self.ended or isinstance(op, (ListQueues, ChangeRing)):
+            return None
+        return await (self._peek(op) if isinstance(op, Peek) else self.mover.redrive(op))
+
+    def _wait_for(self, token: int, done: OnReply) -> None:
         self._asked[token] = (done, self._loop.time())
         self.node.flush_soon(self)
         self.node.time_matters(self)
@@ -224,37 +192,71 @@ class PartitionLeader:
         answer = await answered
         return answer is not None and answer.status == 200
 
-    async def consume(self, op: Consume) -> Delivered | None:
-        """Lease and render. Cancelling leaves nothing leased. None: not the leader any more."""
-        queues = self.machine.queues
-        if op.most > 1 and not queues.at_hand(op.queue):
-            await self._ahead.wait(op.queue)
-            if self.ended or not self.node.may_serve(self.partition):
-                return None
+    # ── consumers ───────────────────────────────────────────────────────────────────────────────
+
+    def _consume(self, poll: Poll) -> Cancel:
+        if poll.op.most > 1 and not self.machine.queues.at_hand(poll.op.queue):
+            self.node.spawn(self._take_when_read(poll))
+        else:
+            self._take(poll)
+        return partial(self._cancel, poll)
+
+    async def _take_when_read(self, poll: Poll) -> None:
+        await self._ahead.wait(poll.op.queue)
+        if self.ended or not self.node.may_serve(self.partition):
+            self._reply(poll, None)
+        elif poll.done is not None:
+            self._take(poll)
+
+    def _take(self, poll: Poll) -> None:
+        """Lease what is ready, or stand in line."""
+        queues, op = self.machine.queues, poll.op
         taken = queues.take(
             op.queue, op.most, op.visibility_ms, self.node.cluster_ms(), op.prefetch
         )
+        if taken:
+            self._deliver(poll, taken)
+        elif op.wait_ms and len(self._polls) < WAITERS:
+            self._polls[poll.token] = poll
+            queues.wait(poll.token, op.queue, op.most, op.visibility_ms, op.prefetch)
+            poll.timer = self._loop.call_later(op.wait_ms / 1000, self._reply, poll, _NOTHING)
+        else:
+            self._reply(poll, _NOTHING)
         self.after()
-        if not taken:
-            if not op.wait_ms:
-                return Delivered(_NOTHING)
-            waited = await self._wait(op)
-            if waited is None:
-                return None
-            taken = waited
-        if not taken:
-            return Delivered(_NOTHING)
-        # As of now: should it go back later, another delivery may have come since.
-        spans = receipts_of(taken)
-        try:
-            slices = await self.reader.slices(taken)
-        except asyncio.CancelledError:
-            self._release(spans)
-            raise
-        if slices is None:
-            self._release(spans)
-            return Delivered(refusal(503, "Message unreadable here", 1, definite=True))
-        return self._delivered(op, taken, spans, slices)
+
+    def _deliver(self, poll: Poll, taken: list[Taken]) -> None:
+        self._leave_line(poll)
+        poll.leased = receipts_of(taken)
+        slices = self.reader.slices_now(taken)
+        if slices is not None:
+            self._reply(poll, self._rendered(poll.op, slices))
+        else:
+            read = partial(self._read, poll.op, taken)
+            self.node.spawn(reply_when_done(read, partial(self._reply, poll)))
+
+    async def _read(self, op: Consume, taken: list[Taken]) -> Answer:
+        slices = await self.reader.slices(taken)
+        return _UNREADABLE if slices is None else self._rendered(op, slices)
+
+    def _reply(self, poll: Poll, answer: Answer | None) -> None:
+        done, poll.done = poll.done, None
+        if answer is None or answer.status != 200:
+            self._cancel(poll)
+        if done is not None:
+            done(answer)
+
+    def _cancel(self, poll: Poll) -> None:
+        self._leave_line(poll)
+        leased, poll.leased, poll.done = poll.leased, (), None
+        if leased:
+            self._release(leased)
+
+    def _leave_line(self, poll: Poll) -> None:
+        if poll.timer is not None:
+            poll.timer.cancel()
+            poll.timer = None
+            del self._polls[poll.token]
+            self.machine.queues.cancel(poll.token)
 
     def consume_now(self, op: Consume) -> Delivered | None:
         """What can be leased without waiting for anything; None: nothing was done. Not tried while
@@ -273,49 +275,24 @@ class PartitionLeader:
             self._release(spans)
             return None
         self.after()
-        return self._delivered(op, taken, spans, slices)
+        return Delivered(self._rendered(op, slices), partial(self._release, spans))
 
-    def _delivered(
-        self, op: Consume, taken: list[Taken], spans: Spanned, slices: list[Slice]
-    ) -> Delivered:
-        count, receipt = 1, ""
-        first = taken[0]
-        if op.batch:
-            count = sum([last - first + 1 for first, last, _ in spans])
-            body = messages(self.partition, slices, receipt=True)
-            receipt = delivery_receipt(self.partition, slices)
-        elif isinstance(first, Entry):
-            body = message(self.partition, first, slices[0].bodies[0], receipt=True)
-        else:
-            raise AssertionError("one message, and a batch of them")
+    def _rendered(self, op: Consume, slices: list[Slice]) -> Answer:
+        count, receipt = 0, ""
+        for its in slices:
+            count += len(its.bodies)
+            if its.attempt > 1:
+                self.metrics.redelivered += len(its.bodies)
         self.metrics.delivered += count
-        again = [last - first + 1 for first, last, name in spans if name.attempt > 1]
-        self.metrics.redelivered += sum(again)
         if count > 1:
             self._ahead.soon(op.queue)
-        answer = Answer(200, body, messages=count, receipt=receipt)
-        return Delivered(answer, lambda: self._release(spans))
-
-    async def _wait(self, op: Consume) -> list[Taken] | None:
-        """Stand in line: messages, [] when the time is over, None when the leadership ended."""
-        if len(self._polls) >= WAITERS:
-            return []
-        token = self._next_token()
-        polled: asyncio.Future[list[Taken] | None] = self._loop.create_future()
-        self._polls[token] = polled
-        self.machine.queues.wait(token, op.queue, op.most, op.visibility_ms, op.prefetch)
-        timer = self._loop.call_later(op.wait_ms / 1000, _time_is_over, polled)
-        try:
-            return await polled
-        except asyncio.CancelledError:
-            # A grant may have come in the very moment in which the client went away.
-            if not polled.cancelled() and (granted := polled.result()):
-                self._release(receipts_of(granted))
-            raise
-        finally:
-            timer.cancel()
-            self._polls.pop(token, None)
-            self.machine.queues.cancel(token)
+            receipt = delivery_receipt(self.partition, slices)
+        body = (
+            messages(self.partition, slices, True)
+            if op.batch
+            else message(self.partition, slices[0], True)
+        )
+        return Answer(200, body, 0, count, receipt)
 
     def _release(self, spans: Spanned) -> None:
         """What this leader leased reached nobody."""
@@ -362,13 +339,13 @@ class PartitionLeader:
             # may have delivered the message, and its consumer acked it, in the meantime.
             serving = self.node.may_serve(self.partition)
             for grant in grants:
-                polled = self._polls.pop(grant.token, None)
-                if polled is not None and not polled.done() and serving:
-                    polled.set_result(grant.entries)
-                else:
-                    if polled is not None and not polled.done():
-                        polled.set_result(None)
-                    self._release(receipts_of(grant.entries))
+                poll = self._polls.get(grant.token)
+                if poll is not None and serving:
+                    self._deliver(poll, grant.entries)
+                    continue
+                if poll is not None:
+                    self._reply(poll, None)
+                self._release(receipts_of(grant.entries))
         if machine.dead_letters:
             exhausted, machine.dead_letters = machine.dead_letters, []
             self.mover.bury(exhausted)
@@ -412,7 +389,7 @@ class PartitionLeader:
         answer_s = next(iter(self._asked.values()))[1] + ANSWER_WITHIN_S - loop_s
         return answer_s if own_s is None else min(answer_s, own_s)
 
-    def _overdue(self, loop_s: float) -> Done | None:
+    def _overdue(self, loop_s: float) -> OnReply | None:
         for token, (done, began_s) in self._asked.items():
             if began_s + ANSWER_WITHIN_S > loop_s:
                 return None
@@ -425,9 +402,8 @@ class PartitionLeader:
         self.ended = True
         self.machine.lost(clean)
         self.after()
-        for polled in self._polls.values():
-            if not polled.done():
-                polled.set_result(None)
+        for poll in list(self._polls.values()):
+            self._reply(poll, None)
 
     # ── figures ─────────────────────────────────────────────────────────────────────────────────
 
@@ -459,7 +435,13 @@ class PartitionLeader:
             "settings": self.machine.queues.settings(queue),
         }
 
-    async def _peek(self, found: Sequence[Taken], most: int) -> Answer:
+    async def _peek(self, op: Peek) -> Answer:
+        queues, most = self.machine.queues, op.most
+        found: Sequence[Taken] = (
+            queues.browse(op.queue, most)
+            if op.state == "ready"
+            else queues.browse_held(op.queue, HELD[op.state], most)
+        )
         size = 0
         for at, its in enumerate(found):
             size += its.body_bytes
@@ -468,8 +450,51 @@ class PartitionLeader:
                 break
         slices = await self.reader.slices(found)
         if slices is None:
-            return refusal(503, "Message unreadable here", 1, definite=True)
+            return _UNREADABLE
         for number, one in enumerate(slices):  # the last may go beyond
             slices[number] = replace(one, bodies=one.bodies[:most])
             most -= len(one.bodies)
         return Answer(200, messages(self.partition, slices, receipt=False))
+
+
+# --- batching -------------------------------------------------------------------------------------
+
+
+TURNS = 6
+ENOUGH_BYTES = 256 * 1024
+"""A batch with so much in it waits for nobody: what a wait could save is little beside it, and the
+disks could work on it meanwhile."""
+
+
+class Batching:
+    """Under load, the next batch of a partition waits while each turn of the event loop brings
+    more.
+
+    When a batch is answered, its clients come back within a millisecond. Without that wait those
+    who came meanwhile make a batch of their own, and the clients fall into two halves that take
+    turns: twice the messages and syncs. No time is waited for: a turn that brings nothing, or the
+    last of TURNS, lets the batch go; after a batch of one nothing is waited for at all.
+    """
+
+    __slots__ = ("_last", "_seen", "_turns")
+
+    def __init__(self) -> None:
+        self._last = 0
+        """How many were in the last batch."""
+        self._seen = 0
+        self._turns = 0
+
+    def goes_on(self, waiting: int, gathered_bytes: int) -> bool:
+        """Asked once a turn: whether the batch waits for the next one. `waiting` operations are in
+        it, with bodies of `gathered_bytes`."""
+        if (
+            self._last > 1
+            and waiting > self._seen
+            and self._turns < TURNS
+            and gathered_bytes < ENOUGH_BYTES
+        ):
+            self._seen = waiting
+            self._turns += 1
+            return True
+        self._last, self._seen, self._turns = waiting, 0, 0
+        return False

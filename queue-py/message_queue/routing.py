@@ -1,505 +1,337 @@
-"""From any node to the leader: the api's `Service`. Does it here, forwards it in one hop, or waits
-for a leader; never longer than two seconds beyond what the client asked to wait."""
+"""The one way from any node to a partition's leader. `await` is a future around its callback.
+
+```
+_start ──▶ here (`Node.begin`), or one hop (`transport.forwards`) ──▶ answered
+  ▲            │ nothing was done: no leader, or it has lost its lease for a moment
+  │            ▼
+  └────── the partition's retry queue: oldest first; 503 when their time is over
+```
+
+A client is answered within two seconds beyond what it asked to wait.
+
+A producer that does not wait for answers still gets its messages stored in its order (guarantee 5):
+while one of the *ordered* operations waits for a retry, later ones stand behind it. Nor does
+anybody pass at another node. That one, once it has refused one of them, refuses those that are on
+the way behind it, until it meets one sent `ANEW`; and that one leaves only when all before it have
+come back.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
-import math
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Protocol
 
-import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
 
-from message_queue.api.service import WrongNode
-from message_queue.core.acks import shares, statuses_of
-from message_queue.core.delivery.message import Settings
-from message_queue.core.messages import RING_PARTITION
 from message_queue.core.operations import (
     ANEW,
     IN_ORDER,
     Answer,
+    Cancel,
     ChangeRing,
-    Configure,
     Consume,
+    Delivered,
     Direct,
-    Extend,
-    ListQueues,
-    Nack,
+    NodeMessage,
+    OnReply,
     Operation,
-    Peek,
     Produce,
-    Redrive,
-    Settle,
-    SettleRuns,
-    Show,
     certain_refusal,
     refusal,
+    target_of,
     unknown_outcome,
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
-from message_queue.partition_leader import Delivered
-from message_queue.retry_queue import ANSWER_S, NO_OWNER_S, PendingOperation, RetryQueue
-from message_queue.transport.forwards import Asked, Forwards, NotSent, OutcomeUnknown, PeerLost
-
-if TYPE_CHECKING:
-    from message_queue.node import Node
+from message_queue.transport.forwards import NO_ANSWER, Forwards
 
 log = logging.getLogger(__name__)
 
-FORWARD_S = ANSWER_S
-"""How long an answer may take, beyond what the client asked to wait."""
-_LOOK_AGAIN_S = 0.05
-_LATE_S = 0.2
-HANDOVER_S = 1.5
-"""Longer than a partition needs to get a new leader, planned or not."""
-MAX_CHAIN = 16
+NO_LEADER_S = 1.7
+"""How long an operation waits for a leader before 503."""
+ANSWER_S = 1.85
+"""How long its answer may take in all, beyond what the client asked to wait."""
+RETRY_S = 0.05
+ORDERED_RETRY_S = 0.01
+"""A lease may be back at any moment, without anybody's telling, and others stand behind these."""
+MAX_WAITING = 20_000
+"""In all retry queues of a node; beyond it operations are refused at once."""
+MAX_BYTES = 64 << 20
+"""Of the bodies among them; likewise."""
 MAX_TOLD = 1024
-_partition_of = lru_cache(maxsize=65536)(partition_of)
+
+_TOO_LATE = unknown_outcome("No answer in time")
+
+
+class RoutingNode(Protocol):
+    """What the router asks of `Node`."""
+
+    position: int
+    addresses: dict[int, str]
+    metrics: Metrics
+
+    def leader(self, partition: int) -> int | None: ...
+    def begin(self, partition: int, op: Operation, done: OnReply) -> Cancel | None: ...
+    def send(self, position: int, message: NodeMessage) -> bool: ...
+    def refuses_all(self) -> str | None: ...
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None: ...
+    async def changes(self, timeout_s: float) -> None: ...
+
+
+class PendingOperation(Struct, eq=False):
+    """An operation on its way. Times are the loop's."""
+
+    router: Router
+    number: int
+    op: Operation
+    partition: int
+    done: Callable[[Answer], None] | None
+    """None: it was answered, or its client is gone."""
+    forward: bool
+    ordered: bool
+    began_s: float
+    wait_s: float = 0.0
+    """Of a long poll."""
+    tried_s: float = 0.0
+    give_up_s: float = 0.0
+    """Until when it waits for a leader, once it had to."""
+    away: int | None = None
+    """The node that an ordered one was sent to."""
+    undo: Cancel | None = None
+    timer: asyncio.TimerHandle | None = None
+
+    def reply(self, answer: Answer | None) -> None:
+        """What became of an attempt; None: nothing was done."""
+        if self.away is not None:
+            self.router.came_back(self, self.away, refused=answer is None)
+        done = self.done
+        if done is None:
+            return
+        if answer is None:
+            self.router.retry(self)
+            return
+        self.done = None
+        if self.timer is not None:
+            self.timer.cancel()
+        done(answer)
+
+    def cancel(self) -> None:
+        """Its client is gone, or has never seen the answer."""
+        undo, self.undo, self.done = self.undo, None, None
+        if self.timer is not None:
+            self.timer.cancel()
+        if undo is not None:
+            undo()
+
+    def expire(self) -> None:
+        self.reply(_TOO_LATE if self.give_up_s else NO_ANSWER)
+        self.cancel()
+
+    def __lt__(self, other: PendingOperation) -> bool:
+        return (self.give_up_s, self.number) < (other.give_up_s, other.number)
 
 
 class Router:
-    """One per node."""
+    """One per node. `begin`, `ask` and `consume` are those of `api.service.Service`."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: RoutingNode) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
         self.forwards = Forwards(node.send)
-        self._retry_queue = RetryQueue(node, self._start, self.refuses_all)
-        self._asked = 0
-        # At the start all have been without one for ever.
-        self._ownerless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
+        self.retries: dict[tuple[int, bool], list[PendingOperation]] = {}
+        """(partition, ordered) -> who waits for a leader, as a heap."""
+        self._asked = self._waiting = self._bytes = 0
+        self._away: dict[int, list[int]] = {}
+        """Partition -> [node, how many ordered operations it was sent and has not answered]."""
+        self._anew: set[tuple[int, int]] = set()
+        """(node, partition) that refused something: the next one there is a new beginning."""
         self._told: dict[str, int] = {}
         """Queue -> the leader that the log named last."""
 
-    # ── one operation ───────────────────────────────────────────────────────────────────────────
+    def begin(
+        self, operation: Direct, done: Callable[[Answer], None], forward: bool = True
+    ) -> None:
+        self._submit(operation, done, forward, forward)
 
     async def ask(self, operation: Operation, forward: bool = True) -> Answer:
-        """See `api.service.Service`."""
-        return (await self._route(operation, forward)).answer
+        return (await self.consume(operation, forward)).answer
 
-    async def consume(self, operation: Consume, forward: bool = True) -> Delivered:
-        """See `api.service.Service`."""
-        return await self._route(operation, forward)
+    async def consume(self, operation: Operation, forward: bool = True) -> Delivered:
+        answered: asyncio.Future[Answer] = self._loop.create_future()
+        pending = self._submit(operation, partial(_resolve, answered), forward, False)
+        try:
+            return Delivered(await answered, pending.cancel)
+        except asyncio.CancelledError:
+            pending.cancel()
+            raise
 
-    def consume_now(self, operation: Consume) -> Delivered | None:
-        """See `api.service.Service`."""
-        node = self._node
-        leader = node.leaders.get(_partition_of(operation.queue))
-        if leader is None or node.stopping or not node.may_serve(leader.partition):
-            return None
-        return leader.consume_now(operation)
+    async def ask_node(self, position: int, operation: Operation) -> Answer:
+        """That very peer, whatever it leads; once."""
+        answered: asyncio.Future[Answer] = self._loop.create_future()
+        cancel = self.forwards.begin(position, operation, partial(_resolve, answered))
+        try:
+            return await asyncio.wait_for(answered, ANSWER_S)
+        except TimeoutError:
+            return NO_ANSWER
+        finally:
+            if cancel is not None:
+                cancel()
 
-    def begin(self, op: Direct, done: Callable[[Answer], None]) -> None:
-        """See `api.service.Service`."""
-        partition = _partition_of(op.queue) if isinstance(op, Produce) else op.partition
-        if partition >= PARTITIONS:
-            done(refusal(404, "Message not found"))
-            return
+    def _submit(
+        self, op: Operation, done: Callable[[Answer], None], forward: bool, ordered: bool
+    ) -> PendingOperation:
+        partition = target_of(op)
         self._asked += 1
         pending = PendingOperation(
-            self._retry_queue, self._asked, op, partition, done, self._loop.time()
+            self, self._asked, op, partition, done, forward, ordered, self._loop.time()
         )
-        if partition in self._retry_queue.open:
-            self._retry_queue.add(pending)
+        if type(op) is Consume:
+            pending.wait_s = op.wait_ms / 1000
+        if partition >= PARTITIONS and not isinstance(op, ChangeRing):
+            pending.reply(refusal(404, "Message not found"))
+        elif self.retries and ordered and (partition, True) in self.retries:
+            self.retry(pending)
         else:
             self._start(pending)
+        return pending
 
     def _start(self, pending: PendingOperation) -> None:
-        """Do it here or at the leader as known now."""
+        """One attempt, at the leader as known now."""
         node, op, partition = self._node, pending.op, pending.partition
-        leader = node.leaders.get(partition)
-        if leader is not None and not node.stopping and node.may_serve(partition):
-            if self._retry_queue.overtakes(partition, node.config.position):
-                self._retry_queue.add(pending)
-                return
-            if isinstance(op, Produce):
-                self._tell(op.queue, partition, node.config.position)
-            leader.begin(op, pending)
+        position = node.leader(partition)
+        away = self._away.get(partition) if pending.ordered else None
+        if position is None or (away is not None and away[0] != position):
+            self.retry(pending)  # else it might pass what another node was sent before
             return
-        position = node.replicator.leader(partition)
-        if (
-            position is None
-            or position == node.config.position
-            or self._retry_queue.overtakes(partition, position)
-        ):
-            self._retry_queue.add(pending)
-            return
-        if isinstance(op, Produce):
+        if type(op) is Produce and self._told.get(op.queue) != position:
             self._tell(op.queue, partition, position)
-        anew = self._retry_queue.goes_to(pending, position)
-        node.metrics.forwarded += 1
-        if not self.forwards.begin(position, op, FORWARD_S, pending, ANEW if anew else IN_ORDER):
-            pending(None)
-
-    def refuses_all(self) -> str | None:
-        """Why nothing is done here any more, if so."""
-        if self._node.stopping:
-            return "Node is stopping"
-        return "Node has left the cluster" if self._node.membership.departed else None
-
-    def begin_here(self, op: Direct, done: Callable[[Answer | None], None]) -> None:
-        """`here` for what needs no task."""
-        node = self._node
-        partition = _partition_of(op.queue) if isinstance(op, Produce) else op.partition
-        leader = node.leaders.get(partition)
-        if leader is None or node.stopping or not node.may_serve(partition):
-            done(None)
+        if position == node.position:
+            pending.undo = node.begin(partition, op, pending.reply)
+        elif pending.forward:
+            self._forward(pending, position)
+        elif position in node.addresses:
+            pending.reply(refusal(421, "Wrong node", owner=node.addresses[position]))
         else:
-            leader.begin(op, done)
+            self.retry(pending)
 
-    async def _route(self, op: Operation, forward: bool) -> Delivered:
-        loop = asyncio.get_running_loop()
-        partition = target_of(op)
-        if partition is None or (partition >= PARTITIONS and not isinstance(op, ChangeRing)):
-            return Delivered(refusal(404, "Message not found"))
-        wait_s = op.wait_ms / 1000 if isinstance(op, Consume) else 0.0
-        began_s = loop.time()
-        give_up_s = began_s + NO_OWNER_S
-        while True:
-            asked_s = loop.time()
-            if asked_s - began_s < _LATE_S:
-                delivered = await self._try(op, partition, forward, wait_s + FORWARD_S)
-            else:
-                # Part of the time went into waiting for a leader: only the rest is left.
-                try:
-                    async with asyncio.timeout_at(began_s + wait_s + FORWARD_S):
-                        delivered = await self._try(op, partition, forward, wait_s + FORWARD_S)
-                except TimeoutError:
-                    return Delivered(unknown_outcome("No answer in time"))
-            if delivered is not None:
-                return delivered
-            if (why := self.refuses_all()) is not None:
-                return Delivered(certain_refusal(why))
-            now_s = loop.time()
-            if wait_s and now_s - asked_s > NO_OWNER_S / 2:
-                # It stood in line somewhere until that leader went: patience begins anew.
-                give_up_s = now_s + NO_OWNER_S
-            if now_s >= give_up_s:
-                if not forward:
-                    raise WrongNode(None)
-                return Delivered(certain_refusal("No quorum"))
-            await self._owner_changed(min(_LOOK_AGAIN_S, give_up_s - now_s))
-            if isinstance(op, Consume) and op.wait_ms:
-                # A long poll that lost its leader goes on with what is left of its time.
-                wait_s = max(0.0, wait_s - (loop.time() - began_s))
-                began_s = loop.time()
-                op = msgspec.structs.replace(op, wait_ms=int(wait_s * 1000))
+    def _forward(self, pending: PendingOperation, position: int) -> None:
+        order = 0
+        if pending.ordered:
+            pending.away = position
+            self._away.setdefault(pending.partition, [position, 0])[1] += 1
+            target = position, pending.partition
+            order = ANEW if target in self._anew else IN_ORDER
+            self._anew.discard(target)
+        self._node.metrics.forwarded += 1
+        self._set_deadline(pending)
+        pending.undo = self.forwards.begin(position, pending.op, pending.reply, order)
 
-    async def _try(
-        self, op: Operation, partition: int, forward: bool, timeout_s: float
-    ) -> Delivered | None:
-        """Do it here or at the leader as known now. None: nothing was done, there is no leader."""
-        node = self._node
-        position = node.replicator.leader(partition)
-        if isinstance(op, Produce) and position is not None:
-            self._tell(op.queue, partition, position)
-        delivered = await self.here(op)
-        if delivered is not None:
-            return delivered
-        position = node.replicator.leader(partition)
-        if position is None or position == node.config.position:
-            return None
-        if not forward:
-            raise WrongNode(node.addresses.get(position))
-        return await self._forward(position, op, timeout_s)
+    def _set_deadline(self, pending: PendingOperation) -> None:
+        """A first attempt here needs none: a leader answers in time by itself."""
+        deadline_s = pending.began_s + pending.wait_s + ANSWER_S
+        pending.timer = pending.timer or self._loop.call_at(deadline_s, pending.expire)
+
+    def came_back(self, pending: PendingOperation, position: int, refused: bool) -> None:
+        """That node answered, or never will."""
+        pending.away = None
+        if refused:
+            self._anew.add((position, pending.partition))
+        away = self._away[pending.partition]
+        away[1] -= 1
+        if not away[1]:
+            del self._away[pending.partition]
+
+    # ── retry queues ────────────────────────────────────────────────────────────────────────────
+
+    def retry(self, pending: PendingOperation) -> None:
+        """Nothing was done: it waits its turn, and its refusal would be a certain one."""
+        if pending.timer is not None:
+            pending.timer.cancel()
+            pending.timer = None
+        size, why = _body_bytes(pending.op), self._node.refuses_all()
+        if why or self._waiting >= MAX_WAITING or self._bytes + size > MAX_BYTES:
+            pending.reply(certain_refusal(why or "No quorum"))
+            return
+        now_s = self._loop.time()
+        if pending.wait_s and now_s - (pending.tried_s or pending.began_s) > NO_LEADER_S / 2:
+            pending.give_up_s = now_s + NO_LEADER_S  # it was served until its leader went
+        elif not pending.give_up_s:
+            pending.give_up_s = pending.began_s + NO_LEADER_S
+        self._waiting += 1
+        self._bytes += size
+        key = pending.partition, pending.ordered
+        if key not in self.retries:
+            self.retries[key] = []
+            self._node.spawn(self._drain(*key))
+        heapq.heappush(self.retries[key], pending)
+
+    def refuse_waiting(self) -> None:
+        """The node stops."""
+        for waiting in list(self.retries.values()):
+            self._give_up(waiting)
+
+    async def _drain(self, partition: int, ordered: bool) -> None:
+        waiting = self.retries[partition, ordered]
+        while waiting:
+            await self._node.changes(ORDERED_RETRY_S if ordered else RETRY_S)
+            self._give_up(waiting)
+            if not (ordered and partition in self._away):
+                self._try_again(waiting)
+        del self.retries[partition, ordered]
+
+    def _give_up(self, waiting: list[PendingOperation]) -> None:
+        why, now_s = self._node.refuses_all(), self._loop.time()
+        while waiting and (why or waiting[0].give_up_s <= now_s):
+            pending = self._take(waiting)
+            no_leader = "No quorum" if pending.forward else "No owner elected"
+            pending.reply(certain_refusal(why or no_leader))
+
+    def _try_again(self, waiting: list[PendingOperation]) -> None:
+        """All of them, in order, until one comes back."""
+        left = len(waiting)
+        while waiting and len(waiting) <= left:
+            pending = self._take(waiting)
+            left = len(waiting)
+            if pending.done is None:
+                continue
+            pending.tried_s = self._loop.time()
+            if pending.wait_s:  # a long poll goes on with what is left of its time
+                left_s = max(0.0, pending.began_s + pending.wait_s - pending.tried_s)
+                pending.op = replace(pending.op, wait_ms=int(left_s * 1000))
+            self._set_deadline(pending)
+            self._start(pending)
+
+    def _take(self, waiting: list[PendingOperation]) -> PendingOperation:
+        pending = heapq.heappop(waiting)
+        self._waiting -= 1
+        self._bytes -= _body_bytes(pending.op)
+        return pending
+
+    # ── for people ──────────────────────────────────────────────────────────────────────────────
 
     def _tell(self, queue: str, partition: int, position: int) -> None:
         """Name a queue's leader in the log, once and whenever it changes."""
-        if self._told.get(queue) == position:
-            return
         if len(self._told) >= MAX_TOLD:
             self._told.clear()
         self._told[queue] = position
-        mine = position == self._node.config.position
-        log.info(
-            "queue %s: partition %d, owner %s (%s)",
-            queue,
-            partition,
-            self._node.addresses[position],
-            "this node" if mine else "forwarding",
-        )
+        address = self._node.addresses.get(position)
+        how = "this node" if position == self._node.position else "forwarding"
+        log.info("queue %s: partition %d, owner %s (%s)", queue, partition, address, how)
 
-    def known_queues(self, partition: int) -> list[str]:
-        """Names of queues in a partition: all that are led here, else those that passed."""
-        leader = self._node.leaders.get(partition)
-        if leader is not None:
-            return leader.names()
-        return [queue for queue in self._told if _partition_of(queue) == partition]
-
-    async def here(self, op: Operation) -> Delivered | None:
-        """Do it if this node is the leader; None (and nothing done) if not."""
-        node = self._node
-        if isinstance(op, ListQueues):
-            return Delivered(Answer(200, msgspec.json.encode(list(self.queues_here()))))
-        if isinstance(op, ChangeRing):
-            changed = await node.membership.change(op) if not node.stopping else None
-            return Delivered(changed) if changed is not None else None
-        partition = target_of(op)
-        leader = node.leaders.get(partition) if partition is not None else None
-        if leader is None or node.stopping or not node.may_serve(leader.partition):
-            return None
-        if isinstance(op, Consume):
-            return await leader.consume(op)
-        answer = await leader.perform(op)
-        return Delivered(answer) if answer is not None else None
-
-    async def _forward(self, position: int, op: Operation, timeout_s: float) -> Delivered | None:
-        self._node.metrics.forwarded += 1
-        try:
-            asked: Asked = await self.forwards.ask(position, op, timeout_s)
-        except NotSent:
-            return None
-        except OutcomeUnknown as unknown:
-            if isinstance(op, Consume) and isinstance(unknown, PeerLost):
-                return None  # nothing was delivered: ask the next leader, or this one again
-            return Delivered(unknown_outcome("No answer from the owner"))
-        if asked.answer is None:
-            return None
-        leased = isinstance(op, Consume) and asked.answer.status == 200
-        return Delivered(asked.answer, asked.undo if leased else None)
-
-    async def _owner_changed(self, timeout_s: float) -> None:
-        await self._node.changes(timeout_s)
-
-    # ── operations on several partitions ────────────────────────────────────────────────────────
-
-    async def ack(
-        self, ids: Sequence[str], receipt: str | None, forward: bool = True
-    ) -> list[int] | Answer:
-        """See `api.service.Service`."""
-        its = shares(ids, receipt)
-        asked = [self.ask(share.settle, forward) for share in its]
-        answers = [await asked[0]] if len(asked) == 1 else await asyncio.gather(*asked)
-        statuses = statuses_of(len(ids), zip(its, answers, strict=True))
-        if isinstance(statuses, Answer):
-            return statuses
-        self._node.metrics.acked += statuses.count(200)
-        return statuses
-
-    async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Answer:
-        """See `api.service.Service`."""
-        wanted = msgspec.json.decode(changes, type=dict[str, Any])
-        target = wanted.get("dead_letter")
-        path = [queue]
-        while target is not None:
-            if target in path or len(path) > MAX_CHAIN:
-                return refusal(400, "Dead letter cycle", field="dead_letter", path=[*path, target])
-            path.append(target)
-            shown = await self.ask(Show(target))
-            if shown.status not in (200, 404):
-                return shown
-            settings = msgspec.json.decode(shown.body, type=dict[str, Any])["settings"]
-            target = settings["dead_letter"]
-        return await self.ask(Configure(queue, changes), forward)
-
-    async def redrive(self, queue: str, most: int | None, forward: bool = True) -> Answer:
-        """See `api.service.Service`."""
-        shown = await self.ask(Show(queue))
-        if shown.status not in (200, 404):
-            return shown
-        target = msgspec.json.decode(shown.body, type=dict[str, Any])["settings"]["dead_letter"]
-        if target is None:
-            return await self.ask(Redrive(queue, None, most), forward)
-        answer = await self.ask(Redrive(target, queue, most), forward)
-        if answer.status == 200 and not msgspec.json.decode(answer.body)["messages"]:
-            # Nothing of its own died: perhaps it is where others bury theirs.
-            peeked = await self.ask(Peek(queue, 1))
-            if peeked.status == 200 and any(
-                "source_id" in message for message in msgspec.json.decode(peeked.body)["messages"]
-            ):
-                return await self.ask(Redrive(queue, None, most), forward)
-        return answer
-
-    def settings_here(self, queue: str) -> Settings | None:
-        """See `api.service.Service`."""
-        node = self._node
-        leader = node.leaders.get(_partition_of(queue))
-        if leader is None or node.stopping or not node.may_serve(leader.partition):
-            return None
-        delivery = leader.machine.queues
-        return delivery.settings(queue) if delivery.exists(queue) else None
-
-    async def show(self, queue: str) -> Answer:
-        """See `api.service.Service`."""
-        shown = await self.ask(Show(queue))
-        if shown.status != 200:
-            return shown
-        figures = msgspec.json.decode(shown.body, type=dict[str, Any])
-        dead = figures["settings"]["dead_letter"]
-        letters = await self.ask(Show(dead)) if dead is not None else None
-        if letters is not None and letters.status not in (200, 404):
-            return letters
-        held = msgspec.json.decode(letters.body, type=dict[str, Any]) if letters else {}
-        figures["dead"] = _held(held)
-        figures |= self._where(figures["partition"])
-        return Answer(200, msgspec.json.encode(figures))
-
-    async def queues(self) -> dict[str, object]:
-        """See `api.service.Service`."""
-        node = self._node
-        others = [p for p in node.addresses if p != node.config.position]
-        answers = await asyncio.gather(*(self._queues_of(position) for position in others))
-        found = {str(q["queue"]): q for q in msgspec.json.decode(
-            msgspec.json.encode(list(self.queues_here())), type=list[dict[str, Any]])}  # fmt: skip
-        for queues in answers:
-            found |= {str(q["queue"]): q for q in queues or ()}
-        for figures in found.values():
-            figures["dead"] = _held(found.get(figures["settings"]["dead_letter"], {}))
-            figures |= self._where(figures["partition"])
-        absent = [p for p in range(PARTITIONS) if node.replicator.leader(p) is None]
-        complete = not absent and None not in answers
-        return {"queues": [found[name] for name in sorted(found)], "complete": complete}
-
-    async def _queues_of(self, position: int) -> list[dict[str, Any]] | None:
-        try:
-            asked = await self.forwards.ask(position, ListQueues(), FORWARD_S)
-        except (NotSent, OutcomeUnknown):
-            return None
-        if asked.answer is None or asked.answer.status != 200:
-            return None
-        return msgspec.json.decode(asked.answer.body, type=list[dict[str, Any]])
-
-    def queues_here(self) -> Iterator[dict[str, Any]]:
-        """See `api.service.Service`."""
-        for leader in list(self._node.leaders.values()):
-            yield from map(leader.figures, leader.machine.queues.queue_names())
-
-    # ── about the node ──────────────────────────────────────────────────────────────────────────
-
-    def _where(self, partition: int) -> dict[str, object]:
-        node = self._node
-        position = node.replicator.leader(partition)
-        return {
-            "owner": node.addresses.get(position) if position is not None else None,
-            "replicas": [
-                node.addresses[p] for p in node.replicator.nodes(partition) if p in node.addresses
-            ],
-            "epoch": node.replicator.epoch(partition),
-        }
-
-    def ring(self, queue: str | None) -> dict[str, object]:
-        """See `api.service.Service`."""
-        node = self._node
-        ring = node.replicator.ring
-        owners = (node.replicator.leader(p) for p in range(PARTITIONS))
-        owned = Counter(position for position in owners if position is not None)
-        one = [_partition_of(queue)] if queue is not None else range(PARTITIONS)
-        found: dict[str, object] = {
-            "version": ring.version,
-            "virtual_nodes": ring.virtual_nodes,
-            "replication_factor": ring.copies,
-            "change": node.membership.progress(),
-            "nodes": node.membership.described(owned),
-            "partitions": [{"partition": p, **self._where(p)} for p in one],
-        }
-        if queue is not None:
-            found["queue"] = queue
-        return found
-
-    def status(self) -> dict[str, object]:
-        """See `api.service.Service`."""
-        node = self._node
-        return {
-            "id": node.config.node_id,
-            "addr": str(node.config.addr),
-            "position": node.config.position,
-            "ring_version": node.replicator.ring.version,
-            "left": node.membership.departed,
-            "ready": self.not_ready_because() is None,
-            "incarnation": node.incarnation,
-            "cluster_ms": node.cluster_ms(),
-            "owned_partitions": len(node.leaders),
-            "peers_connected": node.metrics.peers_connected,
-            "messages": sum(h.machine.queues.held for h in node.leaders.values()),
-            "message_memory_bytes": node.memory.used,
-            "disk": node.store.trouble.value if node.store.trouble else "ok",
-            "storage": node.store.figures(),
-        }
-
-    def metrics_json(self) -> object:
-        """See `api.service.Service`."""
-        return self._measured().as_json()
-
-    def metrics_prometheus(self) -> bytes:
-        """See `api.service.Service`."""
-        return self._measured().as_prometheus()
-
-    def _measured(self) -> Metrics:
-        self._node.links.measure(self._node.metrics)
-        return self._node.metrics
-
-    def not_ready_because(self) -> str | None:
-        """See `api.service.Service`."""
-        if self._node.stopping:
-            return "stopping"
-        if self._node.membership.departed:
-            return "this node has left the cluster"
-        if not self._ownerless_since:
-            return None
-        now_s = asyncio.get_running_loop().time()
-        absent = sum(now_s - since > HANDOVER_S for since in self._ownerless_since.values())
-        if not absent:
-            return None
-        missing = self._missing_founders()
-        return f"{absent} of {PARTITIONS} partitions have no owner" + (
-            f"; a new cluster waits for {', '.join(missing)}" if missing else ""
-        )
-
-    def _missing_founders(self) -> list[str]:
-        """Who has to come before a cluster that this node knows nothing of can be founded."""
-        node = self._node
-        ring = node.replicator.ring
-        states = node.store.states
-        if ring.version > 1 or any(states[p].current_epoch for p in self._ownerless_since):
-            return []
-        absent = set(node.addresses) - node.links.connected - {node.config.position}
-        return [node.addresses[p] for p in sorted(absent)]
-
-    async def change_ring(self, join: bool, addr: str) -> Answer:
-        """See `api.service.Service`."""
-        answer = await self.ask(ChangeRing(join, addr))
-        if answer.status in (200, 202):
-            await self._node.membership.heard_of(answer)
-        return answer
-
-    @property
-    def every_partition_is_served(self) -> bool:
-        """As of the last look."""
-        return not self._ownerless_since
-
-    def watch_owners(self, now_s: float) -> None:
-        """Note which partitions are without a leader, and since when. A planned hand-over leaves
-        one alone for a moment: that is no reason to send clients away."""
-        node = self._node
-        since = self._ownerless_since
-        for p in range(PARTITIONS):
-            owner = node.replicator.leader(p)
-            here = owner == node.config.position
-            if owner is None or (here and (p not in node.leaders or not node.may_serve(p))):
-                since.setdefault(p, now_s)
-            else:
-                since.pop(p, None)
-                node.commentary.leads(p, owner)
-        if node.config.classroom:
-            node.commentary.count_down(now_s)
+    def passed(self, partition: int) -> list[str]:
+        """Queues of a partition whose messages came by lately."""
+        return [queue for queue in self._told if partition_of(queue) == partition]
 
 
-def target_of(op: Operation) -> int | None:
-    """The partition that an operation belongs to."""
-    if isinstance(op, Settle | SettleRuns | Nack | Extend):
-        return op.partition
-    match op:
-        case ListQueues():
-            return None
-        case ChangeRing():
-            return RING_PARTITION
-        case _:
-            return _partition_of(op.queue)
+def _resolve(answered: asyncio.Future[Answer], answer: Answer | None) -> None:
+    if not answered.done():  # else its client hung up
+        answered.set_result(NO_ANSWER if answer is None else answer)
 
 
-def _held(figures: dict[str, Any]) -> int:
-    return sum(int(figures.get(key, 0)) for key in ("ready", "in_flight", "delayed"))
+def _body_bytes(op: Operation) -> int:
+    return sum([len(new.body) for new in op.messages]) if isinstance(op, Produce) else 0

@@ -28,6 +28,7 @@ from message_queue.nodekit.neighbours import Neighbours
 from message_queue.nodekit.routes import Route
 from message_queue.nodekit.settings import ConfigError
 from message_queue.nodekit.tls import Tls
+from message_queue.service import NodeService
 from message_queue.sqs import front as sqs
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.transport.links import LINK_PATH, Hello, Links
@@ -117,16 +118,17 @@ async def serve(
         turn=node.turn, slow_motion=config.classroom,
     )  # fmt: skip
     node.attach(links)
-    streams = Streams(node.router, node.metrics, config.max_body_bytes, node.turn)
+    service = NodeService(node)
+    streams = Streams(service, node.metrics, config.max_body_bytes, node.turn)
     peer_routes = (
         Route("GET", LINK_PATH, links.accept, "Hold a link", None, streams=True),
         admission.route(config.cluster_secret, node.membership.admit),
         # SQS's clients sign instead of showing a token: where one is asked for they have no way in.
-        *sqs.routes(node.router, config.scheme, tokens),
+        *sqs.routes(service, config.scheme, tokens),
     )
 
     def others() -> dict[str, str]:
-        found = cast("list[dict[str, Any]]", node.router.ring("")["nodes"])
+        found = cast("list[dict[str, Any]]", service.ring("")["nodes"])
         return {
             each["id"] or each["addr"]: f"{config.scheme}://{each['addr']}"
             for each in found
@@ -135,7 +137,7 @@ async def serve(
 
     neighbours = Neighbours(others, client_ssl)
     front.serve(api(
-        node.router, config, node.metrics, node.events, streams, tokens, peer_routes, neighbours,
+        service, config, node.metrics, node.events, streams, tokens, peer_routes, neighbours,
     ))  # fmt: skip
     await front.listen(listening, tls.server if tls else None)
     stop = asyncio.ensure_future(process.stop_requested().wait())

@@ -54,11 +54,10 @@ def slice_of(entry: Entry, body: bytes) -> Slice:
     )  # fmt: skip
 
 
-def message(partition: int, entry: Entry, body: bytes, receipt: bool) -> bytes:
+def message(partition: int, its: Slice, receipt: bool) -> bytes:
     """A message as `/consume` (with receipt) and `/peek` (without) show it."""
-    return b'{"id":"%b","queue":%b,"body":%b%b' % (
-        id_bytes(partition, entry.dot), _json.encode(entry.queue), body, _tail(entry, receipt),
-    )  # fmt: skip
+    name, queue = id_bytes(partition, its.first), _json.encode(its.queue)
+    return b'{"id":"%b","queue":%b,"body":%b%b' % (name, queue, its.bodies[0], _tail(its, receipt))
 
 
 def messages(partition: int, slices: Sequence[Slice], receipt: bool) -> bytes:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -20,7 +19,6 @@ from message_queue.api.schemas import (
     decode_json,
     read_query,
 )
-from message_queue.api.service import WrongNode
 from message_queue.core.ids import MessageName, parse_id
 from message_queue.core.operations import (
     Answer,
@@ -29,7 +27,6 @@ from message_queue.core.operations import (
     Nack,
     NewMessage,
     Produce,
-    refusal,
 )
 from message_queue.nodekit.calls import Call
 from message_queue.nodekit.errors import ApiError
@@ -40,13 +37,6 @@ _produce = msgspec.json.Decoder(ProduceBody)
 _ack = msgspec.json.Decoder(AckBody)
 _nack = msgspec.json.Decoder(NackBody)
 _extend = msgspec.json.Decoder(ExtendBody)
-
-SETTLED: Mapping[int, str] = {200: "acknowledged", 404: "not found", 409: "overtaken"}
-SINGLE_ACK: Mapping[int, Answer] = {
-    200: Answer(200, b'{"status":"acknowledged"}'),
-    404: refusal(404, "Message not found"),
-    409: refusal(409, "Receipt overtaken by another delivery"),
-}
 
 
 def error_of(answer: Answer) -> ApiError:
@@ -62,18 +52,6 @@ def respond(answer: Answer, call: Call) -> None:
     if answer.status >= 400:
         raise error_of(answer)
     call.answer(answer.body, answer.status)
-
-
-async def guarded(asked: Awaitable[T]) -> T:
-    """What was asked, or 421 with the leader's address."""
-    try:
-        return await asked
-    except WrongNode as e:
-        if e.owner is None:
-            raise ApiError(
-                503, "No owner elected", headers={"Retry-After": "1"}, definite=True
-            ) from None
-        raise ApiError(421, "Wrong node", owner=e.owner) from None
 
 
 def read_forward(call: Call) -> bool:
@@ -122,17 +100,6 @@ def extend_of(body: bytes) -> Extend:
     """What the body of POST /extend asks for. Raises ApiError 400 or 404."""
     asked = decode_json(body, _extend)
     return Extend(*known_id(asked.message_id), asked.receipt, asked.visibility_ms)
-
-
-def acked(asked: AckBody, ids: Sequence[str], statuses: Sequence[int]) -> Answer:
-    """What became of an ack: a status for each of its ids."""
-    if asked.message_ids is None:
-        return SINGLE_ACK[statuses[0]]
-    results = [
-        {"message_id": name, "status": SETTLED[status]}
-        for name, status in zip(ids, statuses, strict=True)
-    ]
-    return Answer(200, _json.encode({"results": results}))
 
 
 def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:

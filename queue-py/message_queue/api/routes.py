@@ -11,6 +11,7 @@ import msgspec
 from aiohttp import web
 
 from message_queue import __version__
+from message_queue.api.acks import PendingAck, settle
 from message_queue.api.documented import (
     Acknowledged,
     Browsed,
@@ -33,10 +34,8 @@ from message_queue.api.frames import STREAM_PROTOCOL
 from message_queue.api.overview import Overviews
 from message_queue.api.requests import (
     ack_of,
-    acked,
     consume_of,
     extend_of,
-    guarded,
     nack_of,
     produce_of,
     queue_name,
@@ -64,10 +63,9 @@ from message_queue.api.schemas import (
     read_query,
 )
 from message_queue.api.service import Delivered, Service
-from message_queue.api.settling import Settling
 from message_queue.api.stream import Streams
 from message_queue.config import Config
-from message_queue.core.operations import Answer, Consume, Direct, Operation, Peek, Purge
+from message_queue.core.operations import Answer, Consume, Operation, Peek, Purge
 from message_queue.metrics import Metrics
 from message_queue.nodekit import probes
 from message_queue.nodekit.addresses import read_address
@@ -88,8 +86,6 @@ NAME = "message-queue"
 MAX_REMEMBERED_BYTES = 512
 """Of a consumer's query: it asks the same all day long, so the last thousand need no reading."""
 
-Later = Coroutine[Any, Any, None]
-
 
 class Handlers:
     """Most answer in the turn of the loop in which the leader does, without a task. They give a
@@ -103,29 +99,25 @@ class Handlers:
 
     # --- messages ---------------------------------------------------------------------------------
 
-    def produce(self, call: Call) -> Later | None:
-        return self._begin(produce_of(call.body), call)
+    def produce(self, call: Call) -> None:
+        self._service.begin(produce_of(call.body), partial(_tell, call), read_forward(call))
 
-    def nack(self, call: Call) -> Later | None:
-        return self._begin(nack_of(call.body), call)
+    def nack(self, call: Call) -> None:
+        self._service.begin(nack_of(call.body), partial(_tell, call), read_forward(call))
 
-    def extend(self, call: Call) -> Later | None:
-        return self._begin(extend_of(call.body), call)
-
-    def _begin(self, operation: Direct, call: Call) -> Later | None:
-        if not read_forward(call):
-            return self._ask(operation, call, forward=False)
-        self._service.begin(operation, partial(_tell, call))
-        return None
+    def extend(self, call: Call) -> None:
+        self._service.begin(extend_of(call.body), partial(_tell, call), read_forward(call))
 
     async def _ask(self, operation: Operation, call: Call, *, forward: bool) -> None:
-        respond(await guarded(self._service.ask(operation, forward)), call)
+        respond(await self._service.ask(operation, forward), call)
 
-    def consume(self, call: Call) -> Later | None:
+    def consume(self, call: Call) -> Coroutine[Any, Any, None] | None:
         short = len(call.target) <= MAX_REMEMBERED_BYTES
         return self._fetch(*(_wanted if short else _wanted.__wrapped__)(call.target), call)
 
-    def _fetch(self, operation: Consume, forward: bool, call: Call) -> Later | None:
+    def _fetch(
+        self, operation: Consume, forward: bool, call: Call
+    ) -> Coroutine[Any, Any, None] | None:
         """Lease and deliver, in this very turn of the loop if something is ready here."""
         if not call.is_open:
             return None
@@ -136,41 +128,26 @@ class Handlers:
         return None
 
     async def _wait(self, operation: Consume, forward: bool, call: Call) -> None:
-        _deliver(await guarded(self._service.consume(operation, forward)), call)
+        _deliver(await self._service.consume(operation, forward), call)
 
-    def ack(self, call: Call) -> Later | None:
+    def ack(self, call: Call) -> None:
         asked, ids = ack_of(call.body)
-        if not read_forward(call):
-            return self._ack_here(asked, ids, call)
+        forward = read_forward(call)
+        statuses: dict[int, int] = {}
 
-        def done() -> None:
-            run(answer, call)
-
-        def answer(call: Call) -> None:
-            statuses = settling.statuses()
-            if isinstance(statuses, Answer):
-                respond(statuses, call)
-                return
-            self._metrics.acked += statuses.count(200)
-            if asked.next is not None and all(status == 200 for status in statuses):
+        def done(answer: Answer) -> None:
+            if asked.next is not None and set(statuses.values()) == {200}:
                 # Not now: the leader is in the middle of telling its answers.
-                fetch = partial(self._fetch, consume_of(asked.next), True)
+                fetch = partial(self._fetch, consume_of(asked.next), forward)
                 self._loop.call_soon(run, fetch, call)
             else:
-                respond(acked(asked, ids, statuses), call)
+                _tell(call, answer)
 
-        settling = Settling(ids, asked.receipt, done)
-        settling.begin(self._service)
-        return None
-
-    async def _ack_here(self, asked: AckBody, ids: Sequence[str], call: Call) -> None:
-        found = await guarded(self._service.ack(ids, asked.receipt, forward=False))
-        if isinstance(found, Answer):
-            respond(found, call)
-        elif asked.next is not None and all(status == 200 for status in found):
-            await self._wait(consume_of(asked.next), False, call)
-        else:
-            respond(acked(asked, ids, found), call)
+        several = asked.message_ids is not None
+        pending = PendingAck(
+            ids, [asked.receipt] * len(ids), several, done, statuses, call.request_id
+        )
+        settle([pending], self._service, self._metrics, forward)
 
     async def stream(self, request: web.BaseRequest) -> web.StreamResponse:
         read_query(request.raw_path, NoQuery)
@@ -192,7 +169,7 @@ class Handlers:
         name = queue_name(call)
         if isinstance(body.dead_letter, str):
             check_name(body.dead_letter, "dead_letter")
-        respond(await guarded(self._service.configure(name, _encode(body), forward)), call)
+        respond(await self._service.configure(name, _encode(body), forward), call)
 
     async def peek(self, call: Call) -> None:
         query = read_query(call.target, PeekQuery)
@@ -211,7 +188,7 @@ class Handlers:
         body = decode_json(call.body, _redrive) if call.body else None
         most = body.max if body is not None and query.max is None else query.max
         asked = self._service.redrive(queue_name(call), most, query.forward)
-        respond(await guarded(asked), call)
+        respond(await asked, call)
 
     # --- the ring ---------------------------------------------------------------------------------
 

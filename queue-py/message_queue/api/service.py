@@ -2,51 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from message_queue.core.delivery.message import Settings
 from message_queue.core.operations import Answer, Consume, Direct, Operation
+from message_queue.core.operations import Delivered as Delivered
 from message_queue.nodekit.probes import Inspected
-
-
-class WrongNode(Exception):
-    """The operation belongs elsewhere and must not be forwarded; `owner` is that node's address,
-    None while nobody owns it."""
-
-    def __init__(self, owner: str | None) -> None:
-        super().__init__(owner)
-        self.owner = owner
-
-
-class Delivered(Protocol):
-    """An answer that leased messages: what a client that is already gone gives back."""
-
-    @property
-    def answer(self) -> Answer: ...
-
-    def undo(self) -> None:
-        """The client never saw it: end its leases."""
 
 
 class Service(Inspected, Protocol):
     async def ask(self, operation: Operation, forward: bool = True) -> Answer:
-        """Have the leader do it, wherever that is. Raises WrongNode when it may not be forwarded.
-        Never raises for an unreachable leader: that is an answer (503)."""
+        """Have the leader do it, wherever that is. 503: there is none; 421: it is another node,
+        and `forward` is false."""
 
-    def begin(self, operation: Direct, done: Callable[[Answer], None]) -> None:
-        """Like `ask`, for those who have many under way: `done` is called once, maybe at once."""
+    def begin(
+        self, operation: Direct, done: Callable[[Answer], None], forward: bool = True
+    ) -> None:
+        """Like `ask`, for those who have many under way: they reach a partition in the order of
+        these calls. `done` is called once, maybe at once."""
 
     async def consume(self, operation: Consume, forward: bool = True) -> Delivered:
         """Like `ask`; cancelling it leaves nothing leased."""
 
     def consume_now(self, operation: Consume) -> Delivered | None:
         """What can be leased in this very turn; None: nothing was done, `consume` knows more."""
-
-    async def ack(
-        self, ids: Sequence[str], receipt: str | None, forward: bool = True
-    ) -> list[int] | Answer:
-        """A status (200, 404, 409) for each id, or the answer that explains why there is none."""
 
     async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Answer:
         """Change a queue's settings, after checking that no dead letter cycle comes of it."""

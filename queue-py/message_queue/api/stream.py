@@ -26,7 +26,7 @@ from typing import Any, assert_never
 from aiohttp import WSCloseCode, web
 
 from message_queue.api import frames
-from message_queue.api.acking import Acking, whole, whole_answer
+from message_queue.api.acks import PendingAck, by_ids, settle, whole, whole_answer
 from message_queue.api.frames import (
     AckItem,
     Bad,
@@ -40,12 +40,10 @@ from message_queue.api.frames import (
     SubscribeItem,
     UnsubscribeItem,
 )
-from message_queue.api.requests import new_messages
+from message_queue.api.requests import known_id, new_messages
 from message_queue.api.schemas import check_name
 from message_queue.api.service import Delivered, Service
-from message_queue.core.ids import MessageName, parse_id, parse_ids
 from message_queue.core.operations import (
-    MAX_BATCH,
     MAX_WAIT_MS,
     Answer,
     Consume,
@@ -53,10 +51,7 @@ from message_queue.core.operations import (
     Extend,
     Nack,
     Produce,
-    Settle,
-    results_decoder,
 )
-from message_queue.core.placement.ring import PARTITIONS
 from message_queue.metrics import Metrics
 from message_queue.nodekit.errors import ApiError
 from message_queue.turn import Turn
@@ -204,7 +199,7 @@ class _Stream:
         if opcode != TEXT:
             self._ws.close(WSCloseCode.UNSUPPORTED_DATA, "frames are text")
             return
-        acks: list[Acking] = []
+        acks: list[PendingAck] = []
         for item in frames.parse(payload):
             self._metrics.requests += 1
             if isinstance(item, Bad):
@@ -215,9 +210,9 @@ class _Stream:
             except ApiError as error:
                 self._fail(item.cid, error)
         if acks:
-            self._settle(acks)
+            settle(acks, self._service, self._metrics)
 
-    def _do(self, item: Item, acks: list[Acking]) -> None:
+    def _do(self, item: Item, acks: list[PendingAck]) -> None:
         """Begin one item. Raises ApiError for what is refused at once."""
         if self._stopping:
             raise ApiError(503, "Node is stopping", definite=True)
@@ -233,17 +228,17 @@ class _Stream:
                 done = partial(self._acked_whole, item.cid, operation.partition)
                 self._service.begin(operation, done)
             case AckItem():
-                acks.append(Acking(item))
+                acks.append(by_ids(item, partial(self._acked, item.cid)))
                 self._under_way += 1
                 self._acking += 1
             case NackItem(message_id, receipt, delay_ms):
-                name = _known(message_id)
+                name = known_id(message_id)
                 self._begin(item.cid, Nack(name.partition, name.dot, receipt, delay_ms))
             case ReleaseItem(message_id, receipt):
-                name = _known(message_id)
+                name = known_id(message_id)
                 self._begin(item.cid, Nack(name.partition, name.dot, receipt, 0, unseen=True))
             case ExtendItem(message_id, visibility_ms, receipt):
-                name = _known(message_id)
+                name = known_id(message_id)
                 self._begin(
                     item.cid,
                     Extend(name.partition, name.dot, receipt, visibility_ms, item.begun),
@@ -282,53 +277,16 @@ class _Stream:
     def _fail(self, cid: Cid | None, error: ApiError) -> None:
         self._answer(cid, frames.failure(error))
 
-    # ── acks: those of a frame go to each partition together ────────────────────────────────────
-
-    def _settle(self, acks: list[Acking]) -> None:
-        by_partition: dict[int, list[tuple[Acking, int, int, str | None]]] = {}
-        for acking in acks:
-            names = parse_ids([text for text, _ in acking.named])
-            for index, (name, (_, receipt)) in enumerate(zip(names, acking.named, strict=True)):
-                if name is None or name.partition >= PARTITIONS:
-                    acking.settled(index, 404)
-                else:
-                    named = by_partition.setdefault(name.partition, [])
-                    named.append((acking, index, name.dot, receipt))
-            if not acking.open:
-                self._acked(acking)
-        for partition, named in by_partition.items():
-            for start in range(0, len(named), MAX_BATCH):
-                part = named[start : start + MAX_BATCH]
-                dots = tuple([dot for _, _, dot, _ in part])
-                receipts = tuple([receipt for _, _, _, receipt in part])
-                operation = Settle(partition, dots, receipts)
-                self._service.begin(operation, partial(self._settled, part))
-
-    def _settled(self, part: list[tuple[Acking, int, int, str | None]], reply: Answer) -> None:
-        if reply.status == 200:
-            statuses = results_decoder.decode(reply.body).statuses
-            self._metrics.acked += statuses.count(200)
-            for (acking, index, _, _), status in zip(part, statuses, strict=True):
-                acking.settled(index, status)
-        else:
-            for acking, index, _, _ in part:
-                acking.failed(index, reply)
-        for acking, _, _, _ in part:
-            if not acking.open:
-                self._acked(acking)
-
     def _acked_whole(self, cid: Cid | None, partition: int, reply: Answer) -> None:
         acknowledged, answer = whole_answer(partition, reply)
         self._metrics.acked += acknowledged
         self._done(cid, answer)
 
-    def _acked(self, acking: Acking) -> None:
-        if not acking.answered:
-            acking.answered = True
-            self._acking -= 1
-            self._done(acking.cid, acking.answer())
-            if self._later:
-                self._feed_later()
+    def _acked(self, cid: Cid | None, answer: Answer) -> None:
+        self._acking -= 1
+        self._done(cid, answer)
+        if self._later:
+            self._feed_later()
 
     # ── subscriptions ───────────────────────────────────────────────────────────────────────────
 
@@ -465,13 +423,6 @@ class _Stream:
         if not self._room.is_set() and self._unsent_bytes <= UNSENT_BYTES // 2:
             self._room.set()
             self._ws.resume_reading()
-
-
-def _known(text: str) -> MessageName:
-    name = parse_id(text)
-    if name is None:
-        raise ApiError(404, "Message not found", id=text)
-    return name
 
 
 class Subscriber:

@@ -7,12 +7,14 @@ between neither reads nor builds anything.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta, Struct
 
-from message_queue.core.messages import Count, PartitionId
+from message_queue.core.messages import RING_PARTITION, Count, PartitionId
+from message_queue.core.placement.ring import partition_of
 
 MAX_BATCH: Final = 1000
 MAX_RUNS: Final = 64
@@ -186,6 +188,15 @@ Operation = (
 )
 
 
+def target_of(op: Operation) -> int:
+    """The partition that an operation belongs to; the ring's, if it is about no queue."""
+    if isinstance(op, (Produce, Consume)):
+        return partition_of(op.queue)
+    if isinstance(op, (Settle, SettleRuns, Nack, Extend)):
+        return op.partition
+    return RING_PARTITION if isinstance(op, (ListQueues, ChangeRing)) else partition_of(op.queue)
+
+
 class Answer(Struct, frozen=True, array_like=True):
     """What the client gets. `body` is JSON (of `Settle`: a `Results` in msgpack)."""
 
@@ -196,6 +207,19 @@ class Answer(Struct, frozen=True, array_like=True):
     """How many were stored or leased with it, so that nobody on the way has to read the body."""
     receipt: str = ""
     """Of a delivery of several: they may be acked with it, all at once (see `SettleRuns`)."""
+
+
+OnReply = Callable[[Answer | None], None]
+"""Is called once with a leader's answer; None: it leads no more, and did nothing."""
+Cancel = Callable[[], None]
+"""The client of a consume is gone: it waits no more, and what was leased for it goes back."""
+
+
+class Delivered(Struct, frozen=True):
+    """The answer to a consume. `undo` if it reaches nobody: as if nothing had been delivered."""
+
+    answer: Answer
+    undo: Cancel = lambda: None
 
 
 class Results(Struct, frozen=True, array_like=True):
@@ -214,6 +238,8 @@ class SettledRuns(Struct, frozen=True, array_like=True):
     """Never issued."""
 
 
+ONE_ACKED: Final = Answer(200, msgspec.msgpack.encode(Results((200,))))
+"""What most acks are answered."""
 results_decoder: Final = msgspec.msgpack.Decoder(Results)
 settled_runs_decoder: Final = msgspec.msgpack.Decoder(SettledRuns)
 _json = msgspec.json.Encoder()

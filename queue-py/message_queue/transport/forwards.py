@@ -8,24 +8,24 @@ outcome; one that never left has none.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
-from typing import Protocol
 
 from message_queue.core.operations import (
     ANEW,
     Answer,
-    Direct,
+    Cancel,
+    Consume,
     Forward,
     Forwarded,
     ForwardEnded,
     NodeMessage,
+    OnReply,
     Operation,
+    target_of,
+    unknown_outcome,
 )
-
-log = logging.getLogger(__name__)
 
 MAX_WAITING = 20_000
 """Operations under way to other nodes; beyond it new ones are refused."""
@@ -35,227 +35,115 @@ UNDO_WITHIN_S = 5.0
 """How long the leases of an answer can still be given back by the asker."""
 
 
-class NotSent(Exception):
-    """The operation did not leave this node: nothing was done."""
+NO_ANSWER = unknown_outcome("No answer from the owner")
 
-
-class OutcomeUnknown(Exception):
-    """It left, and no answer came."""
-
-
-class PeerLost(OutcomeUnknown):
-    """The link broke meanwhile. Should that node live, it undoes the leases of whoever waited."""
-
-
-Reply = Answer | None | type[OutcomeUnknown]
-"""None: not the leader, nothing was done. OutcomeUnknown: no answer came."""
+Send = Callable[[int, NodeMessage], bool]
+"""Queues a message for a peer; False: its link is down or full."""
 
 
 class Forwards:
-    """The asking side. `send` queues a message for a peer; False: its link is down or full."""
+    """The asking side."""
 
-    def __init__(self, send: Callable[[int, NodeMessage], bool]) -> None:
+    def __init__(self, send: Send) -> None:
         self._send = send
-        self._loop = asyncio.get_running_loop()
         self._number = 0
-        self._waiting: dict[int, tuple[int, Callable[[Reply], None]]] = {}
-        self._due: deque[tuple[float, int]] = deque()
-        """(loop time, number) of what `begin` sent, in order: they all wait equally long."""
+        self._waiting: dict[tuple[int, int], tuple[OnReply, bool]] = {}
+        """(node, number) -> who waits, and whether for a consume."""
 
     def begin(
-        self,
-        position: int,
-        operation: Operation,
-        within_s: float,
-        done: Callable[[Reply], None],
-        order: int = 0,
-    ) -> bool:
-        """Ask the node at `position`; `done` is called once, later. `within_s` is the same in all
-        calls; `order`: see `Forward`. False: it was not sent, and `done` is not called."""
-        if len(self._waiting) >= MAX_WAITING:
-            return False
+        self, position: int, operation: Operation, done: OnReply, order: int = 0
+    ) -> Cancel | None:
+        """Ask the node at `position`; `order`: see `Forward`. Who waits no longer must cancel."""
         self._number += 1
-        if not self._send(position, Forward(self._number, operation, order)):
-            return False
-        self._waiting[self._number] = (position, done)
-        self._due.append((self._loop.time() + within_s, self._number))
-        return True
+        forward = Forward(self._number, operation, order)
+        if len(self._waiting) >= MAX_WAITING or not self._send(position, forward):
+            done(None)
+            return None
+        consumes = type(operation) is Consume
+        self._waiting[position, self._number] = done, consumes
+        return partial(self._cancel, position, self._number, consumes)
 
-    def tick(self, loop_s: float) -> None:
-        """What `begin` sent and was not answered in time is of unknown outcome."""
-        while self._due and self._due[0][0] <= loop_s:
-            waiting = self._waiting.pop(self._due.popleft()[1], None)
-            if waiting is not None:
-                waiting[1](OutcomeUnknown)
-
-    async def ask(self, position: int, operation: Operation, timeout_s: float) -> Asked:
-        """The answer of the node at `position`. Raises NotSent, PeerLost or OutcomeUnknown. When
-        the caller is cancelled, the other node is told that nobody waits any more."""
-        if len(self._waiting) >= MAX_WAITING:
-            raise NotSent
-        self._number += 1
-        number = self._number
-        answered: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = (position, partial(_resolve, answered))
-        done = False
-        try:
-            if not self._send(position, Forward(number, operation)):
-                raise NotSent
-            try:
-                async with asyncio.timeout(timeout_s):
-                    reply = await answered
-            except TimeoutError:
-                raise OutcomeUnknown from None
-            if isinstance(reply, type):
-                raise reply
-            done = True
-            return Asked(self, position, number, reply)
-        finally:
-            self._waiting.pop(number, None)
-            if not done:
-                self._send(position, ForwardEnded(number))
+    def _cancel(self, position: int, number: int, consumes: bool) -> None:
+        self._waiting.pop((position, number), None)
+        if consumes:
+            self._send(position, ForwardEnded(number))
 
     def answered(self, position: int, number: int, answer: Answer | None) -> None:
         """A `Forwarded` came in. One that nobody waits for is dropped."""
-        waiting = self._waiting.get(number)
-        if waiting is not None and waiting[0] == position:
-            del self._waiting[number]
-            waiting[1](answer)
+        waiting = self._waiting.pop((position, number), None)
+        if waiting is not None:
+            waiting[0](answer)
 
     def peer_lost(self, position: int) -> None:
-        """The link to a peer broke: what it was asked is in doubt."""
-        for number in [n for n, (peer, _) in self._waiting.items() if peer == position]:
-            self._waiting.pop(number)[1](PeerLost)
-
-    def withdraw(self, position: int, number: int) -> None:
-        """The answer reached nobody: leases that came with it go back."""
-        self._send(position, ForwardEnded(number))
-
-
-def _resolve(answered: asyncio.Future[Reply], reply: Reply) -> None:
-    if not answered.done():
-        answered.set_result(reply)
-
-
-class Asked:
-    """An answer, and the means to give back what it leased. `answer` None: not the leader."""
-
-    __slots__ = ("_forwards", "_number", "_position", "answer")
-
-    def __init__(
-        self, forwards: Forwards, position: int, number: int, answer: Answer | None
-    ) -> None:
-        self._forwards = forwards
-        self._position = position
-        self._number = number
-        self.answer = answer
-
-    def undo(self) -> None:
-        """The client never saw it."""
-        self._forwards.withdraw(self._position, self._number)
-
-
-class Leased(Protocol):
-    """What is done for an asker: an answer that may have leased messages."""
-
-    @property
-    def answer(self) -> Answer:
-        """To be sent."""
-
-    @property
-    def leased(self) -> bool:
-        """Whether there is something to undo."""
-
-    def undo(self) -> None:
-        """The answer reached nobody."""
+        """The link to a peer broke: what it was asked is in doubt. But a consume has delivered
+        nothing, and may ask again."""
+        lost = [self._waiting.pop(key) for key in list(self._waiting) if key[0] == position]
+        for done, consumes in lost:
+            done(None if consumes else NO_ANSWER)
 
 
 class Serving:
-    """The asked side. `do` gives None when this node is not the leader (and did nothing); so does
-    `begin`, which does the operations that need no task."""
+    """The asked side. `begin`: `Node.begin`."""
 
     def __init__(
-        self,
-        send: Callable[[int, NodeMessage], bool],
-        do: Callable[[Operation], Awaitable[Leased | None]],
-        begin: Callable[[Direct, Callable[[Answer | None], None]], None],
-        target_of: Callable[[Operation], int | None],
+        self, send: Send, begin: Callable[[int, Operation, OnReply], Cancel | None]
     ) -> None:
         self._send = send
-        self._do = do
         self._begin = begin
-        self._target_of = target_of
-        self._refused: set[tuple[int, int | None]] = set()
+        self._loop = asyncio.get_running_loop()
+        self._refused: set[tuple[int, int]] = set()
         """(asker, partition) of which something that wants its order was refused."""
-        self._tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
-        self._leased: dict[tuple[int, int], Leased] = {}
+        self._polling: set[tuple[int, int]] = set()
+        """(asker, number) of consumes without an answer."""
+        self._cancels: dict[tuple[int, int], Cancel | None] = {}
+        """Of those, and of the answered ones in `_until`."""
         self._until: deque[tuple[float, tuple[int, int]]] = deque()
 
     def serve(self, position: int, forward: Forward) -> None:
         """Do what a peer asks, and answer it."""
-        key = (position, forward.number)
-        if isinstance(forward.operation, Direct):
-            if not forward.order:
-                self._begin(forward.operation, partial(self._answer, position, forward.number))
-                return
-            target = position, self._target_of(forward.operation)
-            if forward.order == ANEW:
-                self._refused.discard(target)
-            elif target in self._refused:
-                self._answer(position, forward.number, None)
-                return
-            self._begin(forward.operation, partial(self._answer_in_order, target, forward.number))
+        op, partition = forward.operation, target_of(forward.operation)
+        if type(op) is Consume:
+            key = position, forward.number
+            self._polling.add(key)
+            self._cancels[key] = self._begin(partition, op, partial(self._deliver, key))
             return
-        task = asyncio.create_task(self._serve(key, forward))
-        self._tasks[key] = task
-        task.add_done_callback(lambda task: self._done(key, task))
+        target = position, partition
+        done = partial(self._answer, target, forward.number, forward.order)
+        if forward.order == ANEW:
+            self._refused.discard(target)
+        if forward.order and target in self._refused:
+            done(None)
+        else:
+            self._begin(partition, op, done)
 
-    def _answer_in_order(
-        self, target: tuple[int, int | None], number: int, answer: Answer | None
+    def _answer(
+        self, target: tuple[int, int], number: int, order: int, answer: Answer | None
     ) -> None:
-        if answer is None:
+        if answer is None and order:
             self._refused.add(target)
         self._send(target[0], Forwarded(number, answer))
 
-    def _answer(self, position: int, number: int, answer: Answer | None) -> None:
-        self._send(position, Forwarded(number, answer))
-
-    def _done(self, key: tuple[int, int], task: asyncio.Task[None]) -> None:
-        self._tasks.pop(key, None)
-        if not task.cancelled() and (failure := task.exception()) is not None:
-            log.error("a forwarded operation failed", exc_info=failure)
-
-    async def _serve(self, key: tuple[int, int], forward: Forward) -> None:
-        done = await self._do(forward.operation)
-        if done is None:
-            self._send(key[0], Forwarded(key[1], None))
-            return
-        if done.leased:
-            self._leased[key] = done
-            self._until.append((asyncio.get_running_loop().time() + UNDO_WITHIN_S, key))
-        if not self._send(key[0], Forwarded(key[1], done.answer)):
-            self.ended(*key)
+    def _deliver(self, key: tuple[int, int], answer: Answer | None) -> None:
+        self._polling.discard(key)
+        self._until.append((self._loop.time() + UNDO_WITHIN_S, key))
+        if not self._send(key[0], Forwarded(key[1], answer)):
+            self._loop.call_soon(self.ended, *key)  # when `serve` has the means
 
     def ended(self, position: int, number: int) -> None:
         """The asker's client is gone: stop, and take back what was leased for it."""
-        task = self._tasks.get((position, number))
-        if task is not None:
-            task.cancel()
-        done = self._leased.pop((position, number), None)
-        if done is not None:
-            done.undo()
+        self._polling.discard((position, number))
+        cancel = self._cancels.pop((position, number), None)
+        if cancel is not None:
+            cancel()
 
     def peer_lost(self, position: int) -> None:
         """Nobody there waits any more."""
-        for key in [key for key in self._tasks if key[0] == position]:
+        for key in [key for key in self._polling if key[0] == position]:
             self.ended(*key)
 
     def tick(self, loop_s: float) -> None:
         """Forget leases that can no longer be given back."""
         while self._until and self._until[0][0] <= loop_s:
-            self._leased.pop(self._until.popleft()[1], None)
-
-    def stop(self) -> None:
-        """End everything under way."""
-        for task in list(self._tasks.values()):
-            task.cancel()
+            key = self._until.popleft()[1]
+            if key not in self._polling:  # an asker that has restarted counts anew
+                self._cancels.pop(key, None)

@@ -26,6 +26,7 @@ from message_queue.api.stream import Streams
 from message_queue.client import QueueClient
 from message_queue.client_leases import Leases
 from message_queue.nodekit.front import Factory, Front
+from message_queue.service import NodeService
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
 
@@ -85,10 +86,10 @@ class World(WholeCluster):
     async def serve(self, machine: Machine) -> None:
         node = machine.node
         assert node is not None
-        streams = Streams(node.router, node.metrics, node.config.max_body_bytes, node.turn)
+        streams = Streams(NodeService(node), node.metrics, node.config.max_body_bytes, node.turn)
         self._streams[machine.index] = streams
         front = Front(NAME)
-        front.serve(api(node.router, node.config, node.metrics, node.events, streams))
+        front.serve(api(NodeService(node), node.config, node.metrics, node.events, streams))
         host, _, port = machine.addr.partition(":")
 
         async def accept(_: object, factory: Factory, tls: object) -> Callable[[], None]:

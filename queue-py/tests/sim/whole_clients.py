@@ -36,6 +36,7 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.membership import changing
 from message_queue.core.placement.ring import PARTITIONS, partition_of
+from message_queue.service import NodeService
 from testkit.checkers import total_queue
 from testkit.history import History
 from testkit.history import Operation as Recorded
@@ -204,7 +205,7 @@ class Whole:
 
         async def consumed(machine: Machine) -> Answer:
             assert machine.node is not None
-            now = machine.node.router.consume_now(op)
+            now = NodeService(machine.node).consume_now(op)
             return (now or await machine.node.router.consume(op)).answer
 
         answer = await self.call(consumed, PATIENCE_S + op.wait_ms / 1000)

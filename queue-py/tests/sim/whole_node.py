@@ -25,7 +25,6 @@ import pytest
 from message_queue import config as configuration
 from message_queue import membership as ring_changes
 from message_queue import node as node_module
-from message_queue import proposing
 from message_queue.admission import JoinRequest, Place, identity, keep_ring, place_at_start
 from message_queue.core.delivery.invariants import check as check_delivery
 from message_queue.core.invariants import check_leaders, check_node
@@ -404,7 +403,7 @@ class WholeCluster:
                     check_delivery(leader.machine.queues)
         self._one_leader_each(up)
         for node, _ in up:
-            if node.router._retry_queue.open:
+            if node.router.retries:
                 self.coverage.hit("retries_waiting")
             for leader in node.leaders.values():
                 if len(leader.batches) > 1:
@@ -467,7 +466,7 @@ def played(loop: VirtualLoop, disks: Disks, rng: Random) -> Iterator[None]:
     elapsed_s = 0.0
     _chance.seed(rng.random())
     with pytest.MonkeyPatch.context() as patch:
-        for module in (node_module, proposing, ring_changes, store_module):
+        for module in (node_module, ring_changes, store_module):
             patch.setattr(module, "monotonic_ms", clock_ms)
         for module in (node_module, store_module):
             patch.setattr(module, "wall_ms", wall_ms)

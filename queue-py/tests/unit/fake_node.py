@@ -8,7 +8,6 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from types import SimpleNamespace
 from typing import cast
 
 import msgspec
@@ -19,12 +18,13 @@ from http_requests import NOWHERE, ODD, WAIT, name
 
 from message_queue import config as configuration
 from message_queue.api.routes import NAME, api
-from message_queue.api.service import Service, WrongNode
+from message_queue.api.service import Service
 from message_queue.api.stream import Streams
 from message_queue.core.ids import unpack_dot
 from message_queue.core.operations import (
     Answer,
     Consume,
+    Delivered,
     Direct,
     Nack,
     Operation,
@@ -39,10 +39,9 @@ from message_queue.metrics import Metrics
 from message_queue.nodekit.events import EventHub
 from message_queue.nodekit.front import Connection, Front
 from message_queue.nodekit.guards import Tokens
-from message_queue.partition_leader import Delivered
-from message_queue.routing import Router
 from message_queue.turn import Turn
 
+WRONG_NODE = refusal(421, "Wrong node", owner="127.0.0.1:8001")
 Address = tuple[str, int]
 Seen = tuple[bytes, dict[bytes, bytes], bytes]
 
@@ -54,7 +53,6 @@ class FakeNode:
     def __init__(self) -> None:
         self.asked: list[Operation] = []
         self.metrics = Metrics()
-        self._node = SimpleNamespace(metrics=self.metrics)
         self.waiting: asyncio.Queue[Callable[[Answer], None]] = asyncio.Queue()
         self.leased = 0
         """Deliveries that were not undone."""
@@ -70,9 +68,12 @@ class FakeNode:
     async def consume(self, operation: Consume, forward: bool = True) -> Delivered:
         return await self._route(operation, forward)
 
-    ack = Router.ack
-
-    def begin(self, operation: Direct, done: Callable[[Answer], None]) -> None:
+    def begin(
+        self, operation: Direct, done: Callable[[Answer], None], forward: bool = True
+    ) -> None:
+        if not forward:
+            done(WRONG_NODE)
+            return
         self.asked.append(operation)
         self._answer(operation, done)
 
@@ -84,7 +85,7 @@ class FakeNode:
 
     async def _route(self, operation: Operation, forward: bool) -> Delivered:
         if not forward:
-            raise WrongNode("127.0.0.1:8001")
+            return Delivered(WRONG_NODE)
         self.asked.append(operation)
         if isinstance(operation, Consume):
             return await self._consume(operation)

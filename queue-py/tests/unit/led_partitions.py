@@ -152,7 +152,7 @@ class SoloNode:
         if refused is not None:
             return refused
         assert isinstance(operation, Produce | Redrive | Configure | Purge | Consume)
-        answer = await (await self.leader(operation.queue)).perform(operation)
+        answer = await perform(await self.leader(operation.queue), operation)
         return answer if answer is not None else refusal(503, "moved")
 
     def flush_soon(self, leader: PartitionLeader) -> None:
@@ -183,6 +183,12 @@ class SoloNode:
             leader, upto = self.waiting.pop(number)
             if not leader.ended:
                 leader.committed(upto, self.now_ms)
+
+
+async def perform(leader: PartitionLeader, operation: Operation) -> Answer | None:
+    answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
+    leader.begin(operation, lambda answer: None if answered.done() else answered.set_result(answer))
+    return await answered
 
 
 def stamped(drafts: Sequence[Draft], seq: int) -> tuple[LogEntry, ...]:
@@ -230,7 +236,7 @@ async def exhaust(node: SoloNode, queue: str, count: int) -> None:
     for message in await consume(node, queue, count):
         name = parse_id(message["id"])
         assert name is not None
-        answer = await leader.perform(Nack(name.partition, name.dot))
+        answer = await perform(leader, Nack(name.partition, name.dot))
         assert answer is not None
         assert answer.status == 200
 

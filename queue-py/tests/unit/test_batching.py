@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import deque
 from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
 from types import SimpleNamespace
 
-from message_queue.batching import ENOUGH_BYTES, TURNS, Batching
 from message_queue.core.replication import Accepted, Effects
-from message_queue.proposing import Proposer
+from message_queue.partition_leader import ENOUGH_BYTES, TURNS, Batching
+
+sys.path.insert(0, str(Path(__file__).parent))
+from lone_node import lone_node
 
 
 def test_a_lone_client_waits_for_nobody() -> None:
@@ -27,14 +31,10 @@ def test_a_batch_waits_while_each_turn_brings_more_and_no_longer() -> None:
     assert [batching.goes_on(n, 0) for n in range(1, TURNS + 2)] == [True] * TURNS + [False]
 
 
-class Owner:
+class Machine:
     """Takes what is proposed."""
 
     epoch, assigned, gathered, gathered_bytes = 64, 0, 0, 0
-
-    @property
-    def has_gathered(self) -> bool:
-        return self.gathered > 0
 
     def gather(self, _: int) -> tuple[tuple[object, ...], list[object]]:
         taken, self.gathered = self.gathered, 0
@@ -44,15 +44,14 @@ class Owner:
         self.assigned = first + len(gathered) - 1
 
 
-class Node:
+class Core:
     """Stores at once whatever comes, and tells nobody."""
 
     def __init__(self) -> None:
-        self.replicator = self.links = self
         self.batches: list[int] = []
         self.last = 0
 
-    def cluster_ms(self) -> int:
+    def cluster_ms(self, _: int) -> int:
         return 0
 
     def propose(self, _: int, drafts: tuple[object, ...], __: int) -> Accepted:
@@ -60,14 +59,14 @@ class Node:
         self.batches.append(len(drafts))
         return Accepted(64, first, Effects())
 
-    def apply(self, _: Effects) -> None: ...
-
     def together(self) -> AbstractContextManager[None]:
         return nullcontext()
 
 
-async def test_two_batches_are_under_way_and_the_rest_gathers_until_one_is_stored() -> None:
-    node, machine = Node(), Owner()
+async def test_two_batches_are_under_way_and_the_rest_gathers_until_one_is_stored(
+    tmp_path: Path,
+) -> None:
+    core, machine = Core(), Machine()
     leader = SimpleNamespace(
         partition=3,
         machine=machine,
@@ -76,21 +75,22 @@ async def test_two_batches_are_under_way_and_the_rest_gathers_until_one_is_store
         ended=False,
         batching=Batching(),
     )
-    proposer = Proposer(node)  # type: ignore[arg-type]  # all that it asks
 
     async def ask() -> None:
         machine.gathered += 1
-        proposer.flush_soon(leader)  # type: ignore[arg-type]  # all that it asks
+        node.flush_soon(leader)  # type: ignore[arg-type]  # all that it asks
         for _ in range(TURNS + 2):
             await asyncio.sleep(0)
 
-    for _ in range(5):
+    async with lone_node(tmp_path) as node:
+        node.replicator = node.links = core  # type: ignore[assignment]  # all that it asks
+        for _ in range(5):
+            await ask()
+        assert core.batches == [1, 1]
+        assert list(leader.batches) == [1, 2]
+        leader.batches.popleft()
         await ask()
-    assert node.batches == [1, 1]
-    assert list(leader.batches) == [1, 2]
-    leader.batches.popleft()
-    await ask()
-    assert node.batches == [1, 1, 4], "all that gathered meanwhile, as one"
+        assert core.batches == [1, 1, 4], "all that gathered meanwhile, as one"
 
 
 def test_a_large_batch_waits_for_nobody() -> None:

@@ -41,6 +41,7 @@ from message_queue.node import Node
 from message_queue.partition_leader import PartitionLeader
 
 sys.path.insert(0, str(Path(__file__).parent))
+from led_partitions import perform
 from lone_node import lone_node
 
 QUEUE = "jobs"
@@ -233,8 +234,8 @@ async def test_lost_and_gained_in_one_step_the_old_machine_ends_and_the_new_one_
     node.apply(terms(node).elect(FIRST))
     await at_rest(node)
     old = node.leaders[P]
-    poll = asyncio.create_task(old.consume(Consume(QUEUE, 1, wait_ms=20_000)))
-    produced = asyncio.create_task(old.perform(Produce(QUEUE, (NewMessage(b"1"),))))
+    poll = asyncio.create_task(perform(old, Consume(QUEUE, 1, wait_ms=20_000)))
+    produced = asyncio.create_task(perform(old, Produce(QUEUE, (NewMessage(b"1"),))))
     while not terms(node).proposed:  # noqa: ASYNC110 - polls what has no event
         await asyncio.sleep(0)
     over, begun = terms(node).oust(), terms(node).elect(SECOND)
@@ -248,7 +249,7 @@ async def test_lost_and_gained_in_one_step_the_old_machine_ends_and_the_new_one_
     assert old.ended
     assert node.leaders[P].machine.epoch == SECOND
     # What comes late about the first term is none of the second one's business.
-    waits = asyncio.create_task(node.leaders[P].perform(Produce(QUEUE, (NewMessage(b"2"),))))
+    waits = asyncio.create_task(perform(node.leaders[P], Produce(QUEUE, (NewMessage(b"2"),))))
     while len(terms(node).proposed) < 2:  # noqa: ASYNC110 - polls what has no event
         await asyncio.sleep(0)
     node.apply(Effects(committed=[Committed(P, FIRST, 99)], lost=[Lost(P, FIRST, clean=False)]))

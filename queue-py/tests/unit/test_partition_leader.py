@@ -32,7 +32,7 @@ from message_queue.memory import MessageMemory
 from message_queue.storage.log import Trouble
 
 sys.path.insert(0, str(Path(__file__).parent))
-from led_partitions import SoloNode, consume, exhaust, fill, length, until
+from led_partitions import SoloNode, consume, exhaust, fill, length, perform, until
 
 
 @pytest_asyncio.fixture
@@ -87,26 +87,17 @@ async def test_who_stops_waiting_in_the_moment_of_the_grant_leaves_nothing_lease
     node: SoloNode,
 ) -> None:
     leader = await node.leader("q")
-    waiting = asyncio.create_task(leader.consume(Consume("q", 1, False, 10_000)))
-    await asyncio.sleep(0)
-    polled = next(iter(leader._polls.values()))
-    produced = asyncio.create_task(fill(node, "q", 1))
-    passes_on = leader.after
-
-    def after() -> None:
-        passes_on()
-        if polled.done():
-            waiting.cancel()
-
-    leader.after = after  # type: ignore[method-assign]  # the client hangs up in that very turn
-    with pytest.raises(asyncio.CancelledError):
-        await waiting
-    await produced
+    answers: list[Answer | None] = []
+    cancel = leader.begin(Consume("q", 1, False, 10_000), answers.append)
+    assert cancel is not None
+    await fill(node, "q", 1)
+    assert [answer and answer.status for answer in answers] == [200]
+    cancel()
     (message,) = await consume(node, "q", 1)
     assert message["attempt"] == 1
-    timed = await leader.consume(Consume("q", 1, False, 1))
+    timed = await perform(leader, Consume("q", 1, False, 1))
     assert timed is not None
-    assert timed.answer.status == 204
+    assert timed.status == 204
     assert not leader.machine.queues.waiting()
 
 
@@ -298,7 +289,7 @@ async def test_without_room_messages_are_refused_and_acks_are_taken(
     for message in got:
         name = parse_id(message["id"])
         assert name is not None
-        acked = await leader.perform(Settle(name.partition, (name.dot,), (None,)))
+        acked = await perform(leader, Settle(name.partition, (name.dot,), (None,)))
         assert acked is not None
     assert length(node, "q") == 0
 

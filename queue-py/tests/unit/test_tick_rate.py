@@ -16,7 +16,6 @@ from message_queue import node as node_module
 from message_queue.clocks import monotonic_ms
 from message_queue.core.replication import Effects, Lost
 from message_queue.node import Node
-from message_queue.routing import Router
 
 sys.path.insert(0, str(Path(__file__).parent))
 from lone_node import lone_node
@@ -58,9 +57,9 @@ async def idle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     """A node that has looked at the time, and would not again for an hour."""
     monkeypatch.setattr(node_module, "IDLE_TICK_MS", 3_600_000)
     monkeypatch.setattr(node_module, "RESTLESS_MS", 3_600_000)
-    monkeypatch.setattr(Router, "every_partition_is_served", True)
     async with lone_node(tmp_path) as node:
         node.replicator = core = Core()  # type: ignore[assignment]  # all that is asked of it here
+        node.leaderless_since.clear()
         ticker = asyncio.create_task(node._tick_loop())
         await again(core)
         yield node, core

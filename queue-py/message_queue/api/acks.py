@@ -1,0 +1,168 @@
+"""Acks of HTTP and `/stream`: their ids may belong to several partitions, all asked at once."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+import msgspec
+
+from message_queue.api import frames
+from message_queue.api.frames import AckItem
+from message_queue.api.service import Service
+from message_queue.core.ids import message_id, parse_delivery, parse_ids
+from message_queue.core.operations import (
+    MAX_BATCH,
+    MAX_RUNS,
+    ONE_ACKED,
+    Answer,
+    Run,
+    Settle,
+    SettleRuns,
+    refusal,
+    results_decoder,
+    settled_runs_decoder,
+)
+from message_queue.core.placement.ring import PARTITIONS
+from message_queue.metrics import Metrics
+from message_queue.nodekit.errors import ApiError
+
+log = logging.getLogger(__name__)
+
+SETTLED: Mapping[int, str] = {200: "acknowledged", 404: "not found", 409: "overtaken"}
+SINGLE_ACK: Mapping[int, Answer] = {
+    200: Answer(200, b'{"status":"acknowledged"}'),
+    404: refusal(404, "Message not found"),
+    409: refusal(409, "Receipt overtaken by another delivery"),
+}
+
+
+class PendingAck(msgspec.Struct, eq=False):
+    """On its way, until each of its ids has a status."""
+
+    ids: Sequence[str]
+    receipts: Sequence[str | None]
+    several: bool
+    """Its client sent a list, and gets one."""
+    done: Callable[[Answer], None]
+    """Is called once, maybe at once, with the answer of POST /ack."""
+    statuses: dict[int, int] = {}
+    """By the place of the id."""
+    request_id: str = "of a stream"
+    failure: Answer | None = None
+    """Of the first leader that could not say."""
+
+    def settled(self, place: int, status: int) -> None:
+        self.statuses[place] = status
+        if len(self.statuses) < len(self.ids):
+            return
+        if self.failure is not None:
+            self.done(self.failure)
+        elif self.several:
+            results = [
+                {"message_id": text, "status": SETTLED[self.statuses[at]]}
+                for at, text in enumerate(self.ids)
+            ]
+            self.done(frames.done({"results": results}))
+        else:
+            self.done(SINGLE_ACK[status])
+
+
+_Share = tuple[list[int], list[str | None], list[tuple[PendingAck, int]]]
+"""What one partition is asked: dots, receipts, and whose id each is."""
+
+
+def settle(
+    acks: list[PendingAck], service: Service, metrics: Metrics, forward: bool = True
+) -> None:
+    """Acks that came together go to each partition together."""
+    shares: dict[int, _Share] = {}
+    for ack in acks:
+        for place, name in enumerate(parse_ids(ack.ids)):
+            if name is None or name[0] >= PARTITIONS:
+                ack.settled(place, 404)
+                continue
+            partition, dot = name
+            dots, receipts, places = shares.setdefault(partition, ([], [], []))
+            dots.append(dot)
+            receipts.append(ack.receipts[place])
+            places.append((ack, place))
+    for partition, (dots, receipts, places) in shares.items():
+        while dots:
+            operation = Settle(partition, tuple(dots[:MAX_BATCH]), tuple(receipts[:MAX_BATCH]))
+            service.begin(operation, partial(_settled, places[:MAX_BATCH], metrics), forward)
+            del dots[:MAX_BATCH], receipts[:MAX_BATCH], places[:MAX_BATCH]
+
+
+def _settled(places: list[tuple[PendingAck, int]], metrics: Metrics, reply: Answer) -> None:
+    """Never raises: the leader is in the middle of telling its answers."""
+    statuses: tuple[int, ...] = (200,)
+    if reply.status == 200 and reply is not ONE_ACKED:
+        try:
+            statuses = results_decoder.decode(reply.body).statuses
+        except msgspec.MsgspecError:
+            log.exception("unexpected error in an ack (request %s)", places[0][0].request_id)
+            reply = refusal(500, "Internal error", definite=False)
+    if reply.status != 200:
+        for ack, place in places:
+            ack.failure = reply if ack.failure is None else ack.failure
+            ack.settled(place, reply.status)
+        return
+    metrics.acked += statuses.count(200)
+    for at, (ack, place) in enumerate(places):
+        ack.settled(place, statuses[at])
+
+
+def by_ids(item: AckItem, done: Callable[[Answer], None]) -> PendingAck:
+    """What an ack of a stream asks for that names its messages. Raises ApiError 400."""
+    if item.message_ids is None:
+        if item.message_id is None:
+            raise ApiError(400, "Missing field", field="message_id")
+        if item.receipts is not None:
+            raise ApiError(400, "Invalid field", field="receipts", detail="Needs message_ids")
+        return PendingAck((item.message_id,), (item.receipt,), False, done)
+    if item.message_id is not None or item.receipt is not None:
+        field = "message_id" if item.message_id is not None else "receipt"
+        raise ApiError(400, "Invalid field", field=field, detail="Not together with message_ids")
+    receipts = item.receipts or [None] * len(item.message_ids)
+    if len(receipts) != len(item.message_ids):
+        detail = "Expected one for each of message_ids"
+        raise ApiError(400, "Invalid field", field="receipts", detail=detail)
+    return PendingAck(item.message_ids, receipts, True, done)
+
+
+def whole(item: AckItem) -> SettleRuns:
+    """What an ack of a whole delivery asks for. Raises ApiError 400, or 404: there was no such
+    delivery."""
+    for field in ("message_id", "message_ids", "receipt", "receipts"):
+        if getattr(item, field) is not None:
+            detail = "Not together with delivery"
+            raise ApiError(400, "Invalid field", field=field, detail=detail)
+    named = parse_delivery(item.delivery or "")
+    if named is None:
+        raise ApiError(404, "Delivery not found")
+    partition, runs = named
+    if partition >= PARTITIONS or len(runs) > MAX_RUNS or sum(run[1] for run in runs) > MAX_BATCH:
+        raise ApiError(404, "Delivery not found")
+    return SettleRuns(
+        partition,
+        tuple([Run(first, count, f"{epoch}.{attempt}") for first, count, epoch, attempt in runs]),
+    )
+
+
+def whole_answer(partition: int, reply: Answer) -> tuple[int, Answer]:
+    """How many messages of a delivery were acked, and what its client is told."""
+    if reply.status != 200:
+        return 0, reply
+    settled = settled_runs_decoder.decode(reply.body)
+    if not (settled.overtaken or settled.unknown):
+        return settled.acknowledged, SINGLE_ACK[200]
+    if settled.unknown:
+        lost, error, field = settled.unknown, ApiError(404, "Message not found"), "unknown"
+    else:
+        lost, field = settled.overtaken, "overtaken"
+        error = ApiError(409, "Receipt overtaken by another delivery")
+    error.details[field] = [message_id(partition, dot) for dot in lost]
+    error.details["acknowledged"] = settled.acknowledged
+    return settled.acknowledged, frames.failure(error)
