@@ -86,7 +86,7 @@ class Today:
         return accepted.first
 
     def produce(self, count: int) -> int:
-        return self.propose(tuple(replication.PutDraft(META, BODY) for _ in range(count)))
+        return self.propose((replication.RunDraft(META, (BODY,) * count),))
 
     def ack(self, seqs: range) -> None:
         targets = tuple((self.epoch, seq, seq) for seq in seqs)

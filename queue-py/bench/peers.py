@@ -28,8 +28,8 @@ class RabbitMQ(System):
 
     name = "RabbitMQ"
     needs = ("rabbitmq-server", "rabbitmqctl", "epmd")
-    ports = (25681, 25682, 25683)
-    epmd_port = 24369
+    ports = (18501, 18502, 18503)
+    epmd_port = 18500
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)
@@ -155,20 +155,20 @@ class JetStream(System):
     name = "NATS R3"
     needs = ("nats-server",)
     durable = False
-    ports = (24221, 24222, 24223)
+    ports = (18511, 18512, 18513)
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)
         self._leader = self.ports[0]
 
     async def start(self) -> None:
-        routes = ", ".join(f'"nats://127.0.0.1:{port + 1000}"' for port in self.ports)
+        routes = ", ".join(f'"nats://127.0.0.1:{port + 100}"' for port in self.ports)
         for n, port in enumerate(self.ports):
             file = self.root / f"{n}.conf"
             file.write_text(
                 f'server_name: n{n}\nlisten: "127.0.0.1:{port}"\n'
                 f'jetstream {{ store_dir: "{self.root}/{n}" }}\n'
-                f'cluster {{ name: c, listen: "127.0.0.1:{port + 1000}", routes: [{routes}] }}\n'
+                f'cluster {{ name: c, listen: "127.0.0.1:{port + 100}", routes: [{routes}] }}\n'
             )
             self.run(["nats-server", "-c", str(file)], f"nats{n}.log")
         for port, process in zip(self.ports, self.processes, strict=True):
@@ -279,7 +279,7 @@ class RedisStream(System):
 
     name = "Redis stream"
     needs = ("redis-server",)
-    port = 26379
+    port = 18520
 
     async def start(self) -> None:
         self.run(["redis-server", "--port", str(self.port), "--bind", "127.0.0.1",
@@ -344,7 +344,7 @@ class Beanstalkd(System):
 
     name = "beanstalkd"
     needs = ("beanstalkd",)
-    port = 21300
+    port = 18530
 
     async def start(self) -> None:
         self.run(["beanstalkd", "-l", "127.0.0.1", "-p", str(self.port), "-b", str(self.root),

@@ -150,7 +150,7 @@ class Bench:
 
     async def consume(self) -> None:
         await self.each(lambda system: self._consume(system, 32, 1, 40_000))
-        await self.each(lambda system: self._consume(system, 4, BATCH, 200_000))
+        await self.each(lambda system: self._consume(system, 4, BATCH, 300_000))
 
     async def _consume(self, system: System, clients: int, batch: int, depth: int) -> None:
         await fill(system, depth, MORE_THAN_ENOUGH * self.args.seconds)

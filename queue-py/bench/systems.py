@@ -278,13 +278,15 @@ class _StreamSession(Session):
         assert status == 201, status
 
     async def subscribe(self, prefetch: int, batch: int = 1) -> None:
+        # The whole window at once, as `QueueClient` asks for it; batches one by one, to keep their
+        # size.
+        first = prefetch if batch == 1 else batch
         status = await self.stream.ask(
-            b'{"op":"subscribe","queue":"%b","credit":%d'
-            % (self.queue, max(batch, prefetch % batch))
+            b'{"op":"subscribe","queue":"%b","credit":%d' % (self.queue, first)
         )
         assert status == 200, status
         self._subscription = self.stream.asked
-        for _ in range(prefetch // batch - 1):
+        for _ in range((prefetch - first) // batch):
             self.stream.say(self._credit(batch))
 
     def _credit(self, count: int) -> bytes:

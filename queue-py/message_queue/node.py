@@ -16,7 +16,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Coroutine, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -148,8 +148,6 @@ class Node:
         """Something was stored since the memory was looked at."""
         self._core_due_ms = self._restless_until_ms = 0
         self._leases_due: dict[int, int] = {}
-        self._serves: dict[int, bool] = {}
-        self._serves_ms = 0
         self._ticker: asyncio.Task[None] | None = None
 
     @classmethod
@@ -247,7 +245,7 @@ class Node:
 
     def serving(self, partition: int) -> PartitionLeader | None:
         """The partition's leader, if it is here and may act now."""
-        if self.stopping or not self.may_serve(partition):
+        if self.stopping or not self.replicator.may_serve(partition, monotonic_ms()):
             return None
         return self.leaders.get(partition)
 
@@ -279,7 +277,6 @@ class Node:
 
     def apply(self, fx: Effects) -> None:
         """Do what a step asks, in the order that `Effects` prescribes."""
-        self._serves.clear()
         if fx.jumped_ms:
             for each in self.leaders.values():
                 each.machine.postpone(fx.jumped_ms)
@@ -395,16 +392,8 @@ class Node:
         return wall_ms()
 
     def may_serve(self, partition: int) -> bool:
-        """This node holds the partition's lease now. Asked for every request: what the core said
-        holds within one millisecond, unless it took a step since (see `apply`)."""
-        now_ms = monotonic_ms()
-        if now_ms != self._serves_ms:
-            self._serves.clear()
-            self._serves_ms = now_ms
-        serves = self._serves.get(partition)
-        if serves is None:
-            serves = self._serves[partition] = self.replicator.may_serve(partition, now_ms)
-        return serves
+        """This node holds the partition's lease now."""
+        return self.replicator.may_serve(partition, monotonic_ms())
 
     def flush_soon(self, leader: PartitionLeader) -> None:
         """Propose at the end of a turn of the loop, unless enough batches are under way."""
@@ -420,7 +409,7 @@ class Node:
     def _flush(self) -> None:
         leaders, self._proposing = self._proposing, []
         # Batches of several partitions leave as one frame a peer.
-        with self.links.together():
+        with self.links.together() if len(leaders) > 1 else nullcontext():
             for leader in leaders:
                 if leader.batching.goes_on(leader.machine.gathered, leader.machine.gathered_bytes):
                     self._line_up(leader)
@@ -479,15 +468,14 @@ class Node:
     def _take(self, position: int, incarnation: int, batch: Sequence[AnyMessage]) -> None:
         for_core: list[PeerMessage] = []
         for message in batch:
-            match message:
-                case Forward():
-                    self._serving.serve(position, message)
-                case Forwarded(number, answer):
-                    self.router.forwards.answered(position, number, answer)
-                case ForwardEnded(number):
-                    self._serving.ended(position, number)
-                case _:
-                    for_core.append(message)
+            if type(message) is Forward:
+                self._serving.serve(position, message)
+            elif type(message) is Forwarded:
+                self.router.forwards.answered(position, message.number, message.answer)
+            elif type(message) is ForwardEnded:
+                self._serving.ended(position, message.number)
+            else:
+                for_core.append(message)
         if for_core:
             now_ms = monotonic_ms()
             self.apply(self.replicator.receive_all(position, incarnation, tuple(for_core), now_ms))

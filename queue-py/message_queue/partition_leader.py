@@ -60,6 +60,7 @@ HELD = {
     "in_flight": frozenset({State.LEASED, State.SETTLING}),
     "delayed": frozenset({State.DELAYED}),
 }
+_NEVER_MS = 1 << 62
 _NOTHING = Answer(204)
 _UNREADABLE = refusal(503, "Message unreadable here", 1, definite=True)
 _json = msgspec.json.Encoder()
@@ -131,6 +132,9 @@ class PartitionLeader:
         self._ahead = ReadAhead(self.reader, node.memory, node.spawn)
         self._loop = asyncio.get_running_loop()
         self._token = 0
+        self._due_ms: int | None = None
+        """The first moment that the node's ticker was told of; None: it does not come here. Where
+        it does, it comes several times a second, which is enough for overdue answers."""
         self._asked: dict[int, tuple[OnReply, float]] = {}
         """Who waits for something to be stored, and since when (loop time), the oldest first."""
         self._polls: dict[int, Poll] = {}
@@ -180,8 +184,11 @@ class PartitionLeader:
 
     def _wait_for(self, token: int, done: OnReply) -> None:
         self._asked[token] = (done, self._loop.time())
-        self.node.flush_soon(self)
-        self.node.time_matters(self)
+        if not self.flushing:
+            self.node.flush_soon(self)
+        if self._due_ms is None:
+            self._due_ms = _NEVER_MS
+            self.node.time_matters(self)
 
     async def keep_note(self, key: str, value: bytes) -> bool:
         """Store something for the next leader. False: perhaps not stored."""
@@ -301,9 +308,9 @@ class PartitionLeader:
 
     def _cannot_store(self) -> Answer | None:
         trouble = self.store.trouble
-        if trouble is Trouble.FULL:
-            return refusal(507, str(trouble.value), 5)
-        if trouble is Trouble.FAILING:
+        if trouble is not None:
+            if trouble is Trouble.FULL:
+                return refusal(507, str(trouble.value), 5)
             return refusal(503, str(trouble.value), 1, definite=True)
         if self.node.memory.full:
             return refusal(429, "Node's memory is full of messages", 5)
@@ -320,7 +327,7 @@ class PartitionLeader:
     def after(self) -> None:
         """Pass on what the leader decided since the last call."""
         machine = self.machine
-        machine.collect(self.node.cluster_ms())
+        machine.collect()
         if machine.finished:
             finished, machine.finished = machine.finished, []
             now_s = self._loop.time()
@@ -349,9 +356,11 @@ class PartitionLeader:
         if machine.dead_letters:
             exhausted, machine.dead_letters = machine.dead_letters, []
             self.mover.bury(exhausted)
-        if machine.gathered:
+        if machine.gathered and not self.flushing:
             self.node.flush_soon(self)
-        if machine.timed:
+        due_ms = machine.next_due_ms()
+        if due_ms is not None and (self._due_ms is None or due_ms < self._due_ms):
+            self._due_ms = due_ms
             self.node.time_matters(self)
 
     def committed(self, upto: int, now_ms: int) -> None:
@@ -384,6 +393,7 @@ class PartitionLeader:
             return 0.0
         next_ms = self.machine.next_due_ms()
         own_s = (next_ms - now_ms) / 1000 if next_ms is not None else None
+        self._due_ms = _NEVER_MS if next_ms is None and self._asked else next_ms
         if not self._asked:
             return own_s
         answer_s = next(iter(self._asked.values()))[1] + ANSWER_WITHIN_S - loop_s

@@ -11,7 +11,7 @@ import msgspec
 from message_queue.api import frames
 from message_queue.api.frames import AckItem
 from message_queue.api.service import Service
-from message_queue.core.ids import message_id, parse_delivery, parse_ids
+from message_queue.core.ids import message_id, parse_delivery, parse_id, parse_ids
 from message_queue.core.operations import (
     MAX_BATCH,
     MAX_RUNS,
@@ -77,6 +77,11 @@ def settle(
     acks: list[PendingAck], service: Service, metrics: Metrics, forward: bool = True
 ) -> None:
     """Acks that came together go to each partition together."""
+    ack = acks[0]
+    if len(acks) == len(ack.ids) == 1 and (name := parse_id(ack.ids[0])) and name[0] < PARTITIONS:
+        operation = Settle(name[0], (name[1],), (ack.receipts[0],))  # most are: nothing to sort
+        service.begin(operation, partial(_settled, [(ack, 0)], metrics), forward)
+        return
     shares: dict[int, _Share] = {}
     for ack in acks:
         for place, name in enumerate(parse_ids(ack.ids)):

@@ -13,7 +13,6 @@ import msgspec
 from msgspec import Meta
 
 from message_queue.api.schemas import (
-    MAX_JSON_DEPTH,
     ExtendBody,
     IdText,
     NackBody,
@@ -21,6 +20,7 @@ from message_queue.api.schemas import (
     ReceiptText,
     Visibility,
     decode_json,
+    may_be_deep,
 )
 from message_queue.core.operations import MAX_BATCH, Answer, Name
 from message_queue.nodekit.errors import ApiError
@@ -174,7 +174,7 @@ def parse(frame: bytes) -> list[Item | Bad]:
         if not frame.lstrip(b" \t\r\n").startswith(b"["):
             return [_one(frame)]
         items = _items.decode(frame)
-        if len(items) <= MAX_ITEMS and not _deep(frame, items):
+        if len(items) <= MAX_ITEMS and not may_be_deep(frame):
             return list(items)
         raws = _raws.decode(frame)
     except msgspec.ValidationError:
@@ -203,24 +203,6 @@ def _cid_of(text: bytes) -> Cid | None:
         return _named.decode(text).cid
     except (msgspec.MsgspecError, RecursionError):
         return None
-
-
-def _deep(frame: bytes, items: list[Item]) -> bool:
-    """Whether a body might be nested too deeply (then items are looked at one by one)."""
-    if frame.count(b"[") + frame.count(b"{") <= MAX_JSON_DEPTH:
-        return False
-    for item in items:
-        if not isinstance(item, ProduceItem):
-            continue
-        several = item.messages
-        bodies = (
-            [item.body] if isinstance(several, msgspec.UnsetType) else [m.body for m in several]
-        )
-        for body in bodies:
-            raw = b"" if isinstance(body, msgspec.UnsetType) else bytes(body)
-            if raw.count(b"[") + raw.count(b"{") > MAX_JSON_DEPTH:
-                return True
-    return False
 
 
 def answer(cid: Cid | None, reply: Answer) -> bytes:

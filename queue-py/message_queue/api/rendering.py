@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
-from itertools import chain, repeat
 
 import msgspec
 
@@ -17,16 +16,17 @@ _json = msgspec.json.Encoder()
 
 
 @lru_cache(maxsize=1024)
-def _second(second: int) -> str:
-    return datetime.fromtimestamp(second, UTC).strftime("%Y-%m-%dT%H:%M:%S")
+def _second(second: int) -> bytes:
+    return datetime.fromtimestamp(second, UTC).strftime("%Y-%m-%dT%H:%M:%S").encode()
 
 
-def timestamp(wall_ms: int) -> str:
+@lru_cache(maxsize=1024)
+def timestamp(wall_ms: int) -> bytes:
     """ISO 8601 with milliseconds; a clock that was off by millennia reads as the epoch."""
     seconds, ms = divmod(wall_ms, 1000)
     if not 0 <= seconds < 253402300800:
-        return "1970-01-01T00:00:00.000Z"
-    return f"{_second(seconds)}.{ms:03d}Z"
+        return b"1970-01-01T00:00:00.000Z"
+    return b"%b.%03dZ" % (_second(seconds), ms)
 
 
 class Slice(msgspec.Struct, frozen=True, gc=False):
@@ -61,38 +61,22 @@ def message(partition: int, its: Slice, receipt: bool) -> bytes:
 
 
 def messages(partition: int, slices: Sequence[Slice], receipt: bool) -> bytes:
-    """Several of them. What neighbours have in common is rendered once."""
-    parts: list[bytes] = []
-    before: Slice | None = None
-    middle = tail = sep = b""
+    """Several of them. What those of a slice have in common is rendered once."""
+    parts = [b'{"messages":[']
     for its in slices:
-        if before is None or not _alike(its, before):
-            middle = b'","queue":%b,"body":' % _json.encode(its.queue)
-            tail = _tail(its, receipt)
-            sep = tail + b',{"id":"'
-        if before is not None:
-            parts.append(b',{"id":"')
-        before = its
-        ids = ids_of(partition, its.first, len(its.bodies))
-        parts += chain.from_iterable(zip(ids, repeat(middle), its.bodies, repeat(sep)))
-        parts[-1] = tail
-    if not parts:
-        return b'{"messages":[]}'
-    return b'{"messages":[{"id":"%b]}' % b"".join(parts)
-
-
-def _alike(its: Slice, before: Slice) -> bool:
-    return (
-        its.attempt == before.attempt
-        and its.seen == before.seen
-        and its.wall_ms == before.wall_ms
-        and its.epoch == before.epoch
-        and its.headers == before.headers
-        and its.origin == before.origin
-        and its.queue == before.queue
-        and its.suspect == before.suspect
-        and its.group == before.group
-    )
+        count = len(its.bodies)
+        if count == 1:
+            parts += message(partition, its, receipt), b","
+            continue
+        middle, tail = b'","queue":%b,"body":' % _json.encode(its.queue), _tail(its, receipt)
+        each = [b'{"id":"', b"", middle, b"", tail, b","] * count
+        each[1::6] = ids_of(partition, its.first, count)
+        each[3::6] = its.bodies
+        parts += each
+    if len(parts) > 1:
+        parts.pop()  # a comma
+    parts.append(b"]}")
+    return b"".join(parts)
 
 
 def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
@@ -113,17 +97,13 @@ def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
     return delivery_text(partition, runs)
 
 
-def _tail(entry: Entry | Slice, receipt: bool) -> bytes:
+def _tail(its: Slice, receipt: bool) -> bytes:
     """What comes after the body."""
-    parts = [b',"headers":%b,"attempt":%d' % (entry.headers or b"{}", entry.seen)]
-    if receipt:
-        parts.append(b',"receipt":"%d.%d"' % (entry.epoch, entry.attempt))
-    parts.append(b',"enqueued_at":"%b"' % timestamp(entry.wall_ms).encode())
-    if receipt and entry.suspect:
-        parts.append(b',"suspect":true')
-    if entry.group is not None:
-        parts.append(b',"group_id":%b' % _json.encode(entry.group))
-    if entry.origin is not None:
-        parts.append(b"," + entry.origin)
-    parts.append(b"}")
-    return b"".join(parts)
+    named = b',"receipt":"%d.%d"' % (its.epoch, its.attempt) if receipt else b""
+    more = b',"suspect":true' if receipt and its.suspect else b""
+    if its.group is not None:
+        more += b',"group_id":' + _json.encode(its.group)
+    if its.origin is not None:
+        more += b"," + its.origin
+    shown = its.headers or b"{}", its.seen, named, timestamp(its.wall_ms), more
+    return b',"headers":%b,"attempt":%d%b,"enqueued_at":"%b"%b}' % shown

@@ -113,21 +113,18 @@ def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
     for field in ("headers", "delay_ms", "priority", "ttl_ms", "dedupe_id", "group_id"):
         if getattr(body, field):
             raise ApiError(400, "Invalid field", field=field, detail="Belongs into each message")
-    return tuple(_message(message, message.body) for message in body.messages), True
+    return tuple([_message(message, message.body) for message in body.messages]), True
 
 
 def _message(fields: ProduceBody | MessageBody, body: msgspec.Raw) -> NewMessage:
-    for field, name in (("dedupe_id", fields.dedupe_id), ("group_id", fields.group_id)):
-        if name is not None:
-            check_name(name, field)
     return NewMessage(
         bytes(body),
         _json.encode(fields.headers) if fields.headers else None,
         fields.delay_ms,
         fields.priority,
         fields.ttl_ms or 0,
-        fields.dedupe_id,
-        fields.group_id,
+        fields.dedupe_id and check_name(fields.dedupe_id, "dedupe_id"),
+        fields.group_id and check_name(fields.group_id, "group_id"),
     )
 
 

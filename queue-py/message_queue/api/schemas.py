@@ -22,7 +22,7 @@ from message_queue.nodekit.errors import ApiError
 MAX_JSON_DEPTH = 64
 
 T = TypeVar("T")
-_NO_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
+_NO_MARKS = bytes(set(range(256)) - set(b'[]{}"'))
 _ONE_KIND = bytes.maketrans(b"{}", b"[]")
 
 
@@ -215,7 +215,8 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
             except text.TextError as e:
                 raise ApiError(400, "Invalid JSON", detail=f"The body is {e}") from None
     value = bodies.decode(body, decoder)
-    if may_be_deep(body):
+    batch = value.messages if isinstance(value, ProduceBody) else None
+    if may_be_deep(body, len(batch) - 1 if isinstance(batch, list) else 0):
         raise ApiError(400, "JSON nested too deeply")
     return value
 
@@ -228,16 +229,20 @@ def read_query(target: str, struct: type[T]) -> T:
         raise bodies.bad_field(e) from None
 
 
-def may_be_deep(given: bytes) -> bool:
+def may_be_deep(given: bytes, siblings: int = 0) -> bool:
     """Whether values lie in more than MAX_JSON_DEPTH others (in one more at least). `given`: valid
     JSON. A batch of a thousand small objects has more brackets than that and is not deep: they are
-    left alone and taken away from within, a level by each of a few calls."""
-    if given.count(b"[") + given.count(b"{") <= MAX_JSON_DEPTH:
+    left alone and taken away from within, a level by each of a few calls. `siblings`: so many of
+    its objects are known to lie beside another."""
+    # `replace` looks by memchr, ten times as fast as `count`.
+    opened = len(given) - len(given.replace(b"{", b"").replace(b"[", b""))
+    if opened - siblings <= MAX_JSON_DEPTH:
         return False
     if b"\\" in given:
         given = given.replace(b"\\\\", b"").replace(b'\\"', b"")
+    marks = given.translate(_ONE_KIND, _NO_MARKS)
     # Without escaped quotes, every other piece between quotes is a string's content.
-    brackets = b"".join(given.split(b'"')[::2]).translate(_ONE_KIND, _NO_BRACKETS)
+    brackets = b"".join(marks.replace(b'""', b"").split(b'"')[::2])
     for _ in range(MAX_JSON_DEPTH):
         if not brackets:
             return False

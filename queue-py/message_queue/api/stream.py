@@ -75,6 +75,7 @@ PUT_OFF_S = 0.03
 """Half a window is at the client: what credit came with an ack may wait so long for its answer."""
 _DRY_S = (0.05, 0.2)
 _TROUBLE_S = (0.1, 0.5)
+_OK = Answer(200, b'{"status":"ok"}')
 
 
 class Streams:
@@ -218,47 +219,43 @@ class _Stream:
             raise ApiError(503, "Node is stopping", definite=True)
         if self._under_way >= MAX_UNDER_WAY:
             raise ApiError(429, "Too many items under way", limit=MAX_UNDER_WAY, definite=True)
-        match item:
-            case ProduceItem(queue=queue):
-                messages, batch = new_messages(item)
-                self._begin(item.cid, Produce(check_name(queue, "queue"), messages, batch))
-            case AckItem(delivery=str()):
-                operation = whole(item)
-                self._under_way += 1
-                done = partial(self._acked_whole, item.cid, operation.partition)
-                self._service.begin(operation, done)
-            case AckItem():
+        if isinstance(item, ProduceItem):
+            messages, batch = new_messages(item)
+            self._begin(item.cid, Produce(check_name(item.queue, "queue"), messages, batch))
+        elif isinstance(item, AckItem):
+            if item.delivery is None:
                 acks.append(by_ids(item, partial(self._acked, item.cid)))
                 self._under_way += 1
                 self._acking += 1
-            case NackItem(message_id, receipt, delay_ms):
-                name = known_id(message_id)
-                self._begin(item.cid, Nack(name.partition, name.dot, receipt, delay_ms))
-            case ReleaseItem(message_id, receipt):
-                name = known_id(message_id)
-                self._begin(item.cid, Nack(name.partition, name.dot, receipt, 0, unseen=True))
-            case ExtendItem(message_id, visibility_ms, receipt):
-                name = known_id(message_id)
-                self._begin(
-                    item.cid,
-                    Extend(name.partition, name.dot, receipt, visibility_ms, item.begun),
-                )
-            case SubscribeItem():
-                self._subscribe(item)
-            case CreditItem(subscription, credit):
-                found = self._subscription(subscription)
-                found.add(credit)
-                self._answer(item.cid, Answer(200, b'{"status":"ok"}'))
-                if self._acking and found.has_plenty:
-                    self._put_off(found)
-                elif found.waits and found.credit:
-                    self._feed_now(found)
-            case UnsubscribeItem(subscription):
-                self._subscription(subscription).task.cancel()
-                del self._subscriptions[subscription]
-                self._answer(item.cid, Answer(200, b'{"status":"unsubscribed"}'))
-            case _:
-                assert_never(item)
+                return
+            operation = whole(item)
+            self._under_way += 1
+            self._service.begin(
+                operation, partial(self._acked_whole, item.cid, operation.partition)
+            )
+        elif isinstance(item, CreditItem):
+            found = self._subscription(item.subscription)
+            found.add(item.credit)
+            self._answer(item.cid, _OK)
+            if self._acking and found.has_plenty:
+                self._put_off(found)
+            elif found.waits and found.credit:
+                self._feed_now(found)
+        elif isinstance(item, NackItem):
+            self._begin(item.cid, Nack(*known_id(item.message_id), item.receipt, item.delay_ms))
+        elif isinstance(item, ReleaseItem):
+            self._begin(item.cid, Nack(*known_id(item.message_id), item.receipt, unseen=True))
+        elif isinstance(item, ExtendItem):
+            name = known_id(item.message_id)
+            self._begin(item.cid, Extend(*name, item.receipt, item.visibility_ms, item.begun))
+        elif isinstance(item, SubscribeItem):
+            self._subscribe(item)
+        elif isinstance(item, UnsubscribeItem):
+            self._subscription(item.subscription).task.cancel()
+            del self._subscriptions[item.subscription]
+            self._answer(item.cid, Answer(200, b'{"status":"unsubscribed"}'))
+        else:
+            assert_never(item)
 
     def _begin(self, cid: Cid | None, operation: Direct) -> None:
         self._under_way += 1

@@ -58,7 +58,12 @@ def _known_head(head: str) -> tuple[int, int, int] | None:
 
 
 _PAIRS: Final = [b"%02x" % low for low in range(256)]
-RUN_AT_LEAST: Final = 16
+_CHECKS: Final = int.from_bytes(
+    b"".join([((crc32(pair) ^ crc32(b"00")) & 0xFFFF).to_bytes(2) for pair in _PAIRS])
+)
+"""A CRC is linear: by so much the checks of 256 ids in a row differ from that of their first."""
+_TAILS: Final = [b"", *[pair + b"-.... " for pair in _PAIRS]]
+RUN_AT_LEAST: Final = 8
 """So many ids in a row are made 256 at a time."""
 
 
@@ -69,9 +74,29 @@ def _ids_in(partition: int, epoch: int, number: int) -> list[bytes]:
         return [id_bytes(partition, pack_dot(epoch, seq)) for seq in range(256)]
     head, seed = _head(partition, epoch)
     stem = b"%x" % number
-    base = crc32(stem, seed)
-    stem = head + stem
-    return [b"%b%b-%04x" % (stem, pair, crc32(pair, base) & 0xFFFF) for pair in _PAIRS]
+    check = (crc32(stem + b"00", seed) & 0xFFFF).to_bytes(2)
+    digits = (int.from_bytes(check * 256) ^ _CHECKS).to_bytes(512).hex().encode()
+    text = bytearray((head + stem).join(_TAILS))
+    width = len(text) // 256
+    for at in range(4):
+        text[width - 5 + at :: width] = digits[at::4]
+    return bytes(text).split()
+
+
+def ids_of(partition: int, first: int, count: int) -> list[bytes]:
+    """`id_bytes` of consecutive dots of one epoch."""
+    if count == 1:
+        return [id_bytes(partition, first)]
+    if count < RUN_AT_LEAST:
+        return [id_bytes(partition, dot) for dot in range(first, first + count)]
+    epoch, seq = unpack_dot(first)
+    ids: list[bytes] = []
+    while count > 0:
+        part = _ids_in(partition, epoch, seq >> 8)[seq & 255 : (seq & 255) + count]
+        ids += part
+        seq += len(part)
+        count -= len(part)
+    return ids
 
 
 @lru_cache(maxsize=64)
@@ -86,24 +111,10 @@ def _names_in(partition: int, epoch: int, number: int) -> dict[str, MessageName]
     }
 
 
-def ids_of(partition: int, first: int, count: int) -> list[bytes]:
-    """`id_bytes` of consecutive dots of one epoch."""
-    if count < RUN_AT_LEAST:
-        return [id_bytes(partition, dot) for dot in range(first, first + count)]
-    epoch, seq = unpack_dot(first)
-    ids: list[bytes] = []
-    while count > 0:
-        part = _ids_in(partition, epoch, seq >> 8)[seq & 255 : (seq & 255) + count]
-        ids += part
-        seq += len(part)
-        count -= len(part)
-    return ids
-
-
 def parse_ids(texts: Sequence[str]) -> list[MessageName | None]:
     """`parse_id` of many: mostly neighbours, of which only the first has to be taken apart."""
-    if len(texts) < RUN_AT_LEAST:
-        return [parse_id(text) for text in texts]
+    if len(texts) < 2 * RUN_AT_LEAST:
+        return list(map(parse_id, texts))
     names: list[MessageName | None] = []
     known: dict[str, MessageName] = {}
     for text in texts:
@@ -146,7 +157,7 @@ def parse_id(text: str) -> MessageName | None:
         return None
     digits = b"%x" % seq
     # Only one text names it: the canonical one, with its check.
-    if text[cut:] != f"{digits.decode()}-{crc32(digits, seed) & 0xFFFF:04x}":
+    if text[cut:] != (b"%b-%04x" % (digits, crc32(digits, seed) & 0xFFFF)).decode():
         return None
     return MessageName(partition, epoch << SEQ_BITS | seq)
 

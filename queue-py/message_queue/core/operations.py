@@ -8,7 +8,7 @@ between neither reads nor builds anything.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, final
 
 import msgspec
 from msgspec import Meta, Struct
@@ -260,6 +260,7 @@ ANEW: Final = 2
 """The asker knows of the refusals, and has all that was refused: from here on in order again."""
 
 
+@final
 class Forward(Struct, frozen=True, array_like=True, tag=101):
     """Do this for a client of mine. `number` is the asker's; the answer carries it back."""
 
@@ -268,6 +269,7 @@ class Forward(Struct, frozen=True, array_like=True, tag=101):
     order: Annotated[int, Meta(ge=0, le=ANEW)] = 0
 
 
+@final
 class Forwarded(Struct, frozen=True, array_like=True, tag=102):
     """The answer; None: not the leader (any more), nothing was done."""
 
@@ -275,6 +277,7 @@ class Forwarded(Struct, frozen=True, array_like=True, tag=102):
     answer: Answer | None
 
 
+@final
 class ForwardEnded(Struct, frozen=True, array_like=True, tag=103):
     """The client of that forward went away: what it waits for, or was leased, goes back."""
 

@@ -327,7 +327,7 @@ class Intervals:
 
     def has(self, epoch: int, seq: int) -> bool:
         runs = self._epochs.get(epoch)
-        if not runs:
+        if not runs or seq > runs[-1][1]:
             return False
         at = bisect_right(runs, seq, key=_first) - 1
         return at >= 0 and seq <= runs[at][1]

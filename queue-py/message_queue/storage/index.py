@@ -28,6 +28,7 @@ BLOCK_BITS: Final = 10
 BLOCK: Final = 1 << BLOCK_BITS
 _LOW: Final = BLOCK - 1
 _PRIORITY: Final = (1 << PRIORITY_BITS) - 1
+_ROWS: Final = array("H", range(BLOCK))
 _TRIM_ABOVE: Final = 16
 FRAME_BYTES: Final = 64
 """Counted for a put besides its body: its share of the frame, and its meta."""
@@ -133,7 +134,7 @@ class Block:
         self, row: int, count: int, locator: int, sizes: array[int], kind: int, time: int
     ) -> None:
         """Rows `row`, `row` + 1, ... of one frame, all later than those that are here."""
-        self.rows.extend(range(row, row + count))
+        self.rows.extend(_ROWS[row : row + count])
         self.frames.extend(array("Q", (locator >> 32,)) * count)
         self.lengths.extend(array("I", (locator & 0xFFFFFFFF,)) * count)
         self.sizes.extend(sizes)
@@ -491,7 +492,7 @@ class PartitionIndexView:
             return array("I", bytes(4 * count))
         row = first & (1 << BLOCK_BITS) - 1
         at = block.find(row)
-        if at >= 0 and block.rows[at : at + count] == array("H", range(row, row + count)):
+        if at >= 0 and block.rows[at : at + count] == _ROWS[row : row + count]:
             return block.sizes[at : at + count]
         found = (block.find(low) for low in range(row, row + count))
         return array("I", [block.sizes[at] if at >= 0 else 0 for at in found])

@@ -32,7 +32,6 @@ import os
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 from time import perf_counter
@@ -42,6 +41,7 @@ from zlib import crc32
 import aiofiles
 from aiofiles.os import wrap
 from aiofiles.threadpool.binary import AsyncFileIO
+from msgspec import Struct
 
 from message_queue.nodekit.files import unlink
 from message_queue.storage import files
@@ -82,8 +82,7 @@ class Fsync(StrEnum):
     NEVER = "never"
 
 
-@dataclass(frozen=True, slots=True)
-class Durable(Generic[T]):
+class Durable(Struct, Generic[T], frozen=True):
     """A record that reached the disk: what the caller gave, and where it lies."""
 
     token: T
@@ -126,6 +125,7 @@ class SegmentLog(Generic[T]):
         self._waiting: list[tuple[bytes, T]] = []
         self._wake = asyncio.Event()
         self._file: AsyncFileIO | None = None
+        self._descriptor = -1
         self._segment = 0
         self._synced_size = 0
         self._loop = asyncio.get_running_loop()
@@ -256,8 +256,7 @@ class SegmentLog(Generic[T]):
             return
         batch, self._waiting = self._waiting, []
         data = b"".join([framed for framed, _ in batch])
-        assert self._file is not None  # noqa: S101 - see _is_a_task
-        descriptor, before = self._file.fileno(), self.crcs[self._segment]
+        descriptor, before = self._descriptor, self.crcs[self._segment]
         if self._slow_for or len(data) > OWN_WRITE_BYTES:
             self._slow_for = max(0, self._slow_for - 1)
             self._out = True
@@ -356,8 +355,7 @@ class SegmentLog(Generic[T]):
                     raise failure
                 if self._file is None or self._would_overflow(len(data)):
                     await self._next_segment()
-                assert self._file is not None  # noqa: S101 - _next_segment opened it
-                descriptor, before = self._file.fileno(), self.crcs[self._segment]
+                descriptor, before = self._descriptor, self.crcs[self._segment]
                 crc: int = await self._write_and_sync(
                     descriptor, data, before, executor=self._write_thread
                 )
@@ -432,7 +430,7 @@ class SegmentLog(Generic[T]):
             await file.close()
             await wrap(unlink)(path, missing_ok=True, executor=self._write_thread)
             raise OSError(getattr(failure, "errno", None) or errno.EIO, str(failure)) from failure
-        self._file, self._segment = file, number
+        self._file, self._descriptor, self._segment = file, file.fileno(), number
         self._rotate = False
         self.sizes[number] = self._synced_size = len(HEADER)
         self.crcs[number] = crc

@@ -10,7 +10,8 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import accumulate
-from typing import Final, NamedTuple, assert_never
+from operator import attrgetter
+from typing import Final, assert_never
 
 import msgspec
 from msgspec import Struct
@@ -41,6 +42,7 @@ _MOVED: Final = b"\x01"
 RUN_PUTS: Final = 32
 """So many puts of a run are replayed in the time of one entry."""
 _encoder = msgspec.msgpack.Encoder()
+_first = attrgetter("first")
 
 
 class Moved(Struct, frozen=True, array_like=True):
@@ -57,7 +59,7 @@ class UnreadableRecord(Exception):
     """A frame with a good CRC whose payload this version does not understand."""
 
 
-class StoredRun(NamedTuple):
+class StoredRun(Struct, frozen=True, gc=False):
     """Puts with consecutive dots that share a meta, as a record stores them."""
 
     partition: int
@@ -73,8 +75,9 @@ class StoredRun(NamedTuple):
 def runs_in(record: LogRecord | Moved) -> Iterator[StoredRun]:
     """Every put that a record stores."""
     match record:
-        case AppendRecord(partition, epoch, entries):
-            for entry in entries:
+        case AppendRecord():
+            partition, epoch = record.partition, record.epoch
+            for entry in record.entries:
                 if isinstance(entry, Puts):
                     dot = pack_dot(epoch, entry.seq)
                     yield StoredRun(partition, dot, entry.meta, sizes_of(entry), entry.bodies)
@@ -101,8 +104,8 @@ def replay_cost(record: LogRecord | Moved) -> int:
     """What a start pays to replay a record, about 20 us each: as many as it has entries, and more
     where those are runs."""
     match record:
-        case AppendRecord(_, _, entries):
-            return len(entries) + sum(count(entry) for entry in entries) // RUN_PUTS
+        case AppendRecord():
+            return len(record.entries) + sum(map(count, record.entries)) // RUN_PUTS
         case CopyRecord(_, _, copies) | Moved(_, copies):
             return len(copies)
         case _:
@@ -164,7 +167,3 @@ class Bodies:
     def several(self) -> bool:
         """Whether there is more than one."""
         return len(self._runs) > 1 or any(len(run.sizes) > 1 for run in self._runs)
-
-
-def _first(run: StoredRun) -> int:
-    return run.first

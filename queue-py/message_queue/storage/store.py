@@ -13,9 +13,9 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from aiofiles.os import wrap
+from msgspec import Struct
 from msgspec.structs import replace
 
 from message_queue.clocks import monotonic_ms, wall_ms
@@ -75,7 +75,7 @@ class _FrameCache:
             self._bytes -= span_of(oldest)[1]
 
 
-class _Ticket(NamedTuple):
+class _Ticket(Struct, frozen=True):
     """What the log gives back for a record."""
 
     batch: int
@@ -205,12 +205,12 @@ class Store:
         newest = 0
         later: list[tuple[int, AppendRecord]] = []
         for item in written:
-            batch, record, waiting = item.token
+            batch, record, waiting = item.token.batch, item.token.record, item.token.waiting
             if batch:
                 newest = batch
             if isinstance(record, AppendRecord) and self._is_anothers(record):
                 later.append((item.locator, record))
-            elif isinstance(record, AppendRecord | CopyRecord | Moved):
+            elif isinstance(record, (AppendRecord, CopyRecord, Moved)):
                 self._place(item.locator, record)
             elif isinstance(record, ClockRecord):
                 self._clock = record
@@ -231,14 +231,13 @@ class Store:
             return
         for run in runs_in(record):
             epoch, first = unpack_dot(run.first)
-            if state.held.covers(epoch, first, first + len(run.sizes) - 1):
+            if len(run.sizes) > 1 and state.held.covers(epoch, first, first + len(run.sizes) - 1):
                 self._index.put_run(run.partition, run.first, locator, run.meta, run.sizes)
                 continue
             for offset, size in enumerate(run.sizes):
                 # It may have been acked (or voided) while it was being written.
                 if state.has_body(epoch, first + offset):
-                    dot = run.first + offset
-                    self._index.put(run.partition, dot, locator, run.meta, size)
+                    self._index.put(run.partition, run.first + offset, locator, run.meta, size)
 
     def forget(self, partition: int, spans: Spans) -> None:
         """These puts are needed no more."""

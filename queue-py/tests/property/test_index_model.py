@@ -152,11 +152,14 @@ def test_a_backlog_is_a_list_sorted_by_priority_and_dot(
             head = sut.head()
             assert head is not None
             assert (-head[0], head[1]) == min(model)
-            assert sut.remove(head[1], head[0], 3)
+            assert sut.take_first(head[0], 1, None) == [(head[1], head[1])]
+            sut.bytes -= 3
             model.remove(min(model))
         elif what == "name":
             assert sut.has(dot, priority) == ((-priority, dot) in model)
-            assert sut.remove(dot, priority, 3) == ((-priority, dot) in model)
+            left = sut.take_span(priority, dot, dot)
+            assert left == ((-priority, dot) in model)
+            sut.bytes -= 3 * left
             model.discard((-priority, dot))
         elif what == "purge":
             purged = sut.end_all("q")

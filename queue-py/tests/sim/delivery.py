@@ -110,7 +110,7 @@ class DeliveryNode(SimNode):
     def after(self, partition: int) -> None:
         assert self.core is not None
         machine = self.owners[partition]
-        machine.collect(self.cluster_ms())
+        machine.collect()
         self.finish(machine)
         grants, machine.grants = machine.grants, []
         serving = self.core.may_serve(partition, self.host.now_ms())

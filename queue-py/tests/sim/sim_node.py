@@ -30,8 +30,8 @@ from message_queue.core.replication import (
     Lost,
     NotLeader,
     PartitionState,
-    PutDraft,
     Replicator,
+    RunDraft,
 )
 from testkit.sim import (
     Damaged,
@@ -316,7 +316,9 @@ class SimNode:
                         for target_epoch, low, high in entry.targets:
                             for seq in range(low, high + 1):
                                 self.ready[partition].pop((target_epoch, seq), None)
-                last = first + len(drafts) - 1
+                last = (
+                    first + sum(len(d.bodies) if isinstance(d, RunDraft) else 1 for d in drafts) - 1
+                )
                 self.waiting.setdefault(partition, []).append(
                     (epoch, last, answer(epoch, first), reply)
                 )
@@ -326,7 +328,7 @@ class SimNode:
         def ids(epoch: int, first: int) -> list[str]:
             return [f"{partition}-{epoch}-{first + i}" for i in range(len(bodies))]
 
-        drafts = tuple(PutDraft(b"", body.encode()) for body in bodies)
+        drafts = (RunDraft(b"", tuple(body.encode() for body in bodies)),)
         self.propose(partition, drafts, ids, reply)
 
     def consume(self, partition: int, most: int, reply: Any) -> None:

@@ -5,7 +5,8 @@ of bodies, taken straight from there. (The property test mixes them; these fail 
 from __future__ import annotations
 
 from array import array
-from itertools import groupby
+
+import msgspec
 
 from message_queue.core.delivery.in_flight import InFlightBatch, singly
 from message_queue.core.delivery.intake import SHARED_MS
@@ -14,8 +15,9 @@ from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, decode_meta
 from message_queue.core.delivery.partition_queues import QUEUE_BYTES, PartitionQueues
 from message_queue.core.delivery.waiting import IndexEntry
-from message_queue.core.operations import NewMessage, Produce
-from message_queue.core.replication import RunDraft
+from message_queue.core.ids import message_id, pack_dot
+from message_queue.core.operations import ONE_ACKED, NewMessage, Produce, Settle
+from message_queue.core.replication import AckDraft, RunDraft
 
 RUN = 20
 
@@ -130,8 +132,7 @@ def produced(machine: PartitionMachine, now_ms: int, body: bytes, **fields: int)
 def runs_of(machine: PartitionMachine) -> list[int]:
     """Puts in each run, as the replication will stamp what waits."""
     drafts, _ = machine.gather(1 << 20)
-    metas = [draft.meta for draft in drafts if isinstance(draft, RunDraft)]
-    return [len(list(its)) for _, its in groupby(metas)]
+    return [len(draft.bodies) for draft in drafts if isinstance(draft, RunDraft)]
 
 
 def test_what_many_clients_send_one_by_one_within_milliseconds_becomes_one_run() -> None:
@@ -162,3 +163,38 @@ def test_messages_that_differ_in_more_than_their_bodies_share_no_meta() -> None:
     produced(machine, 100, b"3", priority=3)
     assert machine.produce(0, Produce("r", (NewMessage(b"4", priority=3),)), 100, 5_100) is None
     assert runs_of(machine) == [1, 2, 1]
+
+
+def test_produces_that_are_stored_together_are_each_answered_with_their_own_ids() -> None:
+    machine = PartitionMachine(1, 1, lambda _: False)
+    for token, names in enumerate(("ab", "cad", "d", "bee"), 1):
+        messages = tuple(NewMessage(b"1", dedupe_id=name) for name in names)
+        assert machine.produce(token, Produce("q", messages, batch=True), 0, 0) is None
+    drafts, gathered = machine.gather(1 << 20)
+    assert len(drafts) == 1 + 5, "one run, and its marks"
+    machine.proposed(gathered, 1, 0)
+    machine.committed(9, 0)
+    assert not machine.finished, "the last mark is not stored"
+    machine.committed(10, 0)
+    a, b, c, d, e = (message_id(1, pack_dot(1, seq)) for seq in range(1, 6))
+    told = {token: msgspec.json.decode(answer.body) for token, answer in machine.finished if answer}
+    assert {token: (its["ids"], its.get("duplicates")) for token, its in told.items()} == {
+        1: ([a, b], None), 2: ([c, a, d], [1]), 3: ([d], [0]), 4: ([b, e, e], [0, 2]),
+    }  # fmt: skip
+
+
+def test_acks_of_many_clients_are_one_record_and_each_is_answered_when_it_is_stored() -> None:
+    machine = PartitionMachine(1, 1, lambda _: False)
+    for _ in range(5):
+        produced(machine, 0, b"1")
+    machine.proposed(machine.gather(1 << 20)[1], 1, 0)
+    machine.committed(5, 0)
+    for seq in (2, 5, 1):
+        assert machine.settle(seq, Settle(1, (pack_dot(1, seq),), (None,))) is None
+    drafts, gathered = machine.gather(1 << 20)
+    assert drafts == (AckDraft(((1, 1, 2), (1, 5, 5))),)
+    machine.proposed(gathered, 6, 0)
+    assert not machine.finished
+    machine.committed(6, 0)
+    assert machine.finished == [(2, ONE_ACKED), (5, ONE_ACKED), (1, ONE_ACKED)]
+    assert machine.queues.length("q") == 2

@@ -77,3 +77,15 @@ def test_what_is_no_json_is_told_why() -> None:
         with pytest.raises(ApiError, match="Invalid JSON") as refused:
             decode_json(body, _produce)
         assert why in str(refused.value.details["detail"])
+
+
+@pytest.mark.parametrize("others", [0, 1, 200])
+def test_one_deep_message_is_found_in_a_batch_of_any_size(others: int) -> None:
+    def batch(depth: int) -> bytes:
+        body = b"[" * depth + b"]" * depth
+        return b'{"queue":"q","messages":[%b{"body":%b}]}' % (b'{"body":1},' * others, body)
+
+    decoder = msgspec.json.Decoder(ProduceBody)
+    assert decode_json(batch(MAX_JSON_DEPTH - 3), decoder).queue == "q"
+    with pytest.raises(ApiError, match="too deeply"):
+        decode_json(batch(MAX_JSON_DEPTH - 2), decoder)

@@ -9,7 +9,7 @@ import msgspec
 
 from message_queue.core.delivery import machine as spans
 from message_queue.core.delivery.in_flight import encode_leases, singly
-from message_queue.core.delivery.machine import SETTINGS_KEY, PartitionMachine
+from message_queue.core.delivery.machine import INTAKE_BYTES, SETTINGS_KEY, PartitionMachine
 from message_queue.core.delivery.message import Entry, Receipt, dead_letter_queue
 from message_queue.core.ids import message_id, pack_dot, parse_id
 from message_queue.core.operations import (
@@ -81,7 +81,7 @@ class Bench:
             self.commit()
 
     def drain(self) -> None:
-        self.machine.collect(self.now)
+        self.machine.collect()
         for token, answer in self.machine.finished:
             assert token not in self.answers, "answered twice"
             self.answers[token] = answer
@@ -163,8 +163,8 @@ def test_a_produce_is_answered_and_delivered_only_when_stored() -> None:
 
 def test_what_gathers_goes_out_as_one_batch_bounded_in_bytes() -> None:
     bench = Bench()
-    tokens = [bench.produce("q", NewMessage(b'"' + b"x" * 998 + b'"')) for _ in range(5)]
-    drafts, gathered = bench.machine.gather(2_500)
+    tokens = [bench.produce("q", NewMessage(b'"' + b"x" * INTAKE_BYTES + b'"')) for _ in range(5)]
+    drafts, gathered = bench.machine.gather(5 * INTAKE_BYTES // 2)
     assert (len(drafts), len(gathered)) == (2, 2)
     bench.machine.proposed(gathered, 1, bench.now)
     bench.issued = 2

@@ -317,8 +317,7 @@ def test_neighbours_that_share_a_meta_leave_as_one_entry_and_count_one_by_one() 
     bench = Bench(member())
     bench.elected()
     drafts = (
-        PutDraft(b"m", b"a"),
-        RunDraft(b"m", (b"b", b"")),
+        RunDraft(b"m", (b"a", b"b", b"")),
         AckDraft(((bench.epoch, 1, 1),)),
         RunDraft(b"n", (b"c",)),
         RunDraft(b"m", (b"d", b"e")),

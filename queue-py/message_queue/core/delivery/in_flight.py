@@ -15,6 +15,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import accumulate, islice
+from operator import attrgetter
 from typing import Annotated, Final
 
 import msgspec
@@ -27,6 +28,7 @@ MAX_LEASES = 20_000
 IN_FLIGHT_BYTES: Final = 500
 """About what a batch takes in memory besides its messages' bodies (measured)."""
 _BLOCK_BITS: Final = 10
+_first = attrgetter("first")
 
 
 class InFlightBatch(Struct, eq=False, gc=False):
@@ -186,10 +188,6 @@ class InFlight:
     def __iter__(self) -> Iterator[InFlightBatch]:
         for block in self._blocks.values():
             yield from block
-
-
-def _first(batch: InFlightBatch) -> int:
-    return batch.first
 
 
 # --- what a successor is told ---------------------------------------------------------------------

@@ -4,7 +4,7 @@ the dedupe window, which knows what was produced within the last five minutes.""
 from __future__ import annotations
 
 from collections import deque
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -127,32 +127,83 @@ class Metas:
         return meta, encoded
 
 
-class New(Struct, frozen=True, eq=False):
-    """Messages of a request that follow each other and share a meta."""
+class NewRun(Struct, eq=False, gc=False):
+    """Messages that follow each other and share a meta."""
 
-    offset: int
-    """Of the first one's seq, from the request's first."""
     meta: MessageMeta
-    bodies: tuple[bytes, ...]
-
-    @property
-    def body_bytes(self) -> int:
-        """Of all of them."""
-        return sum(map(len, self.bodies))
+    encoded: bytes
+    bodies: list[bytes]
 
 
-class Intake(NamedTuple):
-    """A request, sorted out."""
+class ProduceRequest(Struct, frozen=True, gc=False):
+    """One client's part of an `Intake`."""
 
-    drafts: list[Draft]
-    pieces: list[int | Mark]
-    """For each message of the request: the offset of its seq, or the mark it repeats."""
-    new: tuple[New, ...]
-    messages: int
-    """How many are new."""
-    marks: tuple[tuple[int, int, Mark], ...]
-    """(offset of the mark's seq, offset of its message's, mark)"""
-    body_bytes: int
+    token: int
+    batch: bool
+    """Its answer names a list."""
+    offset: int
+    """Of its first new message's seq, from the intake's first."""
+    new: int
+    repeated: dict[int, Mark]
+    """By their place in the request: messages that repeat an earlier one."""
+
+
+class Intake(Struct, eq=False):
+    """Produces for one queue that came one after the other. They are stored, and enter the queue,
+    as if one client had sent them all."""
+
+    queue: str
+    requests: list[ProduceRequest] = []
+    runs: list[NewRun] = []
+    marks: list[tuple[int, Key, Mark]] = []
+    """With the offset of their message's seq."""
+    messages: int = 0
+    body_bytes: int = 0
+
+    def add(
+        self, token: int, op: Produce, window: DedupeWindow, metas: Metas, now_ms: int, wall_ms: int
+    ) -> None:
+        """One more request. Its dedupe ids are in use from now on."""
+        queue, runs = self.queue, self.runs
+        offset = count = self.messages
+        size = 0
+        repeated: dict[int, Mark] = {}
+        like: NewMessage | None = None
+        for message in op.messages:
+            if message.dedupe_id is not None:
+                key = (queue, message.dedupe_id, message.moved)
+                mark = window.find(key, now_ms)
+                if mark is not None:
+                    repeated[count - offset + len(repeated)] = mark
+                    continue
+                mark = Mark(0, 0, now_ms + DEDUPE_WINDOW_MS)
+                window.add(key, mark)
+                self.marks.append((count, key, mark))
+            if like is None or not alike(like, message):
+                like = message
+                meta, encoded = metas.of(queue, message, now_ms, wall_ms)
+                if not runs or runs[-1].meta is not meta:
+                    runs.append(NewRun(meta, encoded, []))
+                bodies = runs[-1].bodies
+            bodies.append(message.body)
+            size += len(message.body)
+            count += 1
+        self.messages = count
+        self.body_bytes += size
+        self.requests.append(ProduceRequest(token, op.batch, offset, count - offset, repeated))
+
+    def drafts(self) -> list[Draft]:
+        drafts: list[Draft] = [RunDraft(run.encoded, tuple(run.bodies)) for run in self.runs]
+        for at, (offset, (queue, dedupe_id, moved), mark) in enumerate(self.marks, self.messages):
+            meta = DedupeMark(queue, dedupe_id, at - offset, mark.until_ms, moved)
+            drafts.append(PutDraft(encode_meta(meta), b""))
+        return drafts
+
+    def proposed(self, first: int) -> int:
+        """Its drafts have the dots from `first` on. How many they are."""
+        for dot, (offset, _, mark) in enumerate(self.marks, first + self.messages):
+            mark.message_dot, mark.mark_dot = first + offset, dot
+        return self.messages + len(self.marks)
 
 
 def count_new(op: Produce, window: DedupeWindow, now_ms: int) -> int:
@@ -172,49 +223,3 @@ def count_new(op: Produce, window: DedupeWindow, now_ms: int) -> int:
 def repeats(op: Produce, window: DedupeWindow, now_ms: int) -> bool:
     """Whether a request stores nothing: all of it is there."""
     return op.messages[0].dedupe_id is not None and not count_new(op, window, now_ms)
-
-
-def take_in(op: Produce, window: DedupeWindow, metas: Metas, now_ms: int, wall_ms: int) -> Intake:
-    """Sort a request's messages out. Their dedupe ids are in use from now on."""
-    queue = op.queue
-    pieces: list[int | Mark] = []
-    marked: list[tuple[int, NewMessage, Mark]] = []
-    new: list[New] = []
-    drafts: list[Draft] = []
-    bodies: list[bytes] = []
-    like: NewMessage | None = None
-    count = 0
-
-    def end_run() -> None:
-        if like is not None:
-            meta, encoded = metas.of(queue, like, now_ms, wall_ms)
-            run = New(count - len(bodies), meta, tuple(bodies))
-            new.append(run)
-            drafts.append(RunDraft(encoded, run.bodies))
-            bodies.clear()
-
-    for message in op.messages:
-        if message.dedupe_id is not None:
-            key = (queue, message.dedupe_id, message.moved)
-            mark = window.find(key, now_ms)
-            if mark is not None:
-                pieces.append(mark)
-                continue
-            mark = Mark(0, 0, now_ms + DEDUPE_WINDOW_MS)
-            window.add(key, mark)
-            marked.append((count, message, mark))
-        if like is None or not alike(like, message):
-            end_run()
-            like = message
-        bodies.append(message.body)
-        pieces.append(count)
-        count += 1
-    end_run()
-    marks: list[tuple[int, int, Mark]] = []
-    for at, (offset, message, mark) in enumerate(marked, count):
-        dedupe_id = message.dedupe_id or ""
-        meta = DedupeMark(queue, dedupe_id, at - offset, mark.until_ms, message.moved)
-        drafts.append(PutDraft(encode_meta(meta), b""))
-        marks.append((at, offset, mark))
-    size = sum([run.body_bytes for run in new])
-    return Intake(drafts, pieces, tuple(new), count, tuple(marks), size)

@@ -13,7 +13,7 @@ of None means: not the leader any more, nothing was done, ask elsewhere. Lives f
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import assert_never
 
@@ -26,8 +26,8 @@ from message_queue.core.delivery.intake import (
     Intake,
     Mark,
     Metas,
+    ProduceRequest,
     count_new,
-    take_in,
 )
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
@@ -43,9 +43,10 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.waiting import IndexChunk, IndexView, PurgedBacklog
-from message_queue.core.ids import id_bytes, message_id, pack_dot, unpack_dot
+from message_queue.core.ids import id_bytes, ids_of, message_id, pack_dot, unpack_dot
 from message_queue.core.messages import Spans
 from message_queue.core.operations import (
+    ONE_ACKED,
     Answer,
     Configure,
     Extend,
@@ -63,6 +64,8 @@ from message_queue.core.sequence_sets import SequenceSet
 
 SETTINGS_KEY = "queue/"
 NOTE_KEY = "note/"
+INTAKE_BYTES = 64 * 1024
+"""Produces join each other up to so much; batches are cut between intakes."""
 MARK_BYTES = 500
 """About what an id in the dedupe window takes in memory (measured)."""
 _json = msgspec.json.Encoder()
@@ -72,42 +75,42 @@ DotSpans = Iterable[tuple[int, int]]
 """(first, last) of dots that follow each other."""
 
 
-class _Proposal(Struct, eq=False, kw_only=True):
-    """What waits for its drafts to be stored. `token` 0: nobody asked."""
+class Settling(Struct, eq=False):
+    """Ends of messages that came one after the other: one record for all of them."""
 
-    token: int
-    drafts: int = 1
-    seqs: int = 1
-    """How many its drafts take."""
-    last: int = 0
-    """The seq at which it is done."""
-
-
-class Storing(_Proposal):
-    queue: str
-    batch: bool
-    """Its answer names a list."""
-    intake: Intake
-    first: int = 0
-    """Its first seq, once it was proposed."""
-
-
-class Settling(_Proposal):
-    spans: tuple[tuple[int, int], ...] = ()
-    """(first, last) of what follows each other: sorted, disjoint."""
-    answer: Answer | None = None
+    spans: list[tuple[int, int]] = []
+    """(first, last) of dots; sorted and disjoint once the record is made."""
+    answers: list[tuple[int, Answer | None]] = []
+    """By token, for when it is stored."""
     purged: PurgedBacklog | None = None
     """Messages of a backlog that end with it."""
 
+    def drafts(self) -> list[Draft]:
+        self.spans = joined(self.spans)
+        spans = unpacked(self.spans)
+        if self.purged is not None:
+            ending = self.purged.all()
+            ending.update(SequenceSet(spans))
+            spans = ending.spans()
+        return [AckDraft(spans)]
 
-class Configuring(_Proposal):
-    queue: str
+
+class Configuring(Struct, frozen=True):
+    """A setting: of a queue, or a note for the next leader. `token` 0: nobody asked."""
+
+    token: int
+    answer: Answer
+    draft: SetDraft
+    queue: str | None = None
     settings: Settings | None = None
     """None: the queue is deleted."""
-    answer: Answer | None = None
+
+    def drafts(self) -> list[Draft]:
+        return [self.draft]
 
 
-Proposal = Storing | Settling | Configuring
+Proposal = Intake | Settling | Configuring
+"""What waits for its drafts to be stored."""
 
 
 class PartitionMachine:
@@ -132,19 +135,20 @@ class PartitionMachine:
         """Exhausted messages: to be stored at their dead letter queue, then `remove`d."""
         self.window = DedupeWindow()
         """Ids that were used, by messages that are stored or about to be."""
+        self.gathered = 0
+        """Operations that wait to be proposed, about; 0: none."""
         self.gathered_bytes = 0
-        """Bodies that wait to be proposed."""
+        """Their bodies."""
         self.storing_bytes = 0
         """Bodies gathered or proposed; the node's backpressure."""
         self.assigned = 0
         """The last seq that a batch was given."""
         self._covers = covers
         self._metas = Metas()
-        self._drafts: list[Draft] = []
         self._gathered: list[Proposal] = []
-        self._proposed: deque[Proposal] = deque()
-        """In the order of `last`."""
-        self._storing: Counter[str] = Counter()
+        self._proposed: deque[tuple[int, Proposal]] = deque()
+        """Each with the seq at which it is done, in that order."""
+        self._storing: dict[str, int] = {}
         """Messages gathered or proposed, by queue (for `max_length`)."""
         self._upto = 0
         self._leases_sent = 0
@@ -208,7 +212,7 @@ class PartitionMachine:
         self.window.sort()
         for lease in decode_leases(leases):
             self.queues.restore_lease(lease, now_ms)
-        self.collect(now_ms)
+        self.collect()
 
     def exhaust(self, letters: Iterable[tuple[int, int]]) -> None:
         """The last leader was about to move these (dot, attempts) to their dead letter queue. They
@@ -223,24 +227,23 @@ class PartitionMachine:
         queue = op.queue
         limit = self.queues.settings(queue).max_length
         if limit is not None:
-            held = self.queues.length(queue) + self._storing[queue]
+            held = self.queues.length(queue) + self._storing.get(queue, 0)
             new = len(op.messages)
             if held + new > limit:
                 # What repeats an earlier produce takes no room: it is there already.
                 new = count_new(op, self.window, now_ms)
             if new and held + new > limit:
                 return refusal(429, "Queue is full", 1, queue=queue, max_length=limit)
-        intake = take_in(op, self.window, self._metas, now_ms, wall_ms)
-        drafts, seqs = len(intake.drafts), intake.messages + len(intake.marks)
-        self._drafts += intake.drafts
-        self._storing[queue] += intake.messages
-        self.gathered_bytes += intake.body_bytes
-        self.storing_bytes += intake.body_bytes
-        self._gathered.append(
-            Storing(
-                token=token, drafts=drafts, seqs=seqs, queue=queue, batch=op.batch, intake=intake
-            )
-        )
+        intake = self._gathered[-1] if self._gathered else None
+        if type(intake) is not Intake or intake.queue != queue or intake.body_bytes >= INTAKE_BYTES:
+            intake = Intake(queue)
+            self._gathered.append(intake)
+        messages, size = intake.messages, intake.body_bytes
+        intake.add(token, op, self.window, self._metas, now_ms, wall_ms)
+        self._storing[queue] = self._storing.get(queue, 0) + intake.messages - messages
+        self.gathered += 1
+        self.gathered_bytes += intake.body_bytes - size
+        self.storing_bytes += intake.body_bytes - size
         return None
 
     def settle(self, token: int, op: Settle | SettleRuns) -> Answer | None:
@@ -253,6 +256,14 @@ class PartitionMachine:
 
     def _settle(self, op: Settle) -> tuple[Answer, list[tuple[int, int]]]:
         """Messages by their names; which ones are SETTLING now."""
+        dot = op.dots[0]
+        if len(op.dots) == len(op.receipts) == 1 and dot in self.queues.entries:  # most are
+            text = op.receipts[0]
+            if (
+                self.queues.settle(dot, None if text is None else parse_receipt(text))
+                is Verdict.DONE
+            ):
+                return ONE_ACKED, [(dot, dot)]
         statuses: list[int] = []
         ending: list[tuple[int, int]] = []
         for first, last, receipt in _runs(op.dots, op.receipts):
@@ -295,14 +306,14 @@ class PartitionMachine:
             verdict = self.queues.release(op.dot, receipt, now_ms)
         else:
             verdict = self.queues.nack(op.dot, receipt, op.delay_ms, now_ms)
-        self.collect(now_ms)
+        self.collect()
         return returned(self.partition, op.dot, verdict, "returned")
 
     def extend(self, op: Extend, now_ms: int) -> Answer:
         """Lengthen a lease."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
         verdict = self.queues.extend(op.dot, receipt, op.visibility_ms, now_ms, op.begun)
-        self.collect(now_ms)
+        self.collect()
         return returned(self.partition, op.dot, verdict, "extended")
 
     def configure(self, token: int, op: Configure) -> Answer | None:
@@ -316,8 +327,9 @@ class PartitionMachine:
             after = msgspec.convert({**msgspec.to_builtins(before), **changes}, Settings)
         except msgspec.ValidationError as e:
             return refusal(400, "Invalid field", detail=str(e))
-        self._drafts.append(SetDraft(SETTINGS_KEY + op.queue, _json.encode(after)))
-        self._gathered.append(Configuring(token=token, queue=op.queue, settings=after))
+        answer = Answer(200, _json.encode({"queue": op.queue, "settings": after}))
+        draft = SetDraft(SETTINGS_KEY + op.queue, _json.encode(after))
+        self._set(Configuring(token, answer, draft, op.queue, after))
         return None
 
     def purge(self, token: int, queue: str, delete: bool) -> Answer | None:
@@ -334,8 +346,7 @@ class PartitionMachine:
             self._end(token, singly(dots), answer, waiting)
             return None
         self._end(0, singly(dots), None, waiting)
-        self._drafts.append(SetDraft(SETTINGS_KEY + queue, b""))
-        self._gathered.append(Configuring(token=token, queue=queue, answer=answer))
+        self._set(Configuring(token, answer, SetDraft(SETTINGS_KEY + queue, b""), queue))
         return None
 
     def remove(self, dots: Sequence[int], note: str | None = None) -> None:
@@ -347,8 +358,11 @@ class PartitionMachine:
 
     def keep_note(self, token: int, key: str, value: bytes) -> None:
         """Remember something about the partition for the next leader; empty: forget it."""
-        self._drafts.append(SetDraft(key, value))
-        self._gathered.append(Settling(token=token, answer=Answer(200)))
+        self._set(Configuring(token, Answer(200), SetDraft(key, value)))
+
+    def _set(self, item: Configuring) -> None:
+        self._gathered.append(item)
+        self.gathered += 1
 
     def _end(
         self,
@@ -357,21 +371,21 @@ class PartitionMachine:
         answer: Answer | None,
         purged: PurgedBacklog | None = None,
     ) -> None:
-        own = joined(messages)
-        spans = unpacked(own)
-        if purged is not None:
-            ending = purged.all()
-            ending.update(SequenceSet(spans))
-            spans = ending.spans()
-        self._drafts.append(AckDraft(spans))
-        self._gathered.append(Settling(token=token, spans=own, answer=answer, purged=purged))
+        item = self._gathered[-1] if self._gathered else None
+        if type(item) is not Settling or purged is not None:
+            item = Settling(purged=purged)
+            self._gathered.append(item)
+        item.spans += messages
+        if token:
+            item.answers.append((token, answer))
+        self.gathered += 1
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────
 
     def tick(self, now_ms: int) -> None:
         """Let time end what it ends."""
         self.queues.tick(now_ms)
-        self.collect(now_ms)
+        self.collect()
         closed = [dot for dot in self.window.expire(now_ms) if dot]
         if closed:
             self._end(0, singly(closed), None)
@@ -383,8 +397,10 @@ class PartitionMachine:
 
     def next_due_ms(self) -> int | None:
         """When `tick` next has something to do (or a little earlier); None: never. O(1)."""
-        moments = (self.queues.next_due_ms(), self.window.next_ms())
-        return min((ms for ms in moments if ms is not None), default=None)
+        queues_ms, window_ms = self.queues.next_due_ms(), self.window.next_ms()
+        if queues_ms is None:
+            return window_ms
+        return queues_ms if window_ms is None else min(queues_ms, window_ms)
 
     def postpone(self, by_ms: int) -> None:
         """Cluster time jumped ahead by so much: leases, and the dedupe window, end as much
@@ -398,11 +414,6 @@ class PartitionMachine:
     def memory_bytes(self) -> int:
         """About what messages in play, and ids in the dedupe window, take in memory. O(1)."""
         return self.queues.memory_bytes + MARK_BYTES * len(self.window)
-
-    @property
-    def timed(self) -> bool:
-        """Whether anything waits for a moment. O(1)."""
-        return self.queues.next_due_ms() is not None or len(self.window) > 0
 
     @property
     def last_dot(self) -> int:
@@ -420,119 +431,109 @@ class PartitionMachine:
 
     @property
     def in_flight(self) -> int:
-        """Operations proposed and not yet stored on a majority."""
+        """Proposals that are not yet stored on a majority."""
         return len(self._proposed)
-
-    @property
-    def gathered(self) -> int:
-        """Operations that wait to be proposed."""
-        return len(self._gathered)
 
     def gather(self, max_bytes: int) -> tuple[tuple[Draft, ...], list[Proposal]]:
         """What waits to be proposed, as one batch: all of it, or about as much as fits into
         `max_bytes` (at least one operation)."""
-        drafts, gathered = self._drafts, self._gathered
-        if self.gathered_bytes <= max_bytes:
-            self._drafts, self._gathered, self.gathered_bytes = [], [], 0
-            return tuple(drafts), gathered
-        size = at = count = 0
-        for item in gathered:
-            its = item.intake.body_bytes if isinstance(item, Storing) else 0
+        drafts: list[Draft] = []
+        size = count = 0
+        for item in self._gathered:
+            its = item.body_bytes if isinstance(item, Intake) else 0
             if count and size + its > max_bytes:
                 break
+            drafts += item.drafts()
             size += its
-            at += item.drafts
             count += 1
-        self._drafts, self._gathered = drafts[at:], gathered[count:]
+        gathered, self._gathered = self._gathered[:count], self._gathered[count:]
+        self.gathered = len(self._gathered)
         self.gathered_bytes -= size
-        return tuple(drafts[:at]), gathered[:count]
+        return tuple(drafts), gathered
 
     def proposed(self, gathered: list[Proposal], first: int, now_ms: int) -> None:
         """The batch got the seqs from `first` on (0: it had no drafts)."""
         at = first or self.assigned + 1
         for item in gathered:
-            if isinstance(item, Storing):
-                item.first = at
-                for offset, message, mark in item.intake.marks:
-                    mark.mark_dot = pack_dot(self.epoch, at + offset)
-                    mark.message_dot = pack_dot(self.epoch, at + message)
-            at += item.seqs
-            item.last = at - 1
-            self._proposed.append(item)
+            at += item.proposed(pack_dot(self.epoch, at)) if isinstance(item, Intake) else 1
+            self._proposed.append((at - 1, item))
         self.assigned = at - 1
-        self.committed(self._upto, now_ms)
+        if self._proposed and self._proposed[0][0] <= self._upto:  # repetitions store nothing
+            self.committed(self._upto, now_ms)
 
     def refused(self, gathered: list[Proposal], now_ms: int) -> None:
         """Not proposed: this node is not the leader. Everyone may ask elsewhere."""
         for item in gathered:
-            match item:
-                case Storing(queue=queue, intake=intake):
-                    self._storing[queue] -= intake.messages
-                    self.storing_bytes -= intake.body_bytes
-                    for _, _, mark in intake.marks:
-                        mark.until_ms = 0  # closed: the id is free again
-                case Settling(spans=spans, purged=purged):
-                    self.queues.unsettle_all(spans, now_ms)
-                    if purged is not None:
-                        self.queues.unpurge(purged, now_ms)
-                case _:
-                    pass  # settings take effect at `committed` only
-            self._finish(item.token, None)
+            if isinstance(item, Intake):
+                self._storing_ends(item)
+                for _, _, mark in item.marks:
+                    mark.until_ms = 0  # closed: the id is free again
+            elif isinstance(item, Settling):
+                self.queues.unsettle_all(item.spans, now_ms)
+                if item.purged is not None:
+                    self.queues.unpurge(item.purged, now_ms)
+            self._finish(item, None)
 
     def committed(self, upto: int, now_ms: int) -> None:
         """Records up to this seq are stored on a majority."""
         self._upto = upto
         proposed = self._proposed
-        while proposed and proposed[0].last <= upto:
-            item = proposed.popleft()
-            match item:
-                case Storing():
-                    self._stored(item, now_ms)
-                case Settling(spans=spans, answer=answer, purged=purged):
-                    self.queues.gone_all(spans, now_ms)
-                    if purged is not None:
-                        self.queues.purged(purged)
-                    if answer is not None:
-                        self._finish(item.token, answer)
-                case Configuring(queue=queue, settings=settings):
-                    if settings is None:
-                        self.queues.forget_queue(queue, now_ms)
-                        self._finish(item.token, item.answer)
-                    else:
-                        self.queues.configure(queue, settings, now_ms)
-                        body = _json.encode({"queue": queue, "settings": settings})
-                        self._finish(item.token, Answer(200, body))
-        self.collect(now_ms)
+        while proposed and proposed[0][0] <= upto:
+            last, item = proposed.popleft()
+            if isinstance(item, Intake):
+                self._stored(item, last + 1 - item.messages - len(item.marks), now_ms)
+            elif isinstance(item, Settling):
+                self.queues.gone_all(item.spans, now_ms)
+                if item.purged is not None:
+                    self.queues.purged(item.purged)
+                self.finished += item.answers
+            else:
+                if item.queue is not None and item.settings is not None:
+                    self.queues.configure(item.queue, item.settings, now_ms)
+                elif item.queue is not None:
+                    self.queues.forget_queue(item.queue, now_ms)
+                self._finish(item, item.answer)
+        self.collect()
 
-    def _stored(self, item: Storing, now_ms: int) -> None:
-        intake = item.intake
-        self._storing[item.queue] -= intake.messages
-        if not self._storing[item.queue]:
-            del self._storing[item.queue]
+    def _stored(self, intake: Intake, seq: int, now_ms: int) -> None:
+        self._storing_ends(intake)
+        first = dot = pack_dot(self.epoch, seq)
+        for run in intake.runs:
+            self.queues.put_run(dot, run.meta, run.bodies, self.keep_bodies, now_ms)
+            dot += len(run.bodies)
+        ids, queue = ids_of(self.partition, first, intake.messages), _json.encode(intake.queue)
+        for request in intake.requests:
+            if request.token:
+                self.finished.append((request.token, created(self.partition, queue, request, ids)))
+
+    def _storing_ends(self, intake: Intake) -> None:
         self.storing_bytes -= intake.body_bytes
-        first = pack_dot(self.epoch, item.first)
-        for new in intake.new:
-            self.queues.put_run(first + new.offset, new.meta, new.bodies, self.keep_bodies, now_ms)
-        if item.token:
-            dots = [p.message_dot if isinstance(p, Mark) else first + p for p in intake.pieces]
-            self._finish(item.token, created(self.partition, item, dots))
+        if left := self._storing.pop(intake.queue, 0) - intake.messages:
+            self._storing[intake.queue] = left
 
     def lost(self, clean: bool) -> None:
         """The leadership ended. Finishes everything."""
         for item in self._gathered:
-            self._finish(item.token, None)
-        for item in self._proposed:
-            answer = None if clean else unknown_outcome("Owner changed before the answer")
-            self._finish(item.token, answer)
+            self._finish(item, None)
+        for _, item in self._proposed:
+            self._finish(
+                item, None if clean else unknown_outcome("Owner changed before the answer")
+            )
         self._gathered.clear()
-        self.gathered_bytes = 0
+        self.gathered = self.gathered_bytes = 0
         self._proposed.clear()
 
-    def _finish(self, token: int, answer: Answer | None) -> None:
-        if token:
-            self.finished.append((token, answer))
+    def _finish(self, item: Proposal, answer: Answer | None) -> None:
+        """The same for all who wait for it."""
+        if isinstance(item, Intake):
+            tokens = [request.token for request in item.requests]
+        elif isinstance(item, Settling):
+            tokens = [token for token, _ in item.answers]
+        else:
+            tokens = [item.token]
+        self.finished += [(token, answer) for token in tokens if token]
 
-    def collect(self, now_ms: int) -> None:
+    def collect(self) -> None:
         """Take over what the queues decided; call after using `queues` directly."""
         grants, endings = self.queues.drain()
         if grants:
@@ -547,7 +548,7 @@ class PartitionMachine:
 # --- spans of dots --------------------------------------------------------------------------------
 
 
-def joined(spans: DotSpans) -> tuple[tuple[int, int], ...]:
+def joined(spans: DotSpans) -> list[tuple[int, int]]:
     """(first, last) of packed dots: sorted, joined where they touch or overlap."""
     out: list[tuple[int, int]] = []
     for first, last in sorted(spans):
@@ -557,7 +558,7 @@ def joined(spans: DotSpans) -> tuple[tuple[int, int], ...]:
                 out[-1] = (out[-1][0], last)
         else:
             out.append((first, last))
-    return tuple(out)
+    return out
 
 
 def unpacked(spans: DotSpans) -> Spans:
@@ -588,25 +589,21 @@ def _runs(
 # --- answers, as clients see them -----------------------------------------------------------------
 
 
-def created(partition: int, item: Storing, dots: Sequence[int]) -> Answer:
-    """Messages are stored; `dots`: of each message of the request, or of the one it repeats."""
-    intake = item.intake
-    status = 201 if intake.new else 200
-    queue = _json.encode(item.queue)
-    if item.batch:
-        ids = b'","'.join([id_bytes(partition, dot) for dot in dots])
-        tail = b""
-        if intake.messages < len(dots):
-            repeated = [n for n, piece in enumerate(intake.pieces) if isinstance(piece, Mark)]
-            tail = b',"duplicates":%b,"duplicate":%b' % (
-                _json.encode(repeated), b"false" if intake.new else b"true",
-            )  # fmt: skip
-        text = b'{"ids":["%b"],"queue":%b,"status":"created"%b}' % (ids, queue, tail)
+def created(partition: int, queue: bytes, request: ProduceRequest, stored: list[bytes]) -> Answer:
+    """Messages are stored; `queue`: as JSON; `stored`: the ids of all that came with them."""
+    new, tail = request.new, b""
+    ids = stored[request.offset : request.offset + new]
+    if request.repeated:
+        for place, mark in request.repeated.items():
+            ids.insert(place, id_bytes(partition, mark.message_dot))
+        if request.batch:
+            tail = b',"duplicates":' + _json.encode(list(request.repeated))
+        tail += b',"duplicate":false' if new else b',"duplicate":true'
+    if request.batch:
+        text = b'{"ids":["%b"],"queue":%b,"status":"created"%b}' % (b'","'.join(ids), queue, tail)
     else:
-        tail = b"}" if intake.new else b',"duplicate":true}'
-        name = id_bytes(partition, dots[0])
-        text = b'{"id":"%b","queue":%b,"status":"created"%b' % (name, queue, tail)
-    return Answer(status, text, messages=intake.messages)
+        text = b'{"id":"%b","queue":%b,"status":"created"%b}' % (ids[0], queue, tail)
+    return Answer(201 if new else 200, text, 0, new)
 
 
 def returned(partition: int, dot: int, verdict: Verdict, word: str) -> Answer:

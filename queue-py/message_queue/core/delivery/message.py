@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from enum import IntEnum, StrEnum
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -151,7 +151,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
         self.prefetched = False
 
 
-class Receipt(msgspec.Struct, frozen=True, order=True):
+class Receipt(msgspec.Struct, frozen=True, order=True, gc=False):
     """Names one delivery of a message. Order: a greater receipt is a later delivery."""
 
     epoch: int
@@ -165,6 +165,7 @@ NEVER_GIVEN = Receipt(-1, -1)
 """Overtaken by whatever was or will be delivered."""
 
 
+@lru_cache(maxsize=256)
 def parse_receipt(text: str) -> Receipt:
     """The receipt that `str` gave; `NEVER_GIVEN` when the text is none of ours."""
     epoch, dot, attempt = text.partition(".")
@@ -248,7 +249,7 @@ class DedupeMark(Struct, frozen=True, array_like=True, tag=2):
     """A move's, not a client's: the same text means something else."""
 
 
-class Plain(NamedTuple):
+class Plain(Struct, frozen=True, gc=False):
     """A message of which nothing else matters until it is delivered: no group, no delay, no
     lifetime of its own."""
 

@@ -173,8 +173,7 @@ class Queue:
         return min(entry.expires_ms, kept_until) if entry.expires_ms else kept_until
 
     def expired(self, entry: Entry, now_ms: int) -> bool:
-        expires_ms = self.expires_ms(entry)
-        return bool(expires_ms) and expires_ms <= now_ms
+        return 0 < self.expires_ms(entry) <= now_ms
 
 
 class PartitionQueues:
@@ -872,7 +871,9 @@ class PartitionQueues:
         queue.counts[state] += 1
         if state is State.LEASED:
             self.delivered[entry.dot] = entry
-        self.deliveries_changed += State.LEASED in (state, entry.state)
+            self.deliveries_changed += 1
+        elif entry.state is State.LEASED:
+            self.deliveries_changed += 1
         entry.state = state
 
     def _ready(self, queue: Queue, entry: Entry, now_ms: int) -> None:
@@ -925,25 +926,30 @@ class PartitionQueues:
             return self._apart(self._cut(batch, dot, dot))[0]
         waiting = self.waiting_batches.entry(dot)
         queue = self.by_name.get(waiting.queue) if waiting is not None else None
-        if waiting is None or queue is None or not queue.backlog.has(dot, waiting.priority):
+        if (
+            waiting is None
+            or queue is None
+            or not queue.backlog.take_span(waiting.priority, dot, dot)
+        ):
             return None
-        return self._recall(queue, waiting.priority, dot)
+        self._recall(queue, waiting.priority, dot, dot)
+        return self.entries[dot]
 
-    def _recall(self, queue: Queue, priority: int, dot: int) -> Entry:
-        entry = self.waiting_batches.draw_one(queue.name, priority, dot)
-        queue.backlog.remove(dot, priority, entry.body_bytes)
-        self._enter(queue, entry, queue.recalled)
-        entry.state = State.READY
-        queue.counts[State.READY] += 1
-        queue.line.push(entry)
-        return entry
+    def _recall(self, queue: Queue, priority: int, first: int, last: int) -> None:
+        """Messages that have just left the backlog get entries, and stand in line."""
+        ready = State.READY
+        for entry in self.waiting_batches.draw_each(queue.name, priority, first, last):
+            queue.backlog.bytes -= entry.body_bytes
+            self._enter(queue, entry, queue.recalled)
+            entry.state = ready
+            queue.line.push(entry)
+        queue.counts[ready] += last - first + 1
 
     def _recall_first(self, queue: Queue, priority: int, most: int) -> None:
         """The first ones of a backlog come into play."""
-        for dot in queue.backlog.first(
-            priority, min(max(most, RECALLED_AT_LEAST), RECALLED_AT_ONCE)
-        ):
-            self._recall(queue, priority, dot)
+        most = min(max(most, RECALLED_AT_LEAST), RECALLED_AT_ONCE)
+        for first, last in queue.backlog.take_first(priority, most, None):
+            self._recall(queue, priority, first, last)
 
     def _next(self, queue: Queue, most: int) -> Entry | None:
         """The next message in line, still in it. `most`: how many will be asked for in a row."""
@@ -1134,4 +1140,4 @@ class PartitionQueues:
 
 def before(entry: Entry, head: tuple[int, int]) -> bool:
     """Whether a message in play is delivered before a backlog's head, (priority, dot)."""
-    return (-entry.priority, entry.dot) < (-head[0], head[1])
+    return entry.dot < head[1] if entry.priority == head[0] else entry.priority > head[0]

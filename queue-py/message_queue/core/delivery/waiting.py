@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush, merge
 from itertools import accumulate
+from operator import attrgetter
 from sys import maxsize
 from typing import Final, NamedTuple, Protocol
 
@@ -32,6 +33,7 @@ own (measured)."""
 _BLOCK_BITS: Final = 10
 _BLOCK: Final = 1 << _BLOCK_BITS
 _LOW: Final = _BLOCK - 1
+_first = attrgetter("first")
 
 
 # --- what the disk knows --------------------------------------------------------------------------
@@ -243,18 +245,6 @@ class Backlog:
         self._left(priority, last - first + 1)
         return True
 
-    def remove(self, dot: int, priority: int, body_bytes: int) -> bool:
-        """One leaves. False when it is not here."""
-        level = self._levels[priority]
-        if level is None or not level.discard(*unpack_dot(dot)):
-            return False
-        self.bytes -= body_bytes
-        head = self._head
-        self._left(priority, 1)
-        if head is not None and head[1] != dot:
-            self._head = head
-        return True
-
     def _left(self, priority: int, messages: int) -> None:
         self.count -= messages
         if not self._levels[priority]:
@@ -290,14 +280,15 @@ class Backlog:
         """(priority, dot) of the next in line; O(1) while it stays the same."""
         if self._head is None and self.count:
             for priority in range(PRIORITIES - 1, -1, -1):
-                if first := self.first(priority):
+                if self._levels[priority] is not None and (first := self.first(priority)):
                     self._head = priority, first[0]
                     break
         return self._head
 
     def oldest(self) -> int | None:
         """The smallest dot that waits."""
-        return min((dot for p in range(PRIORITIES) for dot in self.first(p)), default=None)
+        firsts = [self.first(p)[0] for p, level in enumerate(self._levels) if level]
+        return min(firsts, default=None)
 
     def end_all(self, queue: str) -> PurgedBacklog | None:
         """A purge: all that wait begin to end."""
@@ -490,20 +481,25 @@ class WaitingBatches:
             sizes = sizes[:count]
         return InFlightBatch(first, count, queue, priority, enqueued_ms, sizes, sum(sizes))
 
-    def draw_one(self, queue: str, priority: int, dot: int) -> Entry:
-        """A message that comes into play by itself."""
-        waiting = self.holding(dot)
-        if waiting is not None:
-            body, meta = self.take(waiting, dot), waiting.meta
-            return Entry(
-                dot, queue, body, len(body), meta.enqueued_ms, meta.wall_ms, meta.headers,
-                meta.origin, None, priority,
-            )  # fmt: skip
-        known = self.on_disk(dot)
-        if known is None:
-            # It turned out unreadable a moment ago: reading it will say so.
-            return Entry(dot, queue, None, 0, 1 << 62, priority=priority)
-        return Entry(dot, queue, None, known.body_bytes, known.enqueued_ms, priority=priority)
+    def draw_each(self, queue: str, priority: int, first: int, last: int) -> list[Entry]:
+        """Messages that have just left the backlog, each with an entry."""
+        entries: list[Entry] = []
+        while (dot := first + len(entries)) <= last:
+            waiting = self.holding(dot)
+            if waiting is None:
+                # What turned out unreadable a moment ago is unknown: reading it will say so.
+                known = self.on_disk(dot) or IndexEntry(queue, priority, 0, 1 << 62)
+                entries.append(
+                    Entry(dot, queue, None, known.body_bytes, known.enqueued_ms, priority=priority)
+                )
+                continue
+            meta, count = waiting.meta, min(last + 1, self.end(dot)) - dot
+            entries += [
+                Entry(at, queue, body, len(body), meta.enqueued_ms, meta.wall_ms, meta.headers,
+                      meta.origin, None, priority)
+                for at, body in enumerate(self._take_run(waiting, dot, count), dot)
+            ]  # fmt: skip
+        return entries
 
     def take(self, batch: WaitingBatch, dot: int) -> bytes:
         """A message leaves the batch that holds it. Its body."""
@@ -561,7 +557,3 @@ class WaitingBatches:
 def _shared_bytes(meta: MessageMeta) -> int:
     """Of a batch itself, and what its messages have in common."""
     return WAITING_BYTES + len(meta.headers or b"") + len(meta.origin or b"")
-
-
-def _first(batch: WaitingBatch) -> int:
-    return batch.first

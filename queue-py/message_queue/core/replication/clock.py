@@ -50,11 +50,15 @@ class ClusterClock:
 
     def advance(self, now_ms: int) -> None:
         """Monotonic time went on."""
-        if self.ms and now_ms > self._last_ms:
-            went_ms = now_ms - self._last_ms
-            self.ms += min(went_ms, GAP_MS)
-            self.missed_ms += max(0, went_ms - GAP_MS)
-        self._last_ms = max(self._last_ms, now_ms)
+        went_ms = now_ms - self._last_ms
+        if went_ms <= 0:
+            return
+        self._last_ms = now_ms
+        if self.ms:
+            if went_ms > GAP_MS:
+                self.missed_ms += went_ms - GAP_MS
+                went_ms = GAP_MS
+            self.ms += went_ms
 
     def agree(self, others: Iterable[int], majority: int) -> None:
         """``others``: the ``full_ms`` of peers."""

@@ -138,7 +138,7 @@ def on_append(replica: Replica, sender: int, message: Append) -> None:
         return
     context = state.records.context
     first, last = message.entries[0].seq, last_seq(message.entries[-1])
-    if context.within((message.epoch, first, last)) != ((message.epoch, first, last),):
+    if context.without((message.epoch, first, last)):
         record = AppendRecord(state.partition, message.epoch, message.entries)
         replica.step.persist(record, state)
     replica.reply_stored(sender, gap=context.contiguous(message.epoch) < last)

@@ -221,3 +221,4 @@ class Heartbeats:
                 leadership.refused(sender, refused[partition])
             else:
                 follower.renewed_ms = max(follower.renewed_ms, sent_ms)
+                leadership.renewed()

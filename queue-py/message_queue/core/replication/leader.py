@@ -19,8 +19,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection
-from itertools import groupby
-from typing import assert_never
 
 from message_queue.core.messages import (
     Ack,
@@ -29,6 +27,7 @@ from message_queue.core.messages import (
     AppendReply,
     LeaveJoint,
     LogEntry,
+    Put,
     Seal,
     Set,
     last_seq,
@@ -41,7 +40,6 @@ from message_queue.core.replication.effects import (
     Gained,
     PutDraft,
     RunDraft,
-    SetDraft,
 )
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.replication.step import OwnWrite, Quorum, Step
@@ -87,7 +85,9 @@ class Leadership:
         self.followers: dict[int, Progress] = {}
         for peer in self.quorum.others(step.me):
             self._follow(peer, lease_starts.get(peer))
-        self._lease_groups = self._groups()
+        self.lease_until_ms = 0
+        """A majority (this node included) will vote for nobody else before this time."""
+        self.renewed()
         self._left_joint_at = 0
         """The seq of this epoch's ``LeaveJoint``."""
         self._window: deque[tuple[int, Append, int]] = deque()
@@ -106,23 +106,15 @@ class Leadership:
 
     # -- the lease -------------------------------------------------------------------------------
 
-    def lease_until_ms(self) -> int:
-        """A majority (this node included) will vote for nobody else before this time."""
+    def renewed(self) -> None:
+        """A follower's `renewed_ms` has changed, or the quorum."""
+        me, config = self._step.me, self._step.config
         until_ms = 1 << 62
-        config = self._step.config
-        for needed, followers in self._lease_groups:
-            if needed:
-                renewed = sorted([f.renewed_ms for f in followers], reverse=True)
-                until_ms = min(until_ms, renewed[needed - 1] + config.lease_ms - config.drift_ms)
-        return until_ms
-
-    def _groups(self) -> tuple[tuple[int, tuple[Progress, ...]], ...]:
-        """Per group that must agree: how many of which followers."""
-        me = self._step.me
-        return tuple(
-            (len(g) // 2 + (me not in g), tuple(self.followers[n] for n in g if n != me))
-            for g in self.quorum.groups
-        )
+        for group in self.quorum.groups:
+            if needed := len(group) // 2 + (me not in group):
+                renewed = sorted([self.followers[n].renewed_ms for n in group if n != me])
+                until_ms = min(until_ms, renewed[-needed] + config.lease_ms - config.drift_ms)
+        self.lease_until_ms = until_ms
 
     # -- followers -------------------------------------------------------------------------------
 
@@ -154,7 +146,7 @@ class Leadership:
         self._left_joint_at = self.last + 1
         self._append((LeaveJoint(self._left_joint_at),), 16)
         self.quorum = Quorum(self.quorum.replicas)
-        self._lease_groups = self._groups()
+        self.renewed()
         self.learn(())
         self._step.note("settled", self._state.partition, self.epoch, f"{self.quorum.replicas}")
 
@@ -167,32 +159,22 @@ class Leadership:
         entries: list[LogEntry] = []
         size = 0
         seq = self.last + 1
-        for meta, group in groupby(drafts, _meta_of):
-            if meta is not None:
-                # Neighbours that differ in nothing but their bodies become one entry.
-                bodies: list[bytes] = []
-                for draft in group:
-                    if isinstance(draft, RunDraft):
-                        bodies += draft.bodies
-                    elif isinstance(draft, PutDraft):
-                        bodies.append(draft.body)
-                entries.append(put_entry(seq, meta, bodies))
-                seq += len(bodies)
-                size += len(meta) + sum(map(len, bodies)) + 4 * len(bodies) + 32
-                continue
-            for draft in group:
-                match draft:
-                    case AckDraft(targets):
-                        entries.append(Ack(seq, targets))
-                        size += 16 * len(targets) + 16
-                    case SetDraft(key, value):
-                        entries.append(Set(seq, key, value))
-                        size += len(key) + len(value) + 32
-                    case PutDraft() | RunDraft():
-                        raise AssertionError("a put without a meta")
-                    case _:
-                        assert_never(draft)
-                seq += 1
+        for draft in drafts:
+            if isinstance(draft, RunDraft):
+                bodies = draft.bodies
+                entries.append(put_entry(seq, draft.meta, bodies))
+                size += len(draft.meta) + sum(map(len, bodies)) + 4 * len(bodies) + 32
+                seq += len(bodies) - 1
+            elif isinstance(draft, PutDraft):
+                entries.append(Put(seq, draft.meta, draft.body))
+                size += len(draft.meta) + len(draft.body) + 32
+            elif isinstance(draft, AckDraft):
+                entries.append(Ack(seq, draft.targets))
+                size += 16 * len(draft.targets) + 16
+            else:
+                entries.append(Set(seq, draft.key, draft.value))
+                size += len(draft.key) + len(draft.value) + 32
+            seq += 1
         return self._append(tuple(entries), size)
 
     def _append(self, batch: tuple[LogEntry, ...], size: int) -> int:
@@ -219,7 +201,7 @@ class Leadership:
     def _trim(self) -> None:
         """Drops from the window what every follower has, and the oldest beyond the bound."""
         window = self._window
-        stored = min(f.match for f in self.followers.values())
+        stored = min([f.match for f in self.followers.values()])
         limit = self._step.config.window_bytes
         while window:
             _, append, size = window[0]
@@ -291,8 +273,9 @@ class Leadership:
         if fresh:
             follower.match = reply.upto
             follower.asked_ms = self._step.now_ms
-            follower.sent = max(follower.sent, reply.upto)
-            self._commit()
+            if reply.upto > follower.sent:
+                follower.sent = reply.upto
+            self._commit(reply.upto)
         if reply.gap and fresh:
             follower.sent = follower.match
         if follower.sent < self.last:
@@ -309,10 +292,13 @@ class Leadership:
 
     def own_stored(self, upto: int) -> None:
         self.own = max(self.own, upto)
-        self._commit()
+        self._commit(upto)
 
-    def _commit(self) -> None:
-        """Commits what a majority has; begins to serve when a majority has the seal."""
+    def _commit(self, upto: int) -> None:
+        """Commits what a majority has; begins to serve when a majority has the seal. `upto`: how
+        far somebody has just come."""
+        if self.serving and upto <= self.committed:
+            return
         marks = {peer: follower.match for peer, follower in self.followers.items()}
         marks[self._step.me] = self.own
         reached = self.quorum.reached(marks)
@@ -337,8 +323,3 @@ class Leadership:
     def up_to_date(self, peer: int) -> bool:
         follower = self.followers.get(peer)
         return follower is not None and follower.match == self.last
-
-
-def _meta_of(draft: Draft) -> bytes | None:
-    """Of puts."""
-    return draft.meta if isinstance(draft, PutDraft | RunDraft) else None

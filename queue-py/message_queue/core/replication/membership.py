@@ -218,7 +218,7 @@ class RingChanges:
         self._step = step
         self._replicas = replicas
         self._leader = leader
-        self._pending: tuple[int, int, Membership] | None = None
+        self.pending: tuple[int, int, Membership] | None = None
         """(epoch, seq, ring) proposed and not committed."""
 
     # -- what clients ask ------------------------------------------------------------------------
@@ -235,7 +235,7 @@ class RingChanges:
             wanted = dismiss(ring, asked.addr)
         if isinstance(wanted, Declined) or wanted is ring:
             return wanted
-        if self._pending is not None:
+        if self.pending is not None:
             return Declined(409, "Another ring change is in progress")
         if not changing(ring):
             if any(self._leader(partition) is None for partition in placement.preference):
@@ -250,7 +250,7 @@ class RingChanges:
         leadership = self._replicas[RING_PARTITION].leadership
         if leadership is not None:
             seq = leadership.propose((SetDraft(RING_KEY, _encoder.encode(ring)),))
-            self._pending = (leadership.epoch, seq, ring)
+            self.pending = (leadership.epoch, seq, ring)
 
     # -- what becomes of it ----------------------------------------------------------------------
 
@@ -259,7 +259,7 @@ class RingChanges:
         placement = self._step.placement
         version = placement.ring.version
         if (
-            self._pending is None
+            self.pending is None
             and changing(placement.ring)
             and all(placement.in_place.get(p) == version for p in placement.preference)
         ):
@@ -268,15 +268,15 @@ class RingChanges:
     def after(self, fx: Effects) -> None:
         """Looks at what a step did to the ring's partition."""
         for done in fx.committed:
-            if done.partition == RING_PARTITION and self._pending is not None:
-                epoch, seq, ring = self._pending
+            if done.partition == RING_PARTITION and self.pending is not None:
+                epoch, seq, ring = self.pending
                 if epoch == done.epoch and seq <= done.upto:
-                    self._pending = None
+                    self.pending = None
                     self.adopt(ring)
         if any(lost.partition == RING_PARTITION for lost in fx.lost):
-            self._pending = None
+            self.pending = None
         if any(gained.partition == RING_PARTITION for gained in fx.gained):
-            self._pending = None
+            self.pending = None
             # What a leader begins with is on a majority: it is committed.
             stored = self._replicas[RING_PARTITION].state.records.settings.get(RING_KEY)
             if stored is not None and stored.value:

@@ -100,7 +100,7 @@ class Replica:
     def may_vote_for(self, node: int) -> bool:
         leadership = self.leadership
         return not self.leased_to_other(node) and (
-            leadership is None or self.step.now_ms >= leadership.lease_until_ms()
+            leadership is None or self.step.now_ms >= leadership.lease_until_ms
         )
 
     def reset_timer(self) -> None:
@@ -283,7 +283,7 @@ class Replica:
             else:
                 leadership.transfer_to = None
         elif leadership.higher_epoch > leadership.epoch:
-            if step.now_ms >= leadership.lease_until_ms():
+            if step.now_ms >= leadership.lease_until_ms:
                 self._step_down(clean=False)
                 self.election_ms = step.now_ms + self._stagger() + 50
             else:

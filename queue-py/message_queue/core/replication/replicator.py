@@ -114,7 +114,7 @@ class Replicator:
             leadership is not None
             and leadership.serving
             and leadership.transfer_to is None
-            and now_ms < leadership.lease_until_ms()
+            and now_ms < leadership.lease_until_ms
         )
 
     def leader(self, partition: int) -> int | None:
@@ -315,8 +315,9 @@ class Replicator:
 
     def _begin(self, now_ms: int) -> Effects:
         step, clock = self._step, self._clock
-        step.now_ms = max(now_ms, step.now_ms)
-        clock.advance(step.now_ms)
+        if now_ms > step.now_ms:
+            step.now_ms = now_ms
+            clock.advance(now_ms)
         if clock.missed_ms > JUMP_MS:
             others = [peer.full_ms for peer in self.peers.values() if peer.full_ms]
             clock.agree(others, (len(self.peers) + 1) // 2 + 1)
@@ -325,7 +326,7 @@ class Replicator:
     def _end(self, fx: Effects) -> Effects:
         if self._step.due:
             self._release(0)
-        if fx.committed or fx.gained or fx.lost:
+        if fx.gained or fx.lost or (fx.committed and self._ring_changes.pending):
             self._ring_changes.after(fx)
         if fx.gained:
             self._heartbeats.soon()  # others forward to the new leader
@@ -336,10 +337,10 @@ class Replicator:
         """Does what waited for the disk."""
         for item in self._step.ready(batch):
             match item:
-                case DeferredReply(to, message):
-                    self._step.send(to, message)
-                case OwnWrite(partition, epoch, upto):
-                    self.replicas[partition].own_durable(epoch, upto)
+                case DeferredReply():
+                    self._step.send(item.to, item.message)
+                case OwnWrite():
+                    self.replicas[item.partition].own_durable(item.epoch, item.upto)
                 case _:
                     assert_never(item)
 

@@ -79,33 +79,34 @@ class RecordSet:
 
     def apply(self, epoch: int, entry: LogEntry) -> Spans:
         """One entry of ``epoch``; idempotent and in any order. Returns the dots no longer held."""
-        covered = self.context.has(epoch, entry.seq)
+        seq = entry.seq
+        covered = self.context.has(epoch, seq)
         match entry:
-            case Put(seq):
+            case Put():
                 if not covered:
                     self.context.add(epoch, seq, seq)
                     self.held.add(epoch, seq)
                 return ()
-            case Puts(seq):
+            case Puts():
                 last = last_seq(entry)
                 # All of them, or those that no ack has overtaken.
                 for _, first, end in self.context.without((epoch, seq, last)):
                     self.held.add_range(epoch, first, end)
                 self.context.add(epoch, seq, last)
                 return ()
-            case Ack(seq, targets):
+            case Ack():
                 if covered:
                     return ()
                 self.context.add(epoch, seq, seq)
                 gone: list[Span] = []
-                for target in targets:
+                for target in entry.targets:
                     found = self.held.remove_range(*target)
                     if found != (target,):
                         # An ack that overtook its put covers it: the put is void when it comes.
                         self.context.add(*target)
                     gone.extend(found)
                 return joined(gone)
-            case Set(seq, key, value):
+            case Set(_, key, value):
                 if covered:
                     return ()
                 self.context.add(epoch, seq, seq)
@@ -115,7 +116,7 @@ class RecordSet:
                     # comes later does not bring the key back.
                     self.settings[key] = Setting(epoch, seq, key, value)
                 return ()
-            case LeaveJoint(seq):
+            case LeaveJoint():
                 self.context.add(epoch, seq, seq)
                 return ()
             case _:
@@ -210,10 +211,11 @@ class PartitionState:
     def apply(self, record: LogRecord) -> Spans:
         """Takes a record of this partition. Returns the dots whose bodies are needed no more."""
         match record:
-            case AppendRecord(_, epoch, entries):
+            case AppendRecord():
+                epoch = record.epoch
                 gone: list[Span] = []
                 if epoch == self.sealed:
-                    for entry in entries:
+                    for entry in record.entries:
                         gone.extend(self.records.apply(epoch, entry))
                         if isinstance(entry, LeaveJoint):
                             self.before = ()

@@ -111,9 +111,14 @@ def _plausible_append(message: Append) -> bool:
 def plausible(sender: int, message: PeerMessage) -> bool:
     """False: ignore the message. ``sender`` is the authenticated node."""
     match message:
+        case AppendReply():  # the most frequent first
+            return True
+        case Append():
+            epoch = message.epoch
+            return epoch > 0 and leader_of(epoch) == sender and _plausible_append(message)
         case Heartbeat(_, _, _, leads, stands):
             return all(leader_of(epoch) == sender and epoch > 0 for _, epoch in (*leads, *stands))
-        case HeartbeatReply() | PreVote() | Refusal() | AppendReply() | ReleaseRequest():
+        case HeartbeatReply() | PreVote() | Refusal() | ReleaseRequest():
             return True
         case PreVoteReply(_, _, _, _, _, sealed, replicas, before):
             return _plausible_replicas(replicas, before) and (sealed > 0 or not replicas)
@@ -129,8 +134,6 @@ def plausible(sender: int, message: PeerMessage) -> bool:
             return well_formed(missing) and all(c.seq > 0 and c.epoch > 0 for c in copies)
         case Seal(_, epoch, _, summary):
             return epoch > 0 and leader_of(epoch) == sender and plausible_summary(summary, epoch)
-        case Append(_, epoch):
-            return epoch > 0 and leader_of(epoch) == sender and _plausible_append(message)
         case TransferLeadership(_, epoch, _, _, target):
             return leader_of(epoch) == sender and _plausible_replicas(target, ())
         case ConsumerLeases(_, epoch):
