@@ -1,7 +1,10 @@
-"""What SQS's protocol costs the queue's owner beside `/produce`, all load from this process: the
+"""What SQS's protocol costs the queue's leader beside `/produce`, all load from this process: the
 requests that boto3 sends, without boto3, which is slower than what it would measure.
 
     python bench/sqs.py                    # and moto's server beside it, where moto is installed
+
+The ways take turns, each from an empty queue. "x" is the median of the rounds' ratios of CPU to
+that of the queue's own API (which acks and fetches in one request where SQS needs two).
 """
 
 from __future__ import annotations
@@ -10,23 +13,26 @@ import argparse
 import asyncio
 import json
 import shutil
-import statistics
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from importlib import import_module
 from importlib.util import find_spec
 from itertools import count
+from math import nan
 from pathlib import Path
-from typing import cast
+from statistics import median
+from time import perf_counter
+from typing import Any, NamedTuple, cast
 
 from lean_client import LeanClient
-from run import closed_loop, cpu_s, median
-from systems import Ours, Session, System, listening
+from systems import Ours, Session, System, cpu_s, listening
 
 CLIENTS = 32
 BODY = "x" * 256
-PORT = 18500
+STOCK = 2000
+MOTO_STOCK = 100  # it looks through the whole queue at every request
 # As boto3 1.45 sends it; `%(n)x` changes from request to request, where it does.
 HEAD = """\
 POST / HTTP/1.1\r
@@ -53,28 +59,26 @@ class _Client(LeanClient):
 
 
 class SqsSession(Session):
-    """`recorded`: the same bytes each time, as if nothing were signed. `closes`: the server ends
-    the connection after each answer."""
+    """`closes`: the server ends the connection after each answer."""
 
     numbers = count()
 
-    def __init__(self, address: str, *, recorded: bool = False, closes: bool = False) -> None:
+    def __init__(self, address: str, *, closes: bool = False) -> None:
         self._client: _Client | None = None
         self._address = address
         self._url = f"http://{address}/000000000000/bench"
-        self._recorded = recorded
         self._closes = closes
 
     async def ask(self, action: str, fields: dict[str, object]) -> dict[str, object]:
         body = json.dumps(fields)
-        n = 0 if self._recorded else next(self.numbers)
+        n = next(self.numbers)
         head = HEAD % {
             "address": self._address, "action": action, "n": n, "length": len(body)
         }  # fmt: skip
         if self._client is None or self._closes:
             self.close()
             self._client = cast("_Client", await _Client.connect(self._address))
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(60):
             status, text = await self._client.ask((head + body).encode())
         assert status == 200, (status, text)
         return json.loads(text) if text else {}
@@ -117,19 +121,50 @@ class Moto(System):
     name = "moto"
     durable = False
 
+    def __init__(self, root: Path, port: int) -> None:
+        super().__init__(root)
+        self._port = port
+
     async def start(self) -> None:
-        command = [sys.executable, "-m", "moto.server", "-p", str(PORT + 9)]
-        self.run(command, "moto.log")
-        await listening(PORT + 9, self.processes[0])
+        command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(self._port)]
+        self.run(command, "moto.log", {"AWS_EC2_METADATA_DISABLED": "true"})
+        await listening(self._port, self.processes[0])
+        await self._ask("CreateQueue", QueueName="bench")
 
     async def fresh(self) -> None:
-        """Each round makes the queue anew."""
+        await self._ask("DeleteQueue", QueueUrl="bench")
+        await self._ask("CreateQueue", QueueName="bench")
 
-    async def connect(self) -> Session:
-        raise NotImplementedError
+    async def connect(self) -> SqsSession:
+        return SqsSession(f"127.0.0.1:{self._port}", closes=True)
 
     async def stored(self) -> int:
-        return 0
+        found: Any = await self._ask("GetQueueAttributes", QueueUrl="bench", AttributeNames=["All"])
+        return int(found["Attributes"]["ApproximateNumberOfMessages"])
+
+    async def _ask(self, action: str, **fields: object) -> dict[str, object]:
+        with closing(await self.connect()) as session:
+            return await session.ask(action, fields)
+
+
+class Way(NamedTuple):
+    """To a system. `pid`: whose CPU counts; `stock`: messages that receivers find."""
+
+    name: str
+    system: System
+    connect: Callable[[], Awaitable[Session]]
+    pid: int
+    stock: int
+
+
+class Figures(NamedTuple):
+    rate: float
+    p50_ms: float
+    p99_ms: float
+    cpu_us: float
+
+
+Work = Callable[[Session], Awaitable[int]]
 
 
 async def _one(session: Session) -> int:
@@ -150,80 +185,78 @@ async def _ten(session: Session) -> int:
     return 10
 
 
-async def measure(
-    connect: Callable[[], Awaitable[Session]],
-    work: Callable[[Session], Awaitable[int]],
-    pid: int,
-    clients: int,
-    seconds: float,
-) -> tuple[float, float, float]:
-    """(messages a second, median ms of a request, CPU us of the process a message)."""
-    sessions = [await connect() for _ in range(clients)]
-    before = cpu_s([pid])
-    rate, latencies = await closed_loop(work, sessions, seconds)
-    spent = cpu_s([pid]) - before
-    for session in sessions:
+WORKS: list[tuple[str, Work, int]] = [
+    ("send, 32 clients", _one, CLIENTS),
+    ("send, 1 client", _one, 1),
+    ("send 10, 8 clients", _ten, 8),
+    ("receive+delete, 32 clients", _take, CLIENTS),
+    ("receive+delete 10, 8 clients", _take_ten, 8),
+]
+
+
+async def measure(way: Way, work: Work, clients: int, seconds: float) -> Figures:
+    """Senders go on for `seconds`, receivers until the queue is empty."""
+    await way.system.fresh()
+    sessions = [await way.connect() for _ in range(clients)]
+    receives = work in (_take, _take_ten)
+    if receives:
+        for _ in range(way.stock * (4 if work is _take_ten else 1) // 10):
+            await _ten(sessions[0])
+    done = 0
+    latencies: list[float] = []
+    before, began = cpu_s([way.pid]), perf_counter()
+
+    async def client(session: Session) -> None:
+        nonlocal done
+        while (at := perf_counter()) - began < seconds or receives:
+            messages = await work(session)
+            if not messages:
+                break
+            done += messages
+            latencies.append((perf_counter() - at) * 1000)
         session.close()
-    return rate, median(latencies), spent / max(rate * seconds, 1) * 1e6
+
+    await asyncio.gather(*map(client, sessions))
+    took, spent = perf_counter() - began, cpu_s([way.pid]) - before
+    p99 = sorted(latencies)[len(latencies) * 99 // 100]
+    return Figures(done / took, median(latencies), p99, spent / done * 1e6)
 
 
-async def run(root: Path, seconds: float, rounds: int) -> None:
-    ours = Ours(root / "ours", http=True, port=PORT)
-    systems: list[System] = [ours]
-    (root / "ours").mkdir()
-    if find_spec("moto") is not None:
-        (root / "moto").mkdir()
-        systems.append(Moto(root / "moto"))
-    found: dict[tuple[str, str], list[tuple[float, float, float]]] = {}
+async def run(root: Path, args: argparse.Namespace) -> None:
+    ours, moto = Ours(root, http=True, port=args.port), Moto(root, args.port + 9)
+
+    async def as_boto3() -> SqsSession:
+        return SqsSession(ours.owner)
+
     try:
-        for system in systems:
-            await system.start()
-        addresses = {"ours": ours.owner, "moto": f"127.0.0.1:{PORT + 9}"}
-        pids = {"ours": ours.owner_pid(), "moto": systems[-1].processes[0].pid}
-        for system in systems:
-            address = addresses[system.name.partition(",")[0]]
-            session = SqsSession(address)
+        await ours.start()
+        with closing(await as_boto3()) as session:
             await session.ask("CreateQueue", {"QueueName": "bench"})
-            session.close()
-
-        async def recorded() -> Session:
-            return SqsSession(addresses["ours"], recorded=True)
-
-        async def signed() -> Session:
-            return SqsSession(addresses["ours"])
-
-        async def moto() -> Session:
-            return SqsSession(addresses["moto"], closes=True)
-
-        ways: list[tuple[str, str, Callable[[], Awaitable[Session]]]] = [
-            ("ours, /produce", "ours", ours.connect),
-            ("ours, recorded", "ours", recorded),
-            ("ours, as SDKs send", "ours", signed),
+        ways = [
+            Way("own API", ours, ours.connect, ours.owner_pid(), STOCK),
+            Way("SQS", ours, as_boto3, ours.owner_pid(), STOCK),
         ]
-        if len(systems) > 1:
-            ways.append(("moto", "moto", moto))
-        works: list[tuple[str, Callable[[Session], Awaitable[int]], int]] = [
-            ("send, 32 clients", _one, CLIENTS),
-            ("send, 1 client", _one, 1),
-            ("send 10, 8 clients", _ten, 8),
-            ("receive+delete, 32 clients", _take, CLIENTS),
-            ("receive+delete 10, 8 clients", _take_ten, 8),
-        ]
-        for _ in range(rounds):
-            for what, work, clients in works:
-                for way, system_name, connect in ways:
-                    if system_name == "moto" and clients > 8:
-                        clients = 8  # its server has a thread for each
-                    pid = pids[system_name]
-                    figures = await measure(connect, work, pid, clients, seconds)
-                    found.setdefault((what, way), []).append(figures)
+        if find_spec("moto") is not None:
+            await moto.start()
+            ways.append(Way("moto", moto, moto.connect, moto.pids()[0], MOTO_STOCK))
+        print(f"{'':<38}{'messages/s':>12}{'p50 ms':>9}{'p99 ms':>9}{'CPU us':>9}{'x':>8}")
+        for what, work, clients in WORKS:
+            if args.only in what:
+                rounds = [
+                    [await measure(way, work, clients, args.seconds) for way in ways]
+                    for _ in range(args.rounds)
+                ]
+                show(what, ways, rounds)
     finally:
-        for system in systems:
-            system.stop()
-    print(f"{'':<30}{'':<20}{'messages/s':>12}{'p50 ms':>9}{'CPU us':>9}")
-    for (what, way), rows in found.items():
-        rate, ms, us = (statistics.median(column) for column in zip(*rows, strict=True))
-        print(f"{what:<30}{way:<20}{rate:>12,.0f}{ms:>9.2f}{us:>9.0f}")
+        ours.stop()
+        moto.stop()
+
+
+def show(what: str, ways: list[Way], rounds: list[list[Figures]]) -> None:
+    for n, way in enumerate(ways):
+        rate, p50, p99, us = map(median, zip(*(each[n] for each in rounds), strict=True))
+        ratio = median(each[n].cpu_us / (each[0].cpu_us or nan) for each in rounds)
+        print(f"{what:<30}{way.name:<8}{rate:>12,.0f}{p50:>9.2f}{p99:>9.2f}{us:>9.0f}{ratio:>8.2f}")
 
 
 def main() -> None:
@@ -232,14 +265,16 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--seconds", type=float, default=0.8, help="of one measurement")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--only", default="", help="rows with this in their name")
+    parser.add_argument("--port", type=int, default=18500, help="the first of ten")
     parser.add_argument("--dir", help="where the data lies (default: the temporary directory)")
     args = parser.parse_args()
     factory = import_module("uvloop").new_event_loop if sys.platform != "win32" else None
     root = Path(tempfile.mkdtemp(prefix="queue-bench-", dir=args.dir))
     try:
         with asyncio.Runner(loop_factory=factory) as runner:
-            runner.run(run(root, args.seconds, args.rounds))
+            runner.run(run(root, args))
     finally:
         shutil.rmtree(root, ignore_errors=True)
 

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Coroutine
-from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final
 from urllib.parse import quote, unquote
 
 import msgspec
 
 from message_queue.core.operations import Answer
-from message_queue.nodekit.api import run
 from message_queue.nodekit.calls import Call
+from message_queue.nodekit.routes import Right
 from message_queue.sqs.errors import SqsError, missing, refused
 from message_queue.sqs.messages import ACCOUNT
+
+log = logging.getLogger(__name__)
 
 JSON: Final = "application/x-amz-json-1.0"
 DEFAULT_REGION: Final = "us-east-1"
@@ -49,15 +51,15 @@ class Asked:
     def tell(self, result: Callable[[Answer], object], answer: Answer) -> None:
         """Answer with what `result` makes of the queue's answer. Never raises: the queue is in the
         middle of telling its answers."""
-        run(partial(self._tell, result, answer), self.call)
-
-    def _tell(self, result: Callable[[Answer], object], answer: Answer, _: Call) -> None:
         try:
             if answer.status >= 400:
                 raise refused(answer)
             self.give(result(answer))
         except SqsError as e:
             self.refuse(e)
+        except Exception:
+            log.exception("unexpected error (request %s)", self.call.request_id)
+            self.refuse(SqsError("InternalFailure", "Internal error", 500))
 
     def queue(self, url: str) -> str:
         """The queue's name: the last part of its URL, or the name itself."""
@@ -81,7 +83,6 @@ class Asked:
 
 
 Handler = Callable[[Asked, Any], Later | None]
-Right = Literal["read", "write", "admin"]
 
 
 class Action(msgspec.Struct, frozen=True):

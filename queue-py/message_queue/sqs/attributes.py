@@ -22,8 +22,10 @@ CANCELLED: Final = "CancelledMoveTask"
 CREATED: Final = "CreatedTimestamp"
 MODIFIED: Final = "LastModifiedTimestamp"
 MAX_TAGS: Final = 50
+MAX_TEXT: Final = 20_480
 MAX_RECEIVES: Final = 1000
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,80}", re.ASCII)
+_WHOLE: Final = re.compile(r"\d{1,10}", re.ASCII)
 _FIFO_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,75}\.fifo", re.ASCII)
 
 _RANGES: Final[Mapping[str, tuple[int, int]]] = {
@@ -60,7 +62,7 @@ _FIFO_DEFAULTS: Final[Mapping[str, str]] = {
     "DeduplicationScope": "queue",
     "FifoThroughputLimit": "perQueue",
 }
-WITHOUT_EFFECT: Final = ("KmsMasterKeyId", "Policy")
+WITHOUT_EFFECT: Final = ("KmsMasterKeyId", "Policy", "SqsManagedSseEnabled")
 """Kept, so that programs find what they have set: rights and encryption are the node's."""
 SETTABLE: Final = frozenset({*_RANGES, *_CHOICES, *_TEXTS})
 KNOWN: Final = SETTABLE | {*_COUNTED, "QueueArn", CREATED, MODIFIED}
@@ -92,6 +94,14 @@ _redrive: Final = msgspec.json.Decoder(RedrivePolicy, strict=False)
 _allow: Final = msgspec.json.Decoder(RedriveAllowPolicy)
 
 
+def normalized(attributes: Mapping[str, str]) -> dict[str, str]:
+    """With `True`, as Python's `str` writes it, as `true`."""
+    return {
+        name: value.lower() if "true" in _CHOICES.get(name, ()) else value
+        for name, value in attributes.items()
+    }
+
+
 def check_queue_name(name: str, attributes: Mapping[str, str]) -> None:
     """Of a queue that is to be created."""
     if attributes.get("FifoQueue") == "true":
@@ -113,9 +123,9 @@ def check(queue: str, attributes: Mapping[str, str]) -> None:
             raise unknown(name)
         if name in _RANGES:
             low, high = _RANGES[name]
-            if not (value.isascii() and value.isdecimal() and low <= int(value) <= high):
+            if not (_WHOLE.fullmatch(value) and low <= int(value) <= high):
                 raise _bad(name)
-        elif name in _CHOICES and value not in _CHOICES[name]:
+        elif len(value) > MAX_TEXT or (name in _CHOICES and value not in _CHOICES[name]):
             raise _bad(name)
     if attributes.get("FifoQueue") == "false" and queue.endswith(".fifo"):
         raise _bad("FifoQueue")

@@ -35,11 +35,11 @@ class Failed(Struct):
     SenderFault: bool = True
 
 
-class Fates(Struct, omit_defaults=True):
+class Fates(Struct):
     """What became of the entries."""
 
-    Successful: Sequence[Struct] = ()
-    Failed: Sequence[Failed] = ()
+    Successful: Sequence[Struct]
+    Failed: Sequence[Failed]
 
 
 def failed(entry_id: str, error: SqsError) -> Failed:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 from urllib.parse import parse_qsl
@@ -16,6 +17,7 @@ MAX_FIELDS: Final = 2000
 _XML: Final = "text/xml"
 _SPACE: Final = "http://queue.amazonaws.com/doc/2012-11-05/"
 _RETURN: Final = {"\r": "&#xD;"}  # else a parser makes a line feed of it
+_NO_XML: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 # Of a request: `TagKey.1=…` is a list, `Attribute.1.Name=…&Attribute.1.Value=…` a map.
 _LISTS: Final[Mapping[str, str]] = {
     "AttributeName": "AttributeNames",
@@ -86,7 +88,7 @@ def parameters(form: Mapping[str, Any]) -> dict[str, Any]:
 
 def _numbered(fields: Mapping[str, Any]) -> list[Any]:
     """`1`, `2`, … in order."""
-    if not all(name.isascii() and name.isdecimal() for name in fields):
+    if not all(name.isascii() and name.isdecimal() and len(name) < 10 for name in fields):
         raise invalid("Elements of a list are numbered from 1.")
     return [fields[name] for name in sorted(fields, key=int)]
 
@@ -104,16 +106,16 @@ class AskedByForm(Asked):
         action = self._action
         said = "".join(_elements(msgspec.to_builtins(result), f"{action}ResultEntry"))
         said = f"<{action}Result>{said}</{action}Result>"  # also of nothing: boto3 1.26 asks for it
-        about = f"<RequestId>{self.call.request_id}</RequestId>"
+        about = f"<RequestId>{_text(self.call.request_id)}</RequestId>"
         about = f"<ResponseMetadata>{about}</ResponseMetadata>"
         self._answer(f'<{action}Response xmlns="{_SPACE}">{said}{about}</{action}Response>', 200)
 
     def refuse(self, error: SqsError) -> None:
         said = (
             f"<Type>{error.fault}</Type><Code>{error.code}</Code>"
-            f"<Message>{escape(error.message, _RETURN)}</Message><Detail/>"
+            f"<Message>{_text(error.message)}</Message><Detail/>"
         )
-        about = f"<RequestId>{self.call.request_id}</RequestId>"
+        about = f"<RequestId>{_text(self.call.request_id)}</RequestId>"
         self._answer(
             f'<ErrorResponse xmlns="{_SPACE}"><Error>{said}</Error>{about}</ErrorResponse>',
             error.status,
@@ -130,7 +132,7 @@ def _elements(fields: Mapping[str, Any], entry: str) -> Iterator[str]:
         element, key = _REPEATED.get(name, (entry if name == "Successful" else name, ""))
         if isinstance(value, dict) and key:
             for one, its in value.items():
-                yield f"<{element}><{key}>{escape(one, _RETURN)}</{key}>{_element('Value', its)}"
+                yield f"<{element}><{key}>{_text(one)}</{key}>{_element('Value', its)}"
                 yield f"</{element}>"
         elif isinstance(value, list):
             yield from (_element(element, its) for its in value)
@@ -143,4 +145,9 @@ def _element(name: str, value: Any) -> str:
         return f"<{name}>{''.join(_elements(value, ''))}</{name}>"
     if isinstance(value, bool):
         value = "true" if value else "false"
-    return f"<{name}>{escape(str(value), _RETURN)}</{name}>"
+    return f"<{name}>{_text(str(value))}</{name}>"
+
+
+def _text(text: str) -> str:
+    """What XML cannot say becomes U+FFFD: else no parser would read the rest of the answer."""
+    return escape(_NO_XML.sub("\ufffd", text), _RETURN)

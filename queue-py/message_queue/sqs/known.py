@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from functools import cache
+from itertools import count
 from typing import Any, Final
 
 import msgspec
@@ -10,6 +12,7 @@ import msgspec
 from message_queue.api.service import Service
 from message_queue.core.delivery.message import Settings
 from message_queue.core.operations import Answer, Show
+from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.sqs.errors import no_such_queue, refused
 from message_queue.sqs.messages import Traits, traits_of
 
@@ -62,6 +65,29 @@ class Known:
             raise refused(answer)
         return msgspec.json.decode(answer.body, type=dict[str, Any])
 
+    async def dead_letter_queues(self) -> dict[str, str | None]:
+        """Every queue, and where its dead letters go. Raises SqsError rather than leave some out:
+        SQS has no way to say that a list is incomplete."""
+        found: Any = await self._service.queues()
+        if not found["complete"]:
+            # A node is away. That hides nothing once every partition has a leader that answers.
+            asks = [self._service.ask(Show(name)) for name in _one_name_a_partition()]
+            for answer in await asyncio.gather(*asks):
+                if answer.status not in (200, 404):
+                    raise refused(answer)
+            found = await self._service.queues()
+        return {its["queue"]: its["settings"]["dead_letter"] for its in found["queues"]}
+
     def forget(self, queue: str) -> None:
         """It was changed."""
         self._elsewhere.pop(queue, None)
+
+
+@cache
+def _one_name_a_partition() -> tuple[str, ...]:
+    names: dict[int, str] = {}
+    candidates = map(str, count())
+    while len(names) < PARTITIONS:
+        name = next(candidates)
+        names[partition_of(name)] = name
+    return tuple(names.values())

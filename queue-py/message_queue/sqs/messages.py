@@ -8,7 +8,6 @@ tell from a plain text or number, a second header says the type; SQS reserves na
 
 from __future__ import annotations
 
-import binascii
 import re
 from base64 import b64decode
 from collections.abc import Iterable, Mapping
@@ -21,7 +20,7 @@ from typing import Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from message_queue.core.delivery.message import Settings
+from message_queue.core.delivery.message import DEFAULT_VISIBILITY_MS, Settings
 from message_queue.core.ids import parse_id
 from message_queue.core.operations import NewMessage
 from message_queue.sqs.errors import SqsError, invalid, invalid_value, missing
@@ -38,9 +37,11 @@ _GROUP: Final = "AWS.MessageGroupId"
 _TRACE: Final = "AWS.TraceHeader"
 # XML 1.0, section 2.2: a message has none of these characters.
 _CONTROL: Final = bytes(set(range(32)) - set(b"\t\n\r"))
+_WITHOUT_CONTROLS: Final = bytes.maketrans(_CONTROL, b" " * len(_CONTROL))
 _NO_CHARACTERS: Final = (b"\xef\xbf\xbe", b"\xef\xbf\xbf")
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*", re.ASCII)
 _TOKEN: Final = re.compile(r"[!-~]{1,128}", re.ASCII)
+_NUMBER: Final = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
 _FIFO_NEEDS_ID: Final = (
     "The queue should either have ContentBasedDeduplication enabled or MessageDeduplicationId "
     "provided explicitly"
@@ -60,6 +61,7 @@ class Traits(Struct, frozen=True):
     max_bytes: int = MAX_MESSAGE_BYTES
     by_content: bool = False
     by_group: bool = False
+    visibility_ms: int = DEFAULT_VISIBILITY_MS
 
 
 def traits_of(queue: str, settings: Settings) -> Traits:
@@ -71,6 +73,7 @@ def traits_of(queue: str, settings: Settings) -> Traits:
         int(kept.get("MaximumMessageSize", MAX_MESSAGE_BYTES)),
         kept.get("ContentBasedDeduplication") == "true",
         kept.get("DeduplicationScope") == "messageGroup",
+        settings.visibility_ms,
     )
 
 
@@ -92,8 +95,7 @@ def outgoing(sent: SendMessage, traits: Traits) -> Outgoing:
     body = text.encode()
     if not text:
         raise missing("MessageBody")
-    if not text.isprintable():
-        _check_characters(body)
+    _check_characters(body)
     size, delay_ms = len(body), traits.delay_ms
     if sent.DelaySeconds is not None:
         delay_ms = _delay_ms(sent.DelaySeconds, traits)
@@ -101,7 +103,8 @@ def outgoing(sent: SendMessage, traits: Traits) -> Outgoing:
     attributes_md5: str | UnsetType = UNSET
     system_md5: str | UnsetType = UNSET
     if sent.MessageAttributes:
-        size += _put_attributes(sent.MessageAttributes, headers)
+        _put_attributes(sent.MessageAttributes, headers)
+        size += size_of(sent.MessageAttributes)
         attributes_md5 = digest(sent.MessageAttributes)
     if sent.MessageSystemAttributes:
         _put_trace(sent.MessageSystemAttributes, headers)
@@ -151,7 +154,9 @@ def _fifo(
 
 
 def _check_characters(body: bytes) -> None:
-    if len(body.translate(None, _CONTROL)) < len(body) or any(c in body for c in _NO_CHARACTERS):
+    if body.translate(_WITHOUT_CONTROLS) != body or (
+        not body.isascii() and any(c in body for c in _NO_CHARACTERS)
+    ):
         raise SqsError(
             "InvalidMessageContents",
             "Invalid characters found. Valid unicode characters are #x9 | #xA | #xD | #x20 to "
@@ -175,18 +180,26 @@ def _token(text: str, parameter: str) -> str:
     return text
 
 
-def _put_attributes(attributes: Values, headers: dict[str, Scalar]) -> int:
-    """As headers; gives the bytes that they count."""
+def size_of(attributes: Values | None) -> int:
+    """The bytes that count against a message's limit: of a binary value those before base64."""
+    if not attributes:
+        return 0
+    return sum(
+        len(f"{name}{value.DataType}{value.StringValue or ''}".encode())
+        + len((value.BinaryValue or "").rstrip("=")) * 3 // 4
+        for name, value in attributes.items()
+    )
+
+
+def _put_attributes(attributes: Values, headers: dict[str, Scalar]) -> None:
     if len(attributes) > MAX_ATTRIBUTES:
         raise invalid(
             f"Number of message attributes [{len(attributes)}] exceeds the allowed maximum "
             f"[{MAX_ATTRIBUTES}]."
         )
-    size = 0
     for name, value in attributes.items():
         _check_name(name)
         text = _check_value(name, value)
-        size += len(name) + len(value.DataType) + len(text.encode())
         if value.DataType == "String":
             headers[name] = text
             continue
@@ -194,7 +207,6 @@ def _put_attributes(attributes: Values, headers: dict[str, Scalar]) -> int:
         headers[name] = text if number is None else number
         if number is None:
             headers[_TYPE + name] = value.DataType
-    return size
 
 
 def _check_name(name: str) -> None:
@@ -228,15 +240,13 @@ def _check_value(name: str, value: Value) -> str:
             f"The message attribute '{name}' must contain non-empty message attribute value for "
             f"message attribute type '{value.DataType}'."
         )
-    if kind == "Binary":
-        _bytes(text)
-    elif kind == "Number":
-        try:
-            float(text)
-        except ValueError:
-            raise invalid(
-                f"Can't cast the value of message (user) attribute '{name}' to a number."
-            ) from None
+    if value.BinaryValue and value.StringValue:
+        raise invalid(f"The message attribute '{name}' has a string and a binary value.")
+    if kind == "Binary" and not _is_base64(text):
+        raise invalid(f"The value of the message attribute '{name}' is no base64.")
+    if kind == "Number" and _NUMBER.fullmatch(text) is None:
+        raise invalid(f"Can't cast the value of message (user) attribute '{name}' to a number.")
+    _check_characters((value.DataType + text).encode())
     return text
 
 
@@ -254,11 +264,12 @@ def _put_trace(attributes: Values, headers: dict[str, Scalar]) -> None:
         headers[_TRACE] = value.StringValue
 
 
-def _bytes(text: str) -> bytes:
+def _is_base64(text: str) -> bool:
     try:
-        return b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
-        raise invalid("A binary value is no base64.") from None
+        b64decode(text, validate=True)
+    except ValueError:
+        return False
+    return True
 
 
 def digest(attributes: Mapping[str, Value]) -> str:
@@ -266,8 +277,8 @@ def digest(attributes: Mapping[str, Value]) -> str:
     parts: list[bytes] = []
     for name in sorted(attributes):
         value = attributes[name]
-        if value.BinaryValue is not None:
-            mark, data = b"\x02", _bytes(value.BinaryValue)
+        if value.DataType.startswith("Binary"):
+            mark, data = b"\x02", b64decode(value.BinaryValue or "")
         else:
             mark, data = b"\x01", (value.StringValue or "").encode()
         for text in (name.encode(), value.DataType.encode()):
@@ -321,7 +332,7 @@ class Wanted:
     def __init__(self, system: Iterable[str], attributes: Iterable[str]) -> None:
         self.system = frozenset(system)
         names = frozenset(attributes)
-        self.all = "All" in names or ".*" in names
+        self.all = not names.isdisjoint(("All", ".*", "*"))
         self._prefixes = tuple(name[:-2] for name in names if name.endswith(".*"))
         self._names = names
 
@@ -373,10 +384,12 @@ def _attributes(headers: Mapping[str, Scalar], wanted: Wanted) -> Values:
         elif not isinstance(value, str):
             kind, value = kind or "Number", str(value)
         kind = str(kind or "String")
-        if kind.startswith("Binary"):
-            found[name] = Value(kind, BinaryValue=value)
-        else:
+        if not kind.startswith("Binary"):
             found[name] = Value(kind, StringValue=value)
+        elif _is_base64(value):
+            found[name] = Value(kind, BinaryValue=value)
+        else:  # the queue's own clients may send any header: it must not block the delivery
+            found[name] = Value("String", StringValue=value)
     return found
 
 

@@ -97,12 +97,14 @@ class Moving:
         target = attributes.queue_of(wanted.DestinationArn) if wanted.DestinationArn else ""
         if target:
             await self._figures(target, "DestinationArn")
+            if target == queue or target.endswith(".fifo") != queue.endswith(".fifo"):
+                reason = "It must be another queue of the same type as the source."
+                raise invalid_value(target, "DestinationArn", reason)
         rate = wanted.MaxNumberOfMessagesPerSecond
         if rate is not None and not 1 <= rate <= MAX_RATE:
             reason = f"Must be between 1 and {MAX_RATE}."
             raise invalid_value(rate, "MaxNumberOfMessagesPerSecond", reason)
-        every: Any = (await self._service.queues())["queues"]
-        if not any(its["settings"]["dead_letter"] == queue for its in every):
+        if queue not in (await self._known.dead_letter_queues()).values():
             raise invalid("Source queue must be configured as a Dead Letter Queue.")
         tasks = _kept(figures)
         if any(task.status == "RUNNING" for task in tasks):
@@ -142,17 +144,21 @@ class Moving:
     # --- a task's life ----------------------------------------------------------------------------
 
     async def _run(self, queue: str, task: Task) -> None:
-        """Until nothing is left, it is cancelled, or nothing moves any more."""
+        """Until as many have moved as were there at its start (those that fail again come back, and
+        would go round for ever), it is cancelled, or nothing moves any more."""
         told_s = time()
         patience = PATIENCE
         try:
             while task.status == "RUNNING":
-                moved, why = await self._move(queue, task, min(task.rate or AT_ONCE, AT_ONCE))
+                most = min(task.rate or AT_ONCE, task.to_move - task.moved)
+                moved, why = await self._move(queue, task, most) if most else (0, "")
                 task.moved += moved
                 patience = PATIENCE if moved else patience - 1
                 figures = await self._known.figures(queue)
                 if (figures["settings"].get("sqs") or {}).get(attributes.CANCELLED) == task.id:
                     task.status = "CANCELLED"
+                elif task.moved >= task.to_move:
+                    task.status = "COMPLETED"
                 elif not moved and not why and figures["ready"]:
                     # Nobody knows where they came from: somebody has sent them here.
                     task.status, task.reason = "FAILED", "CouldNotDetermineMessageSource"

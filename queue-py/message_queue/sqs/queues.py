@@ -43,9 +43,10 @@ class Queues:
 
     async def create(self, asked: Asked, wanted: CreateQueue) -> None:
         """Also of a queue that is there already, if its attributes are those."""
-        name, given = wanted.QueueName, wanted.Attributes
+        name, given = wanted.QueueName, attributes.normalized(wanted.Attributes)
         attributes.check_queue_name(name, given)
         attributes.check(name, given)
+        defaults = dict(attributes.NEW)
         try:
             figures = await self._known.figures(name)
         except SqsError as e:
@@ -64,8 +65,9 @@ class Queues:
                     )
                 asked.give({"QueueUrl": asked.url(name)})
                 return
+            del defaults["retention_ms"]  # it would end old messages that were sent without one
         now_s = int(time())
-        changes = {**attributes.NEW, **attributes.changes_of(given, now_s)}
+        changes = {**defaults, **attributes.changes_of(given, now_s)}
         changes["sqs"] |= {attributes.CREATED: str(now_s), **_tags(name, wanted.tags)}
         await self._change(asked, name, given, changes)
         asked.give({"QueueUrl": asked.url(name)})
@@ -75,21 +77,17 @@ class Queues:
         asked.give({"QueueUrl": asked.url(wanted.QueueName)})
 
     async def list(self, asked: Asked, wanted: ListQueues) -> None:
-        names = [name for name in await self._all() if name.startswith(wanted.QueueNamePrefix)]
+        every = await self._known.dead_letter_queues()
+        names = [name for name in every if name.startswith(wanted.QueueNamePrefix)]
         asked.give(_page(asked, "QueueUrls", names, wanted.MaxResults, wanted.NextToken))
 
     async def sources(self, asked: Asked, wanted: ListDeadLetterSourceQueues) -> None:
         queue = asked.queue(wanted.QueueUrl)
         await self._known.figures(queue)
-        names = [
-            name for name, its in (await self._all()).items()
-            if its["settings"]["dead_letter"] == queue
-        ]  # fmt: skip
-        asked.give(_page(asked, "queueUrls", names, wanted.MaxResults, wanted.NextToken))
-
-    async def _all(self) -> dict[str, dict[str, Any]]:
-        found: Any = (await self._service.queues())["queues"]
-        return {its["queue"]: its for its in found}
+        every = await self._known.dead_letter_queues()
+        names = [name for name, target in every.items() if target == queue]
+        page = _page(asked, "queueUrls", names, wanted.MaxResults, wanted.NextToken)
+        asked.give({"queueUrls": [], **page})
 
     async def get_attributes(self, asked: Asked, wanted: GetQueueAttributes) -> None:
         figures = await self._known.figures(asked.queue(wanted.QueueUrl))
@@ -100,11 +98,11 @@ class Queues:
     async def set_attributes(self, asked: Asked, wanted: SetQueueAttributes) -> None:
         queue = asked.queue(wanted.QueueUrl)
         await self._known.figures(queue)
-        attributes.check(queue, wanted.Attributes)
-        if "FifoQueue" in wanted.Attributes and not queue.endswith(".fifo"):
+        given = attributes.normalized(wanted.Attributes)
+        attributes.check(queue, given)
+        if "FifoQueue" in given and not queue.endswith(".fifo"):
             raise attributes.unknown("FifoQueue")
-        changes = attributes.changes_of(wanted.Attributes, int(time()))
-        await self._change(asked, queue, wanted.Attributes, changes)
+        await self._change(asked, queue, given, attributes.changes_of(given, int(time())))
         asked.give({})
 
     async def _change(
@@ -115,7 +113,7 @@ class Queues:
         if changes.get("dead_letter") is not None:
             await self._check_target(asked, queue, changes["dead_letter"])
         for name in attributes.WITHOUT_EFFECT:
-            if given.get(name):
+            if given.get(name, "") not in ("", "false"):
                 log.warning("queue %s: its attribute %s is kept, and has no effect", queue, name)
         answer = await self._service.configure(queue, _encode(changes))
         if answer.status != 200:

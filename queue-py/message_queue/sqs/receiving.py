@@ -76,7 +76,7 @@ class Receiving:
         operation = _consume(queue, wanted, traits)
         if not asked.call.is_open:
             return None
-        delivered = None if wanted.VisibilityTimeout == 0 else self._service.consume_now(operation)
+        delivered = None if _only_looks(operation, traits) else self._service.consume_now(operation)
         if delivered is None:
             return self._wait(asked, operation, wanted, traits)
         _deliver(asked, delivered, wanted, traits)
@@ -90,11 +90,12 @@ class Receiving:
         self, asked: Asked, operation: Consume, wanted: ReceiveMessage, traits: Traits
     ) -> None:
         delivered = await self._service.consume(operation)
-        if wanted.VisibilityTimeout == 0 and delivered.answer.status == 200:
+        if _only_looks(operation, traits) and delivered.answer.status == 200:
             # Whoever only looks finds them again at once, not when the next lease is looked at.
             found = deliveries(delivered.answer.body).messages
-            again = (self._change(handle_of(stored), 0) for stored in found)
-            await asyncio.gather(*again, return_exceptions=True)
+            # (If this is refused the lease still ends, a moment later.)
+            ends = (Extend(*read_handle(handle_of(stored)), 0) for stored in found)
+            await asyncio.gather(*map(self._service.ask, ends))
         _deliver(asked, delivered, wanted, traits)
 
     # --- delete -----------------------------------------------------------------------------------
@@ -207,6 +208,12 @@ def _consume(queue: str, wanted: ReceiveMessage, traits: Traits) -> Consume:
             raise invalid_value(wanted.VisibilityTimeout, "VisibilityTimeout", reason)
         visibility_ms = wanted.VisibilityTimeout * 1000
     return Consume(queue, wanted.MaxNumberOfMessages, True, wait_ms, visibility_ms)
+
+
+def _only_looks(operation: Consume, traits: Traits) -> bool:
+    """Whether the visibility timeout is 0, the request's or else the queue's."""
+    own_ms = operation.visibility_ms
+    return (traits.visibility_ms if own_ms is None else own_ms) == 0
 
 
 def _deliver(asked: Asked, delivered: Delivered, wanted: ReceiveMessage, traits: Traits) -> None:

@@ -21,6 +21,7 @@ from message_queue.sqs.messages import (
     check_fifo,
     outgoing,
     sequence_number,
+    size_of,
 )
 from message_queue.sqs.requests import SendMessage, SendMessageBatch
 
@@ -71,7 +72,10 @@ class Sending:
         queue = asked.queue(sent.QueueUrl)
         traits = self._known.traits(queue) or await self._known.ask(queue)
         check_entries(sent.Entries, "SendMessage")
-        size = sum(len(entry.MessageBody.encode()) for entry in sent.Entries)
+        size = sum(
+            len(entry.MessageBody.encode()) + size_of(entry.MessageAttributes)
+            for entry in sent.Entries
+        )
         if size > MAX_MESSAGE_BYTES:
             raise SqsError(
                 "BatchRequestTooLong",
@@ -88,7 +92,7 @@ class Sending:
             except SqsError as e:
                 bad.append(failed(entry.Id, e))
         if not good:
-            asked.give(Fates(Failed=bad))
+            asked.give(Fates([], bad))
             return
         messages = tuple(out.message for _, out in good)
         answer = await self._service.ask(Produce(queue, messages, batch=True))

@@ -7,11 +7,10 @@ file holds the secret, unlike a token's.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
 from hashlib import sha256
-from hmac import compare_digest, digest
+from hmac import HMAC, compare_digest, digest
 from time import time
 from typing import Final
 from urllib.parse import quote
@@ -24,7 +23,7 @@ from message_queue.sqs.errors import SqsError
 MAX_SKEW_S: Final = 900
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
 _SIGNED: Final = re.compile(
-    rf"{_ALGORITHM}\s+Credential=(?P<key>[^/,\s]+)/(?P<scope>(?P<date>\d{{8}})/(?P<region>[^/,\s]+)"
+    rf"{_ALGORITHM}\s+Credential=(?P<key>[^/,\s]+)/(?P<scope>(?P<date>\d{{8}})/(?P<region>[\w.-]+)"
     r"/sqs/aws4_request)\s*,\s*SignedHeaders=(?P<names>[a-z0-9;-]+)\s*,\s*"
     r"Signature=(?P<signature>[0-9a-f]{64})",
     re.ASCII,
@@ -52,8 +51,9 @@ def check(tokens: Tokens, call: Call, right: Right) -> None:
     request = canonical(call, signed["names"].split(";"))
     hashed = sha256(request.encode("utf-8", "surrogateescape")).hexdigest()
     text = "\n".join((_ALGORITHM, moment, signed["scope"], hashed))
-    key = _signing_key(holder.secret_key, signed["date"], signed["region"])
-    if not compare_digest(digest(key, text.encode(), "sha256").hex(), signed["signature"]):
+    mac = _signer(holder.secret_key, signed["date"], signed["region"]).copy()
+    mac.update(text.encode())
+    if not compare_digest(mac.hexdigest(), signed["signature"]):
         raise SqsError(
             "SignatureDoesNotMatch",
             "The request signature we calculated does not match the signature you provided. Check "
@@ -64,12 +64,17 @@ def check(tokens: Tokens, call: Call, right: Right) -> None:
         raise SqsError("AccessDenied", f"Access denied: it needs the right {right}.", 403)
 
 
-def _check_time(moment: str, date: str) -> None:
+@lru_cache(maxsize=256)
+def _seconds(moment: str) -> float:
+    """Remembered: `strptime` is slow, and the requests of one second have the same date."""
     try:
-        signed_s = datetime.strptime(moment, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC).timestamp()
+        return datetime.strptime(moment, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC).timestamp()
     except ValueError:
         raise SqsError("IncompleteSignature", "X-Amz-Date is missing or no date.", 403) from None
-    if abs(time() - signed_s) > MAX_SKEW_S or not moment.startswith(date):
+
+
+def _check_time(moment: str, date: str) -> None:
+    if abs(time() - _seconds(moment)) > MAX_SKEW_S or not moment.startswith(date):
         message = f"Signature expired: {moment} is not within 15 minutes of the node's clock."
         raise SqsError("SignatureDoesNotMatch", message, 403)
 
@@ -78,28 +83,25 @@ def canonical(call: Call, names: list[str]) -> str:
     """The request as both sides write it down before they sign it."""
     if "host" not in names:
         raise SqsError("IncompleteSignature", "The Host header is not signed.", 403)
-    path, _, query = call.target.partition("?")
-    return "\n".join(
-        (
-            call.method,
-            quote(path, safe="/~"),
-            "&".join(sorted(query.split("&"))),
-            *(f"{name}:{_value(call.headers, name)}" for name in names),
-            "",
-            ";".join(names),
-            sha256(call.body).hexdigest(),
-        )
-    )
-
-
-def _value(headers: Mapping[str, str], name: str) -> str:
-    return " ".join(headers.get(name, "").split())
+    header = call.headers.get
+    if "x-amz-target" not in names and header("X-Amz-Target") is not None:
+        # The signature would hold for any other action with the same parameters.
+        raise SqsError("IncompleteSignature", "The X-Amz-Target header is not signed.", 403)
+    lines = "".join([f"{name}:{' '.join(header(name, '').split())}\n" for name in names])
+    hashed = sha256(call.body).hexdigest()
+    return f"{call.method}\n{_target(call.target)}\n{lines}\n{';'.join(names)}\n{hashed}"
 
 
 @lru_cache(maxsize=256)
-def _signing_key(secret: str, date: str, region: str) -> bytes:
+def _target(target: str) -> str:
+    path, _, query = target.partition("?")
+    return f"{quote(path, safe='/~')}\n{'&'.join(sorted(query.split('&')))}"
+
+
+@lru_cache(maxsize=256)
+def _signer(secret: str, date: str, region: str) -> HMAC:
     """The same all day long."""
     key = f"AWS4{secret}".encode()
     for part in (date, region, "sqs", "aws4_request"):
         key = digest(key, part.encode(), "sha256")
-    return key
+    return HMAC(key, digestmod="sha256")

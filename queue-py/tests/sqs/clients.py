@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
 import urllib.request
 from collections.abc import Iterator
@@ -21,8 +22,8 @@ KEY, SECRET = "AKIDANYBODY", "any secret"
 ENVIRONMENT = {
     "AWS_ACCESS_KEY_ID": KEY,
     "AWS_SECRET_ACCESS_KEY": SECRET,
-    "AWS_CONFIG_FILE": "/dev/null",
-    "AWS_SHARED_CREDENTIALS_FILE": "/dev/null",
+    "AWS_CONFIG_FILE": os.devnull,
+    "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
     "AWS_DEFAULT_REGION": "eu-west-1",
     "AWS_EC2_METADATA_DISABLED": "true",
 }
@@ -53,9 +54,9 @@ def client_of(url: str, **options: Any) -> Any:
     return boto3.client("sqs", endpoint_url=url, **options)
 
 
-def curl(url: str, body: object = None) -> Any:
+def curl(url: str, body: object = None, method: str | None = None) -> Any:
     """As curl asks, in short."""
     data = None if body is None else json.dumps(body).encode()
-    asked = urllib.request.Request(url, data)  # noqa: S310 - the tests' own nodes
+    asked = urllib.request.Request(url, data, method=method)  # noqa: S310 - the tests' own nodes
     with urllib.request.urlopen(asked, timeout=20) as answer:  # noqa: S310
         return json.loads(answer.read() or b"null")

@@ -9,8 +9,11 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
+from xml.etree import ElementTree
 
 import pytest
+from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from testkit.cluster import Cluster, until
@@ -174,7 +177,7 @@ def test_what_sqs_refuses_raises_what_programs_catch(sqs: Any) -> None:
 
 def test_a_fifo_queue_keeps_its_groups_in_order_and_repeats_nothing(nodes: list[Any]) -> None:
     one, two, three = nodes
-    attributes = {"FifoQueue": "true", "ContentBasedDeduplication": "true"}
+    attributes = {"FifoQueue": "true", "ContentBasedDeduplication": str(True)}
     url = one.create_queue(QueueName="order.fifo", Attributes=attributes)["QueueUrl"]
     sent = [
         sender.send_message(QueueUrl=url, MessageBody=body, MessageGroupId=group)
@@ -198,10 +201,7 @@ def test_a_fifo_queue_keeps_its_groups_in_order_and_repeats_nothing(nodes: list[
 def test_dead_letters_keep_their_id_and_go_back(nodes: list[Any]) -> None:
     one, two, three = nodes
     dead = one.create_queue(QueueName="dead")["QueueUrl"]
-    (arn,) = one.get_queue_attributes(QueueUrl=dead, AttributeNames=["QueueArn"])[
-        "Attributes"
-    ].values()
-    policy = {"deadLetterTargetArn": arn, "maxReceiveCount": 1}
+    policy = {"deadLetterTargetArn": arn("dead"), "maxReceiveCount": 1}
     source = one.create_queue(QueueName="source", Attributes={"RedrivePolicy": json.dumps(policy)})[
         "QueueUrl"
     ]
@@ -218,9 +218,91 @@ def test_dead_letters_keep_their_id_and_go_back(nodes: list[Any]) -> None:
     assert letter["Attributes"]["DeadLetterQueueSourceArn"].endswith(":source")
     handle = letter["ReceiptHandle"]
     three.change_message_visibility(QueueUrl=dead, ReceiptHandle=handle, VisibilityTimeout=0)
-    two.start_message_move_task(SourceArn=arn)
+    two.start_message_move_task(SourceArn=arn("dead"))
     (back,) = one.receive_message(QueueUrl=source, WaitTimeSeconds=20)["Messages"]
     assert back["Body"] == "hopeless"
+
+
+def arn(queue: str) -> str:
+    return f"arn:aws:sqs:eu-west-1:000000000000:{queue}"
+
+
+def bodies(sqs: Any, queue: str, **more: object) -> list[str]:
+    got = sqs.receive_message(QueueUrl=queue, MaxNumberOfMessages=10, **more)
+    return [message["Body"] for message in got.get("Messages", [])]
+
+
+def test_a_move_task_moves_what_was_there_at_its_start(nodes: list[Any]) -> None:
+    one, two, _ = nodes
+    for name in ("parked", "elsewhere"):
+        one.create_queue(QueueName=name)
+    policy = json.dumps({"deadLetterTargetArn": arn("parked"), "maxReceiveCount": "1"})
+    one.create_queue(QueueName="parking", Attributes={"RedrivePolicy": policy})
+    for body in "ab":
+        one.send_message(QueueUrl="parked", MessageBody=body)
+    with pytest.raises(ClientError, match="another queue"):
+        one.start_message_move_task(SourceArn=arn("parked"), DestinationArn=arn("parked"))
+    one.start_message_move_task(
+        SourceArn=arn("parked"), DestinationArn=arn("elsewhere"), MaxNumberOfMessagesPerSecond=1
+    )
+    one.send_message(QueueUrl="parked", MessageBody="later")
+
+    def task() -> Any:
+        return two.list_message_move_tasks(SourceArn=arn("parked"))["Results"][0]
+
+    asyncio.run(until(lambda: task()["Status"] != "RUNNING"))
+    assert (task()["Status"], task()["ApproximateNumberOfMessagesMoved"]) == ("COMPLETED", 2)
+    assert (bodies(two, "elsewhere"), bodies(two, "parked")) == (["a", "b"], ["later"])
+
+
+def test_a_queue_without_a_visibility_timeout_hides_nothing(nodes: list[Any]) -> None:
+    nodes[0].create_queue(QueueName="seen", Attributes={"VisibilityTimeout": "0"})
+    nodes[0].send_message(QueueUrl="seen", MessageBody="a")
+    assert [bodies(node, "seen") for node in nodes * 3] == [["a"]] * 9
+
+
+def test_only_the_latest_receipt_handle_deletes(sqs: Any) -> None:
+    url = sqs.create_queue(QueueName="receipts")["QueueUrl"]
+    sqs.send_message(QueueUrl=url, MessageBody="a")
+    (old,) = sqs.receive_message(QueueUrl=url, VisibilityTimeout=0)["Messages"]
+    (new,) = sqs.receive_message(QueueUrl=url, VisibilityTimeout=600)["Messages"]
+    for message, left in ((old, "1"), (new, "0"), (new, "0")):
+        sqs.delete_message(QueueUrl=url, ReceiptHandle=message["ReceiptHandle"])
+        found = sqs.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])["Attributes"]
+        assert found["ApproximateNumberOfMessagesNotVisible"] == left
+
+
+def test_lists_that_sqs_requires_are_there_when_empty(sqs: Any) -> None:
+    url = sqs.create_queue(QueueName="empty")["QueueUrl"]
+    sent = sqs.send_message_batch(QueueUrl=url, Entries=[{"Id": "a", "MessageBody": "\x00"}])
+    assert sent["Successful"] == []
+    assert sqs.list_dead_letter_source_queues(QueueUrl=url)["queueUrls"] == []
+
+
+def test_a_full_queue_throttles_its_senders(cluster: Cluster) -> None:
+    sqs = client_of(cluster.urls[0], config=Config(retries={"total_max_attempts": 1}))
+    curl(f"{cluster.urls[0]}/queues/full", {"max_length": 1}, "PUT")
+    sqs.send_message(QueueUrl="full", MessageBody="a")
+    with pytest.raises(sqs.exceptions.RequestThrottled):
+        sqs.send_message(QueueUrl="full", MessageBody="b")
+
+
+def test_creating_a_queue_that_curl_has_filled_ends_no_message(cluster: Cluster, sqs: Any) -> None:
+    curl(f"{cluster.urls[0]}/produce", {"queue": "older", "body": 1})
+    sqs.create_queue(QueueName="older", Attributes={"VisibilityTimeout": "5"})
+    settings = curl(f"{cluster.urls[0]}/queues/older")["settings"]
+    assert (settings["visibility_ms"], settings["retention_ms"]) == (5000, None)
+
+
+def test_the_query_protocol_answers_xml_whatever_curl_has_sent(cluster: Cluster) -> None:
+    url = cluster.urls[2]
+    headers = {"a": "no base64!", "AWS.DataType.a": "Binary"}
+    curl(f"{url}/produce", {"queue": "xml", "body": "<&\r\x00", "headers": headers})
+    form = b"Action=ReceiveMessage&MessageAttributeName.1=All"
+    with urlopen(f"{url}/000000000000/xml", form, timeout=20) as answer:  # noqa: S310
+        found = ElementTree.parse(answer)  # noqa: S314
+    assert found.findtext(".//{*}Body") == "<&\r\ufffd"
+    assert found.findtext(".//{*}StringValue") == "no base64!"
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Celery does not run there")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from time import time
 from typing import Any
 
 import pytest
@@ -13,9 +14,9 @@ from multidict import CIMultiDict
 from message_queue.core.delivery.message import Settings
 from message_queue.nodekit.calls import Call
 from message_queue.nodekit.guards import Token, Tokens
-from message_queue.sqs import forms, signatures
+from message_queue.sqs import attributes, forms, signatures
 from message_queue.sqs.errors import SqsError
-from message_queue.sqs.messages import digest, outgoing, traits_of
+from message_queue.sqs.messages import Traits, digest, outgoing, traits_of
 from message_queue.sqs.requests import SendMessage, Value
 
 LONG = "Number.java.lang.Long"
@@ -59,12 +60,41 @@ def test_what_identifies_a_message_of_a_fifo_queue() -> None:
         dedupe_id(True)
 
 
-def signed(secret: str, body: bytes, path: str = "/") -> Call:
+@pytest.mark.parametrize(
+    "value",
+    [
+        Value("Number", "nan"), Value("Number", "1_000"), Value("Number", " 1"),
+        Value("String", "\x00"), Value("String", "\uffff"), Value("String", "a", "YQ=="),
+        Value("Binary", BinaryValue="é"), Value("Text", "a"), Value("String", ""),
+    ],
+)  # fmt: skip
+def test_a_value_that_sqs_does_not_have_is_refused(value: Value) -> None:
+    with pytest.raises(SqsError):
+        outgoing(SendMessage(MessageBody="a", MessageAttributes={"n": value}), Traits())
+
+
+def test_a_binary_attribute_counts_by_its_own_bytes() -> None:
+    sent = SendMessage(MessageBody="é", MessageAttributes={"n": Value("Binary", None, "AAAAAA==")})
+    size = 2 + len("nBinary") + 4
+    outgoing(sent, Traits(max_bytes=size))
+    with pytest.raises(SqsError, match="shorter"):
+        outgoing(sent, Traits(max_bytes=size - 1))
+
+
+@pytest.mark.parametrize("name", ["DelaySeconds", "Policy"])
+def test_no_attribute_of_a_queue_is_endless(name: str) -> None:
+    with pytest.raises(SqsError, match=name):
+        attributes.check("q", {name: "1" * 30_000})
+
+
+def signed(secret: str, body: bytes, path: str = "/", *, with_action: bool = True) -> Call:
     """A request as an SDK signs it."""
     request = AWSRequest("POST", f"http://127.0.0.1:8000{path}", data=body)
-    request.headers["X-Amz-Target"] = "AmazonSQS.SendMessage"
+    if with_action:
+        request.headers["X-Amz-Target"] = "AmazonSQS.SendMessage"
     SigV4Auth(Credentials("AKID", secret), "sqs", "eu-west-1").add_auth(request)
     headers = CIMultiDict({"Host": "127.0.0.1:8000", **dict(request.headers.items())})
+    headers["X-Amz-Target"] = "AmazonSQS.SendMessage"
     return Call("POST", path, {}, body, "", headers, "", lambda *_: None)
 
 
@@ -83,12 +113,22 @@ def test_only_who_has_the_secret_and_the_right_gets_in() -> None:
         (signed("other", b"{}"), "write", "SignatureDoesNotMatch"),
         (changed, "write", "SignatureDoesNotMatch"),
         (late, "write", "SignatureDoesNotMatch"),
+        (signed("s/+", b"{}", with_action=False), "write", "IncompleteSignature"),
         (nobody, "read", "MissingAuthenticationToken"),
         (signed("s/+", b"{}"), "admin", "AccessDenied"),
     ):
         with pytest.raises(SqsError) as refused:
             signatures.check(tokens, call, right)  # type: ignore[arg-type]
         assert refused.value.code == code
+
+
+def test_a_good_signature_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+    tokens = Tokens("queue", {}, {"AKID": Token("shop", "read", "", "AKID", "s")})
+    call = signed("s", b"{}")
+    signatures.check(tokens, call, "read")
+    monkeypatch.setattr(signatures, "time", lambda: time() + 16 * 60)
+    with pytest.raises(SqsError, match="expired"):
+        signatures.check(tokens, call, "read")
 
 
 def test_a_form_says_what_json_says() -> None:

@@ -1,0 +1,87 @@
+"""Three real nodes that verify signatures, of which one is killed."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+from collections.abc import Iterator
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+
+import pytest
+from botocore.config import Config
+from botocore.exceptions import ClientError
+
+from testkit.cluster import Cluster
+
+from .clients import KEY, SECRET, client_of, sqs_cluster
+
+pytestmark = pytest.mark.cluster
+PATIENT = Config(retries={"total_max_attempts": 10})
+TOKENS = [
+    {"name": "shop", "right": "write", "access_key": KEY, "secret_key": SECRET},
+    {"name": "scaler", "right": "read", "access_key": "SCALER", "secret_key": "other"},
+    {"name": "ops", "right": "admin", "sha256": hashlib.sha256(b"ops").hexdigest()},
+]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    root = tmp_path_factory.mktemp("sqs-keys")
+    (root / "tokens.json").write_text(json.dumps(TOKENS), "utf-8")
+    with sqs_cluster(root, 3, f"--tokens_file={root / 'tokens.json'}") as cluster:
+        yield cluster
+
+
+def test_a_key_does_what_its_right_allows_in_both_protocols(cluster: Cluster) -> None:
+    address = cluster.urls[0]
+    shop = client_of(address, config=PATIENT)
+    url = shop.create_queue(QueueName="guarded")["QueueUrl"]
+    shop.send_message(QueueUrl=url, MessageBody="a")
+    scaler = client_of(address, aws_access_key_id="SCALER", aws_secret_access_key="other")
+    wrong = client_of(address, aws_access_key_id=KEY, aws_secret_access_key="other")
+    unknown = client_of(address, aws_access_key_id="NOBODY", aws_secret_access_key="other")
+    for call, code in (
+        (shop.purge_queue, "AccessDenied"),
+        (scaler.receive_message, "AccessDenied"),
+        (wrong.receive_message, "SignatureDoesNotMatch"),
+        (unknown.receive_message, "InvalidClientTokenId"),
+    ):
+        with pytest.raises(ClientError, match=code):
+            call(QueueUrl=url)
+    with pytest.raises(HTTPError, match="403") as refused:
+        urlopen(url, b"Action=PurgeQueue", timeout=20)  # noqa: S310
+    refused.value.close()
+    found = scaler.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])["Attributes"]
+    assert found["ApproximateNumberOfMessages"] == "1"
+
+
+def test_queues_order_and_deduplication_outlive_their_leader(cluster: Cluster) -> None:
+    name = "kept.fifo"
+    sqs = client_of(cluster.urls[0], config=PATIENT)
+    sqs.create_queue(QueueName=name, Attributes={"FifoQueue": "true"}, tags={"team": "a"})
+
+    def send(body: str) -> int:
+        sent = sqs.send_message(
+            QueueUrl=name, MessageBody=body, MessageGroupId="g", MessageDeduplicationId=body
+        )
+        return int(sent["SequenceNumber"])
+
+    first, second = send("a"), send("b")
+    ring = Request(cluster.url(0, f"/ring?queue={name}"), headers={"Authorization": "Bearer ops"})  # noqa: S310
+    with urlopen(ring, timeout=20) as answer:  # noqa: S310
+        (place,) = json.load(answer)["partitions"]
+    leader = cluster.urls.index(f"http://{place['owner'] or place['replicas'][0]}")
+    sqs = client_of(cluster.urls[leader - 1], config=PATIENT)
+    cluster.kill(leader)
+    assert len(sqs.list_queues(QueueNamePrefix=name).get("QueueUrls", [])) == 1
+    assert first < second == send("b") < send("c")
+    assert sqs.list_queue_tags(QueueUrl=name)["Tags"] == {"team": "a"}
+    for body in "abc":
+        (got,) = sqs.receive_message(QueueUrl=name, WaitTimeSeconds=20)["Messages"]
+        assert got["Body"] == body
+        sqs.delete_message(QueueUrl=name, ReceiptHandle=got["ReceiptHandle"])
+    assert "Messages" not in sqs.receive_message(QueueUrl=name)
+    cluster.start(leader)
+    asyncio.run(cluster.ready(leader))
