@@ -5,7 +5,9 @@ The hot path touches plain integers; Prometheus families are built only when som
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from message_queue.nodekit.metrics import Latency, prometheus
 
@@ -51,9 +53,21 @@ class Metrics:
             "latency_ms": {"stored": self.stored_ms.percentiles()},
         }
 
-    def as_prometheus(self) -> bytes:
-        labels = {"replication": ("event",), "latency_ms": ("of", "quantile")}
-        return prometheus(PREFIX, self.as_json(), gauges=_GAUGES, labels=labels)
+    def as_prometheus(self, queues: Sequence[Mapping[str, Any]] = (), led: int = 0) -> bytes:
+        """`queues`: the figures of some of the `led` ones."""
+        values = self.as_json() | {
+            "queues_led": led,
+            "depth": {q["queue"]: {state: q[state] for state in _STATES} for q in queues},
+            "oldest_age_seconds": {q["queue"]: (q["oldest_age_ms"] or 0) / 1000 for q in queues},
+        }
+        return prometheus(PREFIX, values, gauges=_GAUGES, labels=_LABELS)
 
 
-_GAUGES = frozenset({"peers_connected", "latency_ms"})
+_STATES = ("ready", "in_flight", "delayed")
+_GAUGES = frozenset({"peers_connected", "latency_ms", "queues_led", "depth", "oldest_age_seconds"})
+_LABELS = {
+    "replication": ("event",),
+    "latency_ms": ("of", "quantile"),
+    "depth": ("queue", "state"),
+    "oldest_age_seconds": ("queue",),
+}

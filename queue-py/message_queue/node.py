@@ -20,9 +20,8 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
-import msgspec
-
 from message_queue.admission import Place
+from message_queue.api.rendering import json_list
 from message_queue.clocks import monotonic_ms, wall_ms
 from message_queue.config import Config
 from message_queue.core.delivery.machine import NOTE_KEY, SETTINGS_KEY, PartitionMachine
@@ -255,7 +254,7 @@ class Node:
         if leader is not None:
             return leader.begin(op, done)
         if isinstance(op, ListQueues):
-            done(Answer(200, msgspec.json.encode(list(self.queues_here()))))
+            self.spawn(reply_when_done(self.list_queues, done))
         elif isinstance(op, ChangeRing) and not self.stopping:
             self.spawn(reply_when_done(partial(self.membership.change, op), done))
         else:
@@ -266,6 +265,9 @@ class Node:
         """The figures of those that this node leads."""
         for leader in list(self.leaders.values()):
             yield from map(leader.figures, leader.names())
+
+    async def list_queues(self) -> Answer:
+        return Answer(200, await json_list(self.queues_here()))
 
     def refuses_all(self) -> str | None:
         """Why nothing is done here any more, if so."""

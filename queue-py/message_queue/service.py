@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from heapq import nlargest
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -26,10 +28,14 @@ from message_queue.core.operations import (
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
 from message_queue.node import Node
+from message_queue.turn import in_turns
 
 HANDOVER_S = 1.5
 """Longer than a partition needs to get a new leader, planned or not."""
 MAX_CHAIN = 16
+MEASURED_QUEUES = 100
+"""Of those that a node leads, the deepest so many have series of their own."""
+_listed = msgspec.json.Decoder(list[msgspec.Raw])
 
 
 class NodeService:
@@ -100,26 +106,28 @@ class NodeService:
         figures |= self._where(figures["partition"])
         return Answer(200, msgspec.json.encode(figures))
 
-    async def queues(self) -> dict[str, object]:
+    async def queues(self, after: str = "", most: int | None = None) -> dict[str, Any]:
         node = self._node
-        others = [p for p in node.addresses if p != node.config.position]
-        answers = await asyncio.gather(*(self._queues_of(position) for position in others))
-        found = {str(q["queue"]): q for q in msgspec.json.decode(
-            msgspec.json.encode(list(self.queues_here())), type=list[dict[str, Any]])}  # fmt: skip
-        for queues in answers:
-            found |= {str(q["queue"]): q for q in queues or ()}
-        for figures in found.values():
-            figures["dead"] = _held(found.get(figures["settings"]["dead_letter"], {}))
-            figures |= self._where(figures["partition"])
-        absent = [p for p in range(PARTITIONS) if node.replicator.leader(p) is None]
-        complete = not absent and None not in answers
-        return {"queues": [found[name] for name in sorted(found)], "complete": complete}
-
-    async def _queues_of(self, position: int) -> list[dict[str, Any]] | None:
-        answer = await self._node.router.ask_node(position, ListQueues())
-        if answer.status != 200:
-            return None
-        return msgspec.json.decode(answer.body, type=list[dict[str, Any]])
+        others = [
+            node.router.ask_node(p, ListQueues()) for p in node.addresses if p != node.position
+        ]
+        answers = await asyncio.gather(node.list_queues(), *others)
+        found: dict[str, dict[str, Any]] = {}
+        for answer in answers:
+            async for texts in in_turns(
+                _listed.decode(answer.body) if answer.status == 200 else ()
+            ):
+                found.update((q["queue"], q) for q in map(msgspec.json.decode, texts))
+        names = sorted([name for name in found if name > after])
+        page = [found[name] for name in names[:most]]
+        places = [self._where(partition) for partition in range(PARTITIONS)]
+        async for some in in_turns(page):
+            for figures in some:
+                figures["dead"] = _held(found.get(figures["settings"]["dead_letter"], {}))
+                figures.update(places[figures["partition"]])
+        complete = all(a.status == 200 for a in answers) and all(p["owner"] for p in places)
+        more = {"next": page[-1]["queue"]} if len(page) < len(names) else {}
+        return {"queues": page, "complete": complete, **more}
 
     # ── about the node ──────────────────────────────────────────────────────────────────────────
 
@@ -175,7 +183,16 @@ class NodeService:
         return self._measured().as_json()
 
     def metrics_prometheus(self) -> bytes:
-        return self._measured().as_prometheus()
+        leaders = self._node.leaders
+        led = [
+            q
+            for its in leaders.values()
+            for q in its.machine.queues.by_name.values()
+            if q.configured or q.used
+        ]
+        deepest = nlargest(MEASURED_QUEUES, led, key=attrgetter("held"))
+        figures = [leaders[partition_of(q.name)].figures(q.name) for q in deepest]
+        return self._measured().as_prometheus(figures, len(led))
 
     def _measured(self) -> Metrics:
         self._node.links.measure(self._node.metrics)

@@ -9,10 +9,13 @@ each turn in each of them is paid for in full.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import ParamSpec
+from collections.abc import AsyncIterator, Callable, Iterable
+from itertools import islice
+from typing import ParamSpec, TypeVar
 
 P = ParamSpec("P")
+T = TypeVar("T")
+AT_ONCE = 100
 
 
 class Turn:
@@ -50,3 +53,11 @@ class Turn:
             calls, self._calls = self._calls, []
             for call in calls:
                 call()
+
+
+async def in_turns(items: Iterable[T]) -> AsyncIterator[list[T]]:
+    """Some in each turn of the loop: however many they are, nobody else waits for all of them."""
+    rest = iter(items)
+    while some := list(islice(rest, AT_ONCE)):
+        yield some
+        await asyncio.sleep(0)

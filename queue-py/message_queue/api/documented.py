@@ -141,10 +141,11 @@ class QueueFigures(Struct, forbid_unknown_fields=True):
 
 
 class QueueList(Struct, forbid_unknown_fields=True):
-    """`complete`: false while an owner cannot be asked."""
+    """`complete`: false while an owner cannot be asked. `next`: there is another page."""
 
     queues: list[QueueFigures]
     complete: bool
+    next: str = ""
 
 
 class Purged(Struct, forbid_unknown_fields=True):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
 
@@ -11,6 +11,7 @@ import msgspec
 from message_queue.core.delivery.message import Entry
 from message_queue.core.ids import delivery_text, id_bytes, ids_of
 from message_queue.core.operations import MAX_RUNS
+from message_queue.turn import in_turns
 
 _json = msgspec.json.Encoder()
 
@@ -107,3 +108,8 @@ def _tail(its: Slice, receipt: bool) -> bytes:
         more += b"," + its.origin
     shown = its.headers or b"{}", its.seen, named, timestamp(its.wall_ms), more
     return b',"headers":%b,"attempt":%d%b,"enqueued_at":"%b"%b}' % shown
+
+
+async def json_list(items: Iterable[object]) -> bytes:
+    """Of any length, without holding the loop."""
+    return b"[%b]" % b",".join([_json.encode(some)[1:-1] async for some in in_turns(items)])

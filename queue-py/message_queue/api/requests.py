@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+import re
+from collections.abc import Mapping
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from message_queue.api.schemas import (
     AckBody,
@@ -31,12 +34,15 @@ from message_queue.core.operations import (
 from message_queue.nodekit.calls import Call
 from message_queue.nodekit.errors import ApiError
 
-T = TypeVar("T")
 _json = msgspec.json.Encoder()
 _produce = msgspec.json.Decoder(ProduceBody)
 _ack = msgspec.json.Decoder(AckBody)
 _nack = msgspec.json.Decoder(NackBody)
 _extend = msgspec.json.Decoder(ExtendBody)
+_TRACEPARENT = re.compile(
+    r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}"
+)
+_TRACESTATE = re.compile(r"[ -~]{1,512}")
 
 
 def error_of(answer: Answer) -> ApiError:
@@ -67,10 +73,31 @@ def queue_name(call: Call) -> str:
     return check_name(name, "queue")
 
 
-def produce_of(body: bytes) -> Produce:
-    """What the body of POST /produce asks for. Raises ApiError 400."""
-    asked = decode_json(body, _produce)
-    return Produce(check_name(asked.queue, "queue"), *new_messages(asked))
+def produce_of(call: Call) -> Produce:
+    """What a POST /produce asks for. Raises ApiError 400."""
+    asked = decode_json(call.body, _produce)
+    queue = check_name(asked.queue, "queue")
+    messages, batch = new_messages(asked)
+    if trace := _trace_context(call.headers):
+        messages = tuple([_traced(message, trace) for message in messages])
+    return Produce(queue, messages, batch)
+
+
+def _trace_context(headers: Mapping[str, str]) -> dict[str, str]:
+    """W3C Trace Context. What is malformed is passed over: tracing fails no request."""
+    parent = headers.get("traceparent")
+    if parent is None or not _TRACEPARENT.fullmatch(parent := parent.strip()):
+        return {}
+    state = headers.get("tracestate", "").strip()
+    return {"traceparent": parent} | ({"tracestate": state} if _TRACESTATE.fullmatch(state) else {})
+
+
+def _traced(message: NewMessage, trace: dict[str, str]) -> NewMessage:
+    """A context that the message has by itself stays."""
+    own = msgspec.json.decode(message.headers or b"{}")
+    if any(name.lower() == "traceparent" for name in own):
+        return message
+    return replace(message, headers=_json.encode(trace | own))
 
 
 def consume_of(query: ConsumeQuery | NextBody) -> Consume:

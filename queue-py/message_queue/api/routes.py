@@ -32,6 +32,7 @@ from message_queue.api.documented import (
 )
 from message_queue.api.frames import STREAM_PROTOCOL
 from message_queue.api.overview import Overviews
+from message_queue.api.rendering import json_list
 from message_queue.api.requests import (
     ack_of,
     consume_of,
@@ -52,6 +53,7 @@ from message_queue.api.schemas import (
     NoQuery,
     PeekQuery,
     ProduceBody,
+    QueuesQuery,
     RedriveBody,
     RedriveQuery,
     RingBody,
@@ -100,7 +102,7 @@ class Handlers:
     # --- messages ---------------------------------------------------------------------------------
 
     def produce(self, call: Call) -> None:
-        self._service.begin(produce_of(call.body), partial(_tell, call), read_forward(call))
+        self._service.begin(produce_of(call), partial(_tell, call), read_forward(call))
 
     def nack(self, call: Call) -> None:
         self._service.begin(nack_of(call.body), partial(_tell, call), read_forward(call))
@@ -156,8 +158,9 @@ class Handlers:
     # --- queues -----------------------------------------------------------------------------------
 
     async def queues(self, call: Call) -> None:
-        read_query(call.target, NoQuery)
-        call.answer(_encode(await self._service.queues()))
+        query = read_query(call.target, QueuesQuery)
+        page = await self._service.queues(query.after, query.most)
+        call.answer(_encode(page | {"queues": msgspec.Raw(await json_list(page["queues"]))}))
 
     async def queue(self, call: Call) -> None:
         read_query(call.target, NoQuery)
@@ -278,7 +281,7 @@ def _table(on: Handlers) -> tuple[Route, ...]:
               query=RouteQuery, gives=(Returned,), answers=_DONE),
         Route("POST", "/extend", on.extend, "Lengthen a lease", "write", body=ExtendBody,
               query=RouteQuery, gives=(Extended,), answers=_DONE),
-        Route("GET", "/queues", on.queues, "All queues", gives=(QueueList,),
+        Route("GET", "/queues", on.queues, "All queues", query=QueuesQuery, gives=(QueueList,),
               answers={200: "OK", 400: "Bad input"}),
         Route("GET", "/queues/{queue}", on.queue, "One queue", gives=(QueueFigures,),
               answers={200: "OK", 400: "Bad input", 404: "No such queue", 503: "No quorum"}),

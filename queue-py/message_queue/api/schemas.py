@@ -166,6 +166,13 @@ class RouteQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     forward: bool = True
 
 
+class QueuesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """GET /queues: all of them, or a page. `after`: the `next` of the page before."""
+
+    most: Most | None = None
+    after: Annotated[str, Meta(max_length=256)] = ""
+
+
 class PeekQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """GET /queues/{q}/peek."""
 

@@ -40,8 +40,8 @@ class Service(Inspected, Protocol):
     async def show(self, queue: str) -> Answer:
         """The figures of a queue, its dead letters included."""
 
-    async def queues(self) -> dict[str, object]:
-        """The queues of all reachable leaders."""
+    async def queues(self, after: str = "", most: int | None = None) -> dict[str, Any]:
+        """The queues of all reachable leaders, by name: `most` of those behind `after`."""
 
     def queues_here(self) -> Iterator[dict[str, Any]]:
         """The figures of those that this node leads."""

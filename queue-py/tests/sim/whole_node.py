@@ -65,6 +65,9 @@ class Links:
     def connected(self) -> frozenset[int]:
         return frozenset(self.up)
 
+    def measure(self, _: Metrics) -> None:
+        """Frames are not counted here."""
+
     def send(self, position: int, message: AnyMessage) -> bool:
         if position not in self.up:
             return False
