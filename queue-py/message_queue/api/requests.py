@@ -13,6 +13,8 @@ from message_queue.api.schemas import (
     AckBody,
     ConsumeQuery,
     ExtendBody,
+    Headers,
+    HeaderValue,
     MessageBody,
     NackBody,
     NextBody,
@@ -31,6 +33,7 @@ from message_queue.core.operations import (
     NewMessage,
     Produce,
 )
+from message_queue.nodekit.bodies import bad_field
 from message_queue.nodekit.calls import Call
 from message_queue.nodekit.errors import ApiError
 
@@ -39,6 +42,7 @@ _produce = msgspec.json.Decoder(ProduceBody)
 _ack = msgspec.json.Decoder(AckBody)
 _nack = msgspec.json.Decoder(NackBody)
 _extend = msgspec.json.Decoder(ExtendBody)
+_header_values = msgspec.json.Decoder(dict[str, HeaderValue])
 _TRACEPARENT = re.compile(
     r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}"
 )
@@ -94,7 +98,7 @@ def _trace_context(headers: Mapping[str, str]) -> dict[str, str]:
 
 def _traced(message: NewMessage, trace: dict[str, str]) -> NewMessage:
     """A context that the message has by itself stays."""
-    own = msgspec.json.decode(message.headers or b"{}")
+    own = msgspec.json.decode(message.headers or b"{}", type=dict[str, msgspec.Raw])
     if any(name.lower() == "traceparent" for name in own):
         return message
     return replace(message, headers=_json.encode(trace | own))
@@ -140,19 +144,30 @@ def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
     for field in ("headers", "delay_ms", "priority", "ttl_ms", "dedupe_id", "group_id"):
         if getattr(body, field):
             raise ApiError(400, "Invalid field", field=field, detail="Belongs into each message")
-    return tuple([_message(message, message.body) for message in body.messages]), True
+    return tuple([_message(its, its.body, at) for at, its in enumerate(body.messages)]), True
 
 
-def _message(fields: ProduceBody | MessageBody, body: msgspec.Raw) -> NewMessage:
+def _message(fields: ProduceBody | MessageBody, body: msgspec.Raw, place: int = -1) -> NewMessage:
     return NewMessage(
         bytes(body),
-        _json.encode(fields.headers) if fields.headers else None,
+        _headers(fields.headers, place) if fields.headers else None,
         fields.delay_ms,
         fields.priority,
         fields.ttl_ms or 0,
         fields.dedupe_id and check_name(fields.dedupe_id, "dedupe_id"),
         fields.group_id and check_name(fields.group_id, "group_id"),
     )
+
+
+def _headers(headers: Headers, place: int) -> bytes:
+    """As they came. `place`: of their message in a batch. Raises ApiError 400."""
+    text = _json.encode(headers)
+    try:
+        _header_values.decode(text)
+    except msgspec.MsgspecError as e:
+        path = "`$.headers" if place < 0 else f"`$.messages[{place}].headers"
+        raise bad_field(msgspec.ValidationError(str(e).replace("`$", path))) from None
+    return text
 
 
 def known_id(text: str) -> MessageName:

@@ -36,7 +36,11 @@ ReceiptText = Annotated[str, Meta(max_length=64)]
 IdText = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
-Headers = dict[str, str | int | float | bool | None]
+HeaderValue = str | int | float | bool | None
+Headers = dict[
+    str, Annotated[msgspec.Raw, Meta(extra_json_schema=msgspec.json.schema(HeaderValue))]
+]
+"""As texts, so that numbers keep their digits; `requests` checks them."""
 Forms = Sequence[Mapping[str, object]]
 """JSON schemas, exactly one of which a body has to fit."""
 

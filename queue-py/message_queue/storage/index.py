@@ -425,7 +425,7 @@ class Index:
             del self.live[segment]
 
     def _clear_range(self, block: Block, start: int, end: int) -> None:
-        """Make all rows at start..end-1 dead; at once when they are plain, of one queue and in one
+        """Make all rows at start..end-1 dead; at once when they are of one kind and in one
         segment, as those of a run are."""
         count = end - start
         if count <= 0:
@@ -433,7 +433,7 @@ class Index:
         kinds, lengths = block.kinds[start:end], block.lengths[start:end]
         kind = kinds[0]
         segments = {frame >> 32 for frame in set(block.frames[start:end])}
-        if not kind or len(segments) > 1 or kinds.count(kind) < count or lengths.count(0):
+        if len(segments) > 1 or kinds.count(kind) < count or lengths.count(0):
             for at in range(start, end):
                 self._clear(block, at, block.rows[at])
             return
@@ -443,7 +443,10 @@ class Index:
         live.bytes -= sum(block.sizes[start:end]) + count * FRAME_BYTES
         if not live.puts:
             del self.live[segment]
-        self.names.give_back(kind >> PRIORITY_BITS, count)
+        if kind:
+            self.names.give_back(kind >> PRIORITY_BITS, count)
+        elif block.extras is not None:
+            self.extra_bytes -= sum(map(len, map(block.extras.pop, block.rows[start:end])))
         block.lengths[start:end] = block.sizes[start:end] = array("I", bytes(4 * count))
         block.live -= count
         self._count -= count

@@ -86,6 +86,16 @@ async def test_bodies_come_back_byte_for_byte_and_headers_with_them(cluster: Clu
         assert message["headers"] == {"kind": "test"}
 
 
+async def test_numbers_in_headers_keep_their_digits_and_lists_are_refused(cluster: Cluster) -> None:
+    headers = b'"headers":{"amount":12345678901234567.89,"id":18446744073709551615}'
+    async with cluster.client(0) as client:
+        await client.request("POST", "/produce", body=b'{"queue":"digits","body":1,%b}' % headers)
+        assert headers in (await get(client, "/consume?queue=digits")).body
+        messages = [{"body": 1}, {"body": 2, "headers": {"a": []}}]
+        refused = await post(client, "/produce", {"queue": "digits", "messages": messages})
+        assert (refused.status, refused.json["field"]) == (400, "messages[1].headers[...]")
+
+
 async def test_a_batch_is_stored_in_order_and_settled_in_one_request(cluster: Cluster) -> None:
     async with cluster.client(0) as client:
         messages = [{"body": n} for n in range(50)]

@@ -401,8 +401,9 @@ class PartitionQueues:
         """New settings of a queue (None: back to the defaults)."""
         queue = self._queue(queue_name)
         queue.configured = settings is not None
+        retention_ms = queue.settings.retention_ms
         queue.settings = settings or default_settings(queue_name)
-        if queue.settings.retention_ms is not None:
+        if queue.settings.retention_ms not in (None, retention_ms):
             for entry in queue.entries():
                 if entry.state is not State.GONE:
                     self.timers.add(queue.expires_ms(entry), entry.dot)
@@ -730,9 +731,13 @@ class PartitionQueues:
         queue = self.by_name.get(queue_name)
         if queue is None:
             return [], None
-        ending = [e for e in queue.entries() if e.state not in (State.GONE, State.SETTLING)]
-        for entry in ending:
-            self._move(queue, entry, State.SETTLING)
+        settling = State.SETTLING
+        ending = [entry for entry in queue.entries() if entry.state < settling]
+        for entry in ending:  # as `_move`, for hundreds of thousands in one step
+            queue.counts[entry.state] -= 1
+            entry.state = settling
+        queue.counts[settling] += len(ending)
+        self.deliveries_changed += 1
         dots = [entry.dot for entry in ending]
         for batch in self.in_flight:
             if batch.queue == queue_name and not batch.settling:
