@@ -20,6 +20,10 @@ HOST = "127.0.0.1"
 RAFT_BELOW = 1000
 
 
+class Failed(Exception):
+    """Something a person must know and mend; the message says what."""
+
+
 @dataclass(frozen=True)
 class Node:
     """One process: what follows main.py, and every port that it listens on, HTTP first."""
@@ -48,6 +52,15 @@ class Service:
     def run(self) -> Path:
         """Pid files, logs and data of this service."""
         return RUN / self.name
+
+    def data(self, base: int) -> Path:
+        """The data of its cluster at the HTTP port `base`."""
+        return self.run / "data" / str(base)
+
+    @property
+    def names(self) -> list[str]:
+        """Those of its nodes, which are the same on any ports."""
+        return [node.name for node in self.nodes(8000, self.data(8000))]
 
 
 def port_base() -> int:

@@ -1,6 +1,6 @@
 """Start and stop the clusters of this copy: what start.sh, stop.sh and their .ps1 twins call.
 
-    python clusters.py start|stop|list [all|lock|queue|cache|secure] [--ps1[=RUNNER]]
+    python clusters.py start|stop|list [all|lock|queue|cache|secure] [--classroom] [--ps1[=RUNNER]]
 
 --ps1 says that PowerShell is calling; with a RUNNER when it starts scripts by these words only.
 
@@ -21,12 +21,28 @@ import sys
 import time
 import urllib.error
 import urllib.request
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from types import FrameType
 
+import conditions
+import pausing
 import processes
-from catalogue import HOST, ROOT, RUN, SERVICES, Node, Service, chosen, port_base, settle_raft
+import proxies
+from catalogue import (
+    HOST,
+    ROOT,
+    RUN,
+    SERVICES,
+    Failed,
+    Node,
+    Service,
+    chosen,
+    port_base,
+    settle_raft,
+)
+from conditions import Conditions
 from processes import say
 from shells import Shell, calling
 
@@ -46,10 +62,6 @@ class Running:
     ports: tuple[int, ...]
     url: str
     log: str
-
-
-class Failed(Exception):
-    """Something a person must know and mend; the message says what."""
 
 
 def _read(path: Path) -> Running | None:
@@ -77,11 +89,11 @@ def _forget(path: Path) -> None:
     path.with_suffix(".pid").unlink(missing_ok=True)
 
 
-def _spawn(service: Service, base: int, node: Node) -> tuple[Running, subprocess.Popen[bytes]]:
+def _spawn(
+    service: Service, base: int, node: Node, command: list[str]
+) -> tuple[Running, subprocess.Popen[bytes]]:
     log = service.run / f"{node.name}.log"
-    process = processes.start_detached(
-        [sys.executable, str(service.main), *node.flags], cwd=service.run, log=log
-    )
+    process = processes.start_detached([sys.executable, *command], cwd=service.run, log=log)
     # A child that is already gone is a zombie until we poll it, so its start can still not be read.
     started = processes.started_at(process.pid) or "gone"
     url = f"{service.scheme}://{HOST}:{node.ports[0]}"
@@ -117,8 +129,9 @@ def _check_ports(
         )
 
 
-def _opener() -> urllib.request.OpenerDirector:
-    # Only "is our own child on loopback ready?" is asked, so its certificate proves nothing here.
+def opener() -> urllib.request.OpenerDirector:
+    """For asking this copy's own nodes."""
+    # Only our own child on loopback is asked, so its certificate proves nothing here.
     context = ssl.create_default_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -127,10 +140,10 @@ def _opener() -> urllib.request.OpenerDirector:
     )
 
 
-def _why_not_ready(opener: urllib.request.OpenerDirector, url: str) -> str | None:
-    """None when /readyz answers 200, otherwise what it (or the socket) said."""
+def _why_not_ready(asking: urllib.request.OpenerDirector, url: str) -> str | None:
+    """None when `url` answers 200, otherwise what it (or the socket) said."""
     try:
-        with opener.open(f"{url}/readyz", timeout=2) as answer:
+        with asking.open(url, timeout=2) as answer:
             return None if answer.status == 200 else f"answered {answer.status}"
     except urllib.error.HTTPError as error:
         return f"answered {error.code} {error.read(300).decode(errors='replace')}"
@@ -138,10 +151,12 @@ def _why_not_ready(opener: urllib.request.OpenerDirector, url: str) -> str | Non
         return str(error)
 
 
-def _wait_ready(nodes: list[Running], children: dict[int, subprocess.Popen[bytes]]) -> None:
+def _wait_for(
+    path: str, nodes: list[Running], children: dict[int, subprocess.Popen[bytes]]
+) -> None:
     deadline_s = float(os.environ.get("START_TIMEOUT", "60"))
     deadline = time.monotonic() + deadline_s
-    opener = _opener()
+    asking = opener()
     waiting = dict.fromkeys(nodes, "not asked yet")
     while waiting:
         for node in list(waiting):
@@ -151,7 +166,7 @@ def _wait_ready(nodes: list[Running], children: dict[int, subprocess.Popen[bytes
                 raise Failed(
                     f"{node.service} {node.name} exited with code {code}.{_last_lines(node)}"
                 )
-            why = _why_not_ready(opener, node.url)
+            why = _why_not_ready(asking, node.url + path)
             if why is None:
                 del waiting[node]
             else:
@@ -176,23 +191,55 @@ def _last_lines(node: Running) -> str:
     return "\n".join([f" The end of {node.log}:", *(f"  | {line}" for line in lines)])
 
 
-def start(services: list[Service], spread: bool, shell: Shell) -> None:
-    """Start what is not running of `services`; `spread` puts them beside each other (`all`)."""
+def start(services: list[Service], spread: bool, shell: Shell, classroom: bool = False) -> None:
+    """Start what is not running of `services`; `spread` puts them beside each other (`all`).
+
+    `classroom`: in slow motion and behind proxies; what runs at full speed is restarted.
+    """
     base = port_base()
+    if classroom:
+        proxies.require_kit()
+    plan: dict[Service, Conditions] = {}
+    for service in services:
+        if mine := running(service):
+            # A cluster of which some nodes still run keeps its ports, wherever it was started.
+            now = conditions.read(service) or Conditions(mine[0].base)
+        else:
+            proxies.clear(service)
+            now = Conditions(base + (service.offset if spread else 0))
+        if classroom and not now.classroom:
+            if mine:
+                say(f"Restarting the {service.name} nodes in slow motion; their data stays.")
+                end([service])
+            now = Conditions(now.base, classroom=True, proxied=True)
+        if now.faults:
+            heal = shell.script("break", service.name, "heal")
+            raise Failed(f"{service.name}: {', '.join(now.faults)}, on purpose. Undo: {heal}")
+        plan[service] = now
+    _report(plan, {node.service for node in launch(plan, shell)}, shell)
+
+
+def launch(plan: dict[Service, Conditions], shell: Shell, only: str = "") -> list[Running]:
+    """Start the missing nodes of these clusters, wait until all are ready, return the new ones.
+
+    only: that node alone, and until it is alive: without the others it may never be ready.
+    """
+    for service, now in plan.items():
+        if now.proxied and proxies.report(service) is None and running(service):
+            say(f"The proxies between the {service.name} nodes are gone: restarting the nodes.")
+            end([service])
+            now.paused, only = [], ""
     ours = [node for service in SERVICES for node in running(service)]
     wanted: list[tuple[Service, int, Node]] = []
     kept: list[Running] = []
-    for service in services:
+    for service, now in plan.items():
         mine = [node for node in ours if node.service == service.name]
         kept += mine
-        # A cluster of which some nodes still run keeps its ports, wherever it was started.
-        at = mine[0].base if mine else base + (service.offset if spread else 0)
-        names = {node.name for node in mine}
-        data = service.run / "data" / str(at)
+        missing = set([only] if only else service.names) - {node.name for node in mine}
         if service.name == "lock" and not mine:
-            settle_raft(at, data, processes.port_is_free)
-        layout = service.nodes(at, data)
-        wanted += [(service, at, node) for node in layout if node.name not in names]
+            settle_raft(now.base, service.data(now.base), processes.port_is_free)
+        layout = service.nodes(now.base, service.data(now.base))
+        wanted += [(service, now.base, node) for node in layout if node.name in missing]
     for service, _, _ in wanted:
         if not service.main.exists():
             raise Failed(f"{service.main.relative_to(ROOT)} is missing; is this a complete copy?")
@@ -200,34 +247,50 @@ def start(services: list[Service], spread: bool, shell: Shell) -> None:
     children: dict[int, subprocess.Popen[bytes]] = {}
     begun: list[Running] = []
     try:
+        detours = {service: proxies.apply(service, now) for service, now in plan.items()}
         for service, at, node in wanted:
-            (service.run / "data" / str(at)).mkdir(parents=True, exist_ok=True)
-            record, child = _spawn(service, at, node)
+            service.data(at).mkdir(parents=True, exist_ok=True)
+            command = [*detours[service].get(node.name, ()), str(service.main), *node.flags]
+            if plan[service].classroom:
+                command.append("--classroom")
+            record, child = _spawn(service, at, node, command)
             begun.append(record)
             children[child.pid] = child
+        if only or any(now.faults for now in plan.values()):
+            _wait_for("/healthz", begun, children)
+            return begun
         if begun:
             say(f"Started {len(begun)} nodes, waiting until each is ready ...")
-        _wait_ready(kept + begun, children)
+        if any(now.classroom for now in plan.values()):
+            say("In slow motion it can take half a minute until a cluster is ready.")
+        _wait_for("/readyz", kept + begun, children)
     except BaseException:
         _end(begun)
+        for service in plan:
+            if not running(service):
+                proxies.clear(service)
         raise
-    _report(services, {node.service for node in begun}, shell)
+    return begun
 
 
-def _report(services: list[Service], begun: set[str], shell: Shell) -> None:
-    for service in services:
+def _report(plan: dict[Service, Conditions], begun: set[str], shell: Shell) -> None:
+    for service, now in plan.items():
         nodes = running(service)
         if not nodes:
             raise Failed(
                 f"{service.name}: its nodes were ready and are gone again; see {service.run}"
             )
         again = "" if service.name in begun else "  (was running already: nothing changed)"
-        say(f"\n{service.name}: {service.title}{again}")
+        pace = ", in slow motion" if now.classroom else ""
+        say(f"\n{service.name}: {service.title}{pace}{again}")
         for node in nodes:
             say(f"  {node.name}  {node.url}/   log {os.path.relpath(node.log, ROOT)}")
         say(f"  dashboard  {nodes[0].url}/")
         say(f"  try        {service.first_try(shell, nodes[0].url)}")
-    word = services[0].name if len(services) == 1 else "all"
+        if now.classroom:
+            say(f"  watch      {shell.follow(os.path.relpath(nodes[0].log, ROOT))}")
+            say(f"  break      {shell.script('break', service.name, 'partition', nodes[0].name)}")
+    word = next(iter(plan)).name if len(plan) == 1 else "all"
     say(f"\nLogs and pids: {RUN}{os.sep}<service>{os.sep}   Data stays there when nodes stop.")
     say(f"Walkthrough: {shell.script('demo', word)}   Stop: {shell.script('stop', word)}")
 
@@ -235,6 +298,8 @@ def _report(services: list[Service], begun: set[str], shell: Shell) -> None:
 def _end(nodes: list[Running]) -> bool:
     """Stop exactly these processes, politely first; True when none is left."""
     alive = [node for node in nodes if processes.started_at(node.pid) == node.started]
+    for node in alive:
+        pausing.resume(node.pid)  # a paused node cannot end in order
     processes.terminate([node.pid for node in alive])
     left = processes.wait_gone({node.pid: node.started for node in alive}, STOP_GRACE_S)
     for node in alive:
@@ -251,15 +316,21 @@ def _end(nodes: list[Running]) -> bool:
     return not left
 
 
+def end(services: list[Service]) -> None:
+    """End the nodes of `services`, all at once, and then their proxies."""
+    if not _end([node for service in services for node in running(service)]):
+        raise Failed("some processes could not be stopped; their .pid files stay")
+    for service in services:
+        proxies.clear(service)
+
+
 def stop(services: list[Service]) -> None:
-    """Stop what runs of `services`; all nodes of all of them are asked at once."""
+    """Stop what runs of `services`, and say so."""
     found = {service.name: running(service) for service in services}
-    ok = _end([node for nodes in found.values() for node in nodes])
+    end(services)
     for name, nodes in found.items():
         names = ", ".join(node.name for node in nodes)
         say(f"{name}: stopped {names}" if nodes else f"{name}: not running")
-    if not ok:
-        raise Failed("some processes could not be stopped; their .pid files stay")
 
 
 def show(services: list[Service]) -> None:
@@ -273,7 +344,7 @@ def _interrupted(_signum: int, _frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
-def _caller(argv: list[str]) -> str | None:
+def caller(argv: list[str]) -> str | None:
     """Take `--ps1[=RUNNER]` out of `argv`: the runner, None when no PowerShell is calling."""
     for word in argv:
         if word == "--ps1" or word.startswith("--ps1="):
@@ -283,7 +354,10 @@ def _caller(argv: list[str]) -> str | None:
 
 
 def main(argv: list[str]) -> int:
-    shell = calling(_caller(argv))
+    shell = calling(caller(argv))
+    classroom = argv[:1] == ["start"] and "--classroom" in argv
+    if classroom:
+        argv.remove("--classroom")
     verb = argv[0] if argv else ""
     word = argv[1] if len(argv) > 1 else "all"
     services = chosen(word)
@@ -292,19 +366,22 @@ def main(argv: list[str]) -> int:
         wrong = f"error: unknown service {word!r}\n" if services is None else ""
         sys.stderr.write(f"{wrong}{usage}\n")
         return 2
+    if verb == "list":
+        show(services)
+        return 0
+    if verb == "start":
+        return exclusively(verb, lambda: start(services, word == "all", shell, classroom))
+    return exclusively(verb, lambda: stop(services))
+
+
+def exclusively(verb: str, work: Callable[[], None]) -> int:
+    """Do `work` while no other script changes this copy's clusters; the exit code."""
     signal.signal(signal.SIGTERM, _interrupted)
     try:
-        if verb == "list":
-            show(services)
-            return 0
-        lock = processes.FileLock(
+        with processes.FileLock(
             RUN / "scripts.lock", "Another start or stop is at work in this copy; waiting"
-        )
-        with lock:
-            if verb == "start":
-                start(services, word == "all", shell)
-            else:
-                stop(services)
+        ):
+            work()
     except Failed as failure:
         sys.stderr.write(f"error: {failure}\n")
         return 1

@@ -122,13 +122,20 @@ function Initialize-Environment {
     }
 }
 
-# Start, stop or list this copy's clusters; leaves the exit code in $LASTEXITCODE.
-function Invoke-Nodes {
-    param([string]$Verb, [string]$Service)
+# Run a Python file of this folder with the words that are not empty; leaves the exit code in $LASTEXITCODE.
+function Invoke-Helper {
+    param([string]$File, [string[]]$Words)
+    $given = @($Words | Where-Object { $_ })
     $python = $VenvPython
     if (-not (Test-Path -LiteralPath $python)) {
         $python = Find-Python
     }
     $ErrorActionPreference = 'Continue' # Windows PowerShell takes a redirected stderr for errors
-    & $python (Join-Path $Scripts 'clusters.py') $Verb $Service "--ps1=$(Get-Runner)"
+    & $python (Join-Path $Scripts $File) @given "--ps1=$(Get-Runner)"
+}
+
+# Start, stop or list this copy's clusters.
+function Invoke-Nodes {
+    param([string]$Verb, [string]$Service, [string]$Option = '')
+    Invoke-Helper -File 'clusters.py' -Words @($Verb, $Service, $Option)
 }

@@ -88,10 +88,16 @@ prepare() {
   "$python" "$SCRIPTS/environment.py" "$venv" "$@"
 }
 
-# nodes VERB [SERVICE]: start, stop or list this copy's clusters. Stopping needs no installed packages, so it
+# helper FILE WORD...: runs a Python file of this folder. Stopping needs no installed packages, so it
 # works with any Python when the environment was deleted meanwhile.
-nodes() {
-  local python=$VENV/bin/python
+helper() {
+  local python=$VENV/bin/python file=$1
+  shift
   [ -x "$python" ] || python=$(find_python) || exit 1
-  "$python" "$SCRIPTS/clusters.py" "$@"
+  "$python" "$SCRIPTS/$file" "$@"
+}
+
+# nodes VERB [SERVICE]: start, stop or list this copy's clusters.
+nodes() {
+  helper clusters.py "$@"
 }

@@ -23,6 +23,14 @@ class Bash:
         """`command` with an environment variable."""
         return f"{name}={value} {command}"
 
+    def switch(self, name: str) -> str:
+        """A script's option that takes no value."""
+        return f"--{name}"
+
+    def follow(self, log: str) -> str:
+        """Show a log as it grows."""
+        return f"tail -f {log}"
+
     def get(self, url: str) -> str:
         """A GET request."""
         return f"curl {url}"
@@ -51,6 +59,14 @@ class PowerShell:
     def with_variable(self, name: str, value: str, command: str) -> str:
         """`command` with an environment variable (which stays set in that window)."""
         return f"$env:{name} = {value}; {command}"
+
+    def switch(self, name: str) -> str:
+        """A script's option that takes no value."""
+        return f"-{name.capitalize()}"
+
+    def follow(self, log: str) -> str:
+        """Show a log as it grows."""
+        return f"Get-Content {log} -Tail 10 -Wait"
 
     def get(self, url: str) -> str:
         """A GET request."""

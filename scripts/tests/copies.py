@@ -28,7 +28,7 @@ SCRIPTS = Path(__file__).resolve().parent.parent
 ROOT = SCRIPTS.parent
 STAND_IN = """
 import http.server, os, signal, ssl, sys, threading
-flags = dict(flag.lstrip("-").split("=", 1) for flag in sys.argv[1:])
+flags = dict(flag.lstrip("-").partition("=")[::2] for flag in sys.argv[1:])
 print("stand-in", flags["id"], "says hello", flush=True)
 mode = os.environ.get("STAND_IN_" + flags["id"].upper(), "serve")
 if mode == "exit":

@@ -85,9 +85,15 @@ _shared: Final = _Loop()
 
 
 class LinkProxy:
-    """Listens on a free loopback port (`address`) and forwards to `target` ("host:port")."""
+    """Listens on a free loopback port (`address`) and forwards to `target` ("host:port").
 
-    def __init__(self, target: str) -> None:
+    `max_waiting`: of more connections than that which were dialled into a blackhole, the oldest is
+    reset. Its dialler has long given up, and it holds a file.
+    """
+
+    def __init__(self, target: str, *, max_waiting: int = 1_024) -> None:
+        self._max_waiting = max_waiting
+        self._waiting: dict[asyncio.Task[None], None] = {}  # oldest first
         self.target = target
         self.connections = 0  # accepted so far
         self._host, _, port = target.rpartition(":")
@@ -184,6 +190,18 @@ class LinkProxy:
             self._cut = False
             await self._listen()
 
+    async def _handshake(self, task: asyncio.Task[None]) -> None:
+        """No SYN passes a blackhole either."""
+        self._waiting[task] = None
+        if len(self._waiting) > self._max_waiting:
+            oldest = next(iter(self._waiting))
+            del self._waiting[oldest]
+            oldest.cancel()
+        try:
+            await self._forward.open.wait()
+        finally:
+            self._waiting.pop(task, None)
+
     async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
@@ -192,7 +210,7 @@ class LinkProxy:
         self._writers.add(writer)
         target_writer: asyncio.StreamWriter | None = None
         try:
-            await self._forward.open.wait()  # no SYN passes a blackhole either
+            await self._handshake(task)
             target_reader, target_writer = await asyncio.open_connection(
                 self._host, self._target_port
             )

@@ -1,0 +1,28 @@
+"""A partition may last long: what was dialled into it does not pile up."""
+
+import socket
+
+import pytest
+
+from testkit.cluster import LinkProxy
+
+
+def test_the_oldest_dial_into_a_blackhole_gives_way_to_the_newest() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as target:
+        target.settimeout(60)
+        proxy = LinkProxy(f"127.0.0.1:{target.getsockname()[1]}", max_waiting=1)
+        address = ("127.0.0.1", int(proxy.address.rpartition(":")[2]))
+        try:
+            proxy.blackhole()
+            with (
+                socket.create_connection(address, 60) as oldest,
+                socket.create_connection(address, 60) as newest,
+            ):
+                with pytest.raises(ConnectionError):
+                    oldest.recv(1)
+                newest.sendall(b"x")
+                proxy.heal()
+                with target.accept()[0] as arrived:
+                    assert arrived.recv(1) == b"x"
+        finally:
+            proxy.close()
