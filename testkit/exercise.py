@@ -2,7 +2,9 @@
 
 `python -m testkit.exercise 7` copies a service to `.run/exercise-7` and plants a bug there, without
 its name; `7 --check` runs the tests that must pass again; `7 --solution` tells; `--sheet` prints
-all of them for a lecturer. `make exercise 7`, `7 check`, `7 solution` and `sheet` do the same.
+all of them for a lecturer. `make exercise 7`, `7 check`, `7 solution` and `sheet` do the same,
+and so do scripts/exercise.sh and .ps1. (make keeps words with dashes for itself, unless `--` comes
+first: `make exercise 7 -- --solution`.)
 
 The mistakes are planted bugs of the services (see teeth.py); `exercises.toml` has what a student is
 told and what an examiner may ask.
@@ -28,6 +30,8 @@ FOLDERS: Final = {
     "cache": "cache-py", "secure": "secure-app-py",
 }  # fmt: skip
 TIMEOUT_S: Final = 600.0
+MAKE: Final = "make exercise"
+WORDS: Final = ("check", "solution", "sheet", "again")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,31 +75,34 @@ def copy_of(number: int) -> Path:
     return teeth.ROOT / ".run" / f"exercise-{number}"
 
 
-def plant(number: int, exercise: Exercise) -> None:
+def plant(number: int, exercise: Exercise, called: str = MAKE) -> None:
     """A fresh copy with the mistake in it, and nothing that names it."""
     place = copy_of(number)
     if place.exists():
-        raise SystemExit(f"{place} is there already: go on in it, or delete it to begin anew")
+        raise SystemExit(f"{place} is there already: go on in it, or: {called} {number} again")
     folder = teeth.copy_service(teeth.ROOT / exercise.folder, place)
     for table in folder.glob("tests/teeth*.toml"):
         table.unlink()
     (place / "testkit" / TABLE.name).unlink()
     teeth.apply(exercise.planted(), folder)
     python = os.path.relpath(sys.executable, place) if sys.prefix != sys.base_prefix else "python"
+    # Spelled out: PowerShell on Windows expands no pattern.
+    found = sorted((folder / "tests").glob(exercise.where))
+    tests = " ".join(each.relative_to(place).as_posix() for each in found)
     print(
         f"Exercise {number} ({exercise.level}), {exercise.folder}\n\n{exercise.story.strip()}\n\n"
         f"There is one mistake in the copy of the service in {place}.\n"
         "Find a test that fails, say which rule is broken, and mend the code:\n\n"
-        f"  cd {place}\n  {python} -m pytest -q -x {exercise.folder}/tests/{exercise.where}\n\n"
-        f"Then, from {teeth.ROOT}: make exercise {number} check"
+        f'  cd "{place}"\n  {python} -m pytest -q -x {tests}\n\n'
+        f"Then, from {teeth.ROOT}: {called} {number} check"
     )
 
 
-def check(number: int, exercise: Exercise) -> int:
+def check(number: int, exercise: Exercise, called: str = MAKE) -> int:
     """Whether the tests that catch the bug pass in the student's copy."""
     folder = copy_of(number) / exercise.folder
     if not folder.is_dir():
-        raise SystemExit(f"begin with: make exercise {number}")
+        raise SystemExit(f"begin with: {called} {number}")
     bug = exercise.planted()
     code, output = teeth.run_tests(folder, bug.catch, bug.env, TIMEOUT_S)
     print(output if code else f"Mended. An examiner may ask: {exercise.question.strip()}")
@@ -130,11 +137,15 @@ def sheet() -> str:
 
 
 def main(argv: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="make exercise", description=__doc__)
+    parser = argparse.ArgumentParser(prog=MAKE, description=__doc__)
     parser.add_argument("words", nargs="*", help="a number, then nothing, `check` or `solution`")
-    for word in ("check", "solution", "sheet", "again"):
+    parser.add_argument("--called", default=MAKE, help=argparse.SUPPRESS)  # for the hints
+    for word in WORDS:
         parser.add_argument(f"--{word}", action="store_true")
-    given = parser.parse_args(argv)
+    given = parser.parse_intermixed_args(argv)
+    for word in given.words:
+        if word not in WORDS and not word.isdecimal():
+            raise SystemExit(f"{word!r} is none of: a number, {', '.join(WORDS)}")
     words = {*given.words, *(name for name, chosen in vars(given).items() if chosen is True)}
     exercises = load()
     if "sheet" in words:
@@ -142,17 +153,17 @@ def main(argv: list[str] | None = None) -> int:
         return 0
     numbers = [int(word) for word in words if word.isdecimal()]
     if len(numbers) != 1 or not 1 <= numbers[0] <= len(exercises):
-        raise SystemExit(f"make exercise N: N is 1 to {len(exercises)}, from easy to hard")
+        raise SystemExit(f"{given.called} N: N is 1 to {len(exercises)}, from easy to hard")
     (number,) = numbers
     exercise = exercises[number - 1]
     if "solution" in words:
         print(solution(exercise))
         return 0
     if "check" in words:
-        return check(number, exercise)
+        return check(number, exercise, given.called)
     if "again" in words:
         shutil.rmtree(copy_of(number), ignore_errors=True)
-    plant(number, exercise)
+    plant(number, exercise, given.called)
     return 0
 
 

@@ -22,10 +22,11 @@ pytestmark = [
 ASKED = """
 $ErrorActionPreference = 'Stop'
 $found = @{}
-foreach ($script in 'start', 'stop', 'demo', 'test') {
+foreach ($script in 'start', 'stop', 'demo', 'test', 'break', 'exercise') {
     $found["help $script"] = (Get-Help "./scripts/$script.ps1").Synopsis
 }
-foreach ($line in 'start.ps1 ', 'stop.ps1 LO', 'demo.ps1 -Service Qu', 'demo.ps1 x') {
+foreach ($line in 'start.ps1 ', 'stop.ps1 LO', 'demo.ps1 -Service Qu', 'demo.ps1 x',
+    'break.ps1 lock kill ') {
     $text = "./scripts/$line"
     $matching = (TabExpansion2 $text $text.Length).CompletionMatches
     $found["tab $line"] = @($matching.CompletionText) -join ' '
@@ -41,7 +42,8 @@ foreach ($script in 'start', 'stop', 'demo') {
     Note "usage $script" { & "./scripts/$script.ps1" --help }
 }
 Note 'test' { ./scripts/test.ps1 --version }
-Note 'started' { ./scripts/start.ps1 Queue }
+Note 'started' { ./scripts/start.ps1 Queue -Classroom }
+Note 'slowed' { ./scripts/break.ps1 Queue Slow nodeb 250 }
 Note 'taken' { ./scripts/start.ps1 cache }
 Note 'stopped' { ./scripts/stop.ps1 QUEUE }
 $env:STAND_IN_NODEB = 'exit'
@@ -65,7 +67,7 @@ def test_the_scripts_are_at_home_in_powershell(copy: Copy) -> None:
     )
     assert done.returncode == 0, done.stderr
     found: dict[str, Any] = json.loads((copy.root / "answers.json").read_text())
-    for script in ("start", "stop", "demo", "test"):
+    for script in ("start", "stop", "demo", "test", "break", "exercise"):
         assert len(found[f"help {script}"]) > 30
     assert found["tab start.ps1 "] == "all lock queue cache secure"
     assert found["tab stop.ps1 LO"] == "lock"
@@ -83,6 +85,9 @@ def test_the_scripts_are_at_home_in_powershell(copy: Copy) -> None:
     assert started["code"] == 0
     assert f"Invoke-RestMethod http://127.0.0.1:{copy.port_base}/produce" in started["printed"]
     assert "Stop: ./scripts/stop.ps1 queue" in started["printed"]
+    assert "in slow motion" in started["printed"]
+    assert "nodeB is slow by 250 ms. Undo: ./scripts/break.ps1" in found["slowed"]["printed"]
+    assert found["tab break.ps1 lock kill "] == "node1 node2 node3 leader"
     assert found["taken"]["code"] == 1
     assert "$env:PORT_BASE = 18000; ./scripts/start.ps1" in done.stderr
     assert found["stopped"]["code"] == 0
