@@ -27,7 +27,7 @@ LINT_READY := lint-environment
 endif
 PYTHON_PATH := .:scripts:distributed-lock-py/src:queue-py:cache-py:secure-app-py
 
-.PHONY: help exercise nodekit style format types layers security shell test sim teeth bench windows start stop demo pictures check lint-environment environment
+.PHONY: help exercise story nodekit style format types layers security shell test sim teeth bench windows start stop demo pictures check lint-environment environment
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "  make %-8s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -52,7 +52,7 @@ format: $(LINT_READY) ## ruff: mend what it can, format everything
 types: $(LINT_READY) ## mypy --strict: nodekit, the four packages, testkit, each main.py, the scripts
 	$(LINT) -m mypy $(PACKAGES:%=-p %)
 	set -e; for main in $(MAINS); do (cd $$main && $(abspath_lint) -m mypy --config-file "$(CURDIR)/pyproject.toml" main.py); done
-	cd scripts && MYPYPATH=. $(abspath_lint) -m mypy --config-file "$(CURDIR)/pyproject.toml" clusters.py environment.py
+	cd scripts && MYPYPATH=. $(abspath_lint) -m mypy --config-file "$(CURDIR)/pyproject.toml" clusters.py environment.py faults.py
 
 abspath_lint = $(if $(filter /%,$(LINT)),$(LINT),"$(CURDIR)/$(LINT)")
 
@@ -76,11 +76,17 @@ teeth: environment ## planted bugs, each must be caught: [SERVICE=lock] [ARGS="a
 	set -e; for each in $(call folders,$(SERVICE)); do .venv/bin/python -m testkit.teeth $$each $(ARGS); done
 
 exercise: environment ## a service with a mistake in it, to be found: make exercise 7, then 7 check, 7 solution; make exercise sheet
-	@.venv/bin/python -m testkit.exercise $(EXERCISE)
+	@.venv/bin/python -m testkit.exercise $(WORDS)
 
-ifeq (exercise,$(firstword $(MAKECMDGOALS)))
-EXERCISE := $(wordlist 2,9,$(MAKECMDGOALS))
-$(EXERCISE): ; @:
+story: ## a run step by step: make story lists them; make story figure-8 [HTML=page.html]
+	@set -euo pipefail; . scripts/lib.sh; prepare .venv "$${SERVICE_REQUIREMENTS[@]}"
+	@.venv/bin/python -m testkit.story $(WORDS) $(if $(HTML),--html "$(HTML)") $(ARGS)
+
+# What follows these two verbs is their arguments, not further verbs: `check` below knows that too.
+WORDS :=
+ifneq (,$(filter exercise story,$(firstword $(MAKECMDGOALS))))
+WORDS := $(wordlist 2,9,$(MAKECMDGOALS))
+$(WORDS): ; @:
 endif
 
 bench: environment ## measurements: [SERVICE=queue] [ARGS=...]
@@ -103,4 +109,4 @@ demo: ## play the walkthrough, or SERVICE=lock
 pictures: environment ## the pages as pictures, for README and manuals, or SERVICE=lock
 	.venv/bin/python -m testkit.pictures $(SERVICE)
 
-check: style types layers security shell test ## what must be green before a commit is pushed
+check: $(if $(WORDS),,style types layers security shell test) ## what must be green before a commit is pushed

@@ -2,6 +2,7 @@
 
 WHAT is `lock`, `queue`, `cache` or `secure` (the service's tests/sim/harness.py), a path to a .py
 file, or a module; each may end in `:NAME`, a scenario's name or variable (default: all of them).
+`--step` and `--html FILE` show one seed of one scenario (default: the first) to people.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import argparse
 import re
 import sys
 
+from testkit.show import options, simulation
 from testkit.sim.driver import Scenario, main_run
 from testkit.sim.loading import load, scenarios
 
@@ -27,6 +29,8 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="the first (or only) seed")
     parser.add_argument("--seeds", type=int, default=1, help="how many seeds")
     parser.add_argument("--verbose", action="store_true", help="print every event of one seed")
+    options.add(parser)
+    parser.add_argument("--from_ms", type=float, default=0, help="show the run from this time on")
     arguments = parser.parse_args()
     what, name = split(arguments.what)
     try:
@@ -41,6 +45,16 @@ def main() -> int:
         parser.error(str(error))
     if not chosen:
         parser.error(f"no scenario in {what}")
+    if arguments.step or arguments.html:
+        if arguments.seeds != 1:
+            parser.error("--step and --html show one seed: --seed N")
+        title = f"Simulation {what}:{chosen[0].name}"
+        recording = options.recording(arguments, title, f"seed {arguments.seed}")
+        view = simulation.view_of(what)
+        simulation.record(chosen[0], arguments.seed, recording, view, arguments.from_ms)
+        if not recording.frames and not recording.failure:
+            parser.error(f"the run is over before --from_ms={arguments.from_ms:g}")
+        return options.present(arguments, [recording])
     return main_run(chosen, arguments.seed, arguments.seeds, verbose=arguments.verbose)
 
 

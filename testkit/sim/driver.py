@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from multiprocessing import get_all_start_methods, get_context
 from pathlib import Path
 from random import Random
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from testkit.sim.coverage import Coverage
 from testkit.sim.disk import DiskSettings
@@ -100,8 +100,23 @@ class SimFailure(AssertionError):
         return f"{head}\n{self.report}\n{head}\n{replay}"
 
 
+class Watcher(Protocol):
+    """Looks at a run, and changes nothing."""
+
+    def begin(self, world: World[Any]) -> None:
+        """Before the first node starts."""
+
+    def stepped(self) -> None:
+        """After each step of the clock, also one that broke an invariant."""
+
+
 def run(
-    scenario: Scenario[N], seed: int, *, verbose: bool = False, fingerprint: bool = False
+    scenario: Scenario[N],
+    seed: int,
+    *,
+    verbose: bool = False,
+    fingerprint: bool = False,
+    watcher: Watcher | None = None,
 ) -> Result:
     """One run; raises SimFailure. `fingerprint` sums up every event (slower)."""
     trace = Trace(verbose=verbose, fingerprint=fingerprint)
@@ -121,16 +136,18 @@ def run(
     )
     harness = scenario.harness(world)
     plan = FaultPlan(world, scenario.faults)
+    if watcher is not None:
+        watcher.begin(world)
     try:
         for name in scenario.nodes:
             world.start(name)
         harness.begin()
         plan.begin()
-        _advance(world, scenario.duration_ms, scenario.max_events)
+        _advance(world, scenario.duration_ms, scenario.max_events, watcher)
         plan.stop()
         world.network.configure(LinkSettings(slow=0.0))
         world.heal_everything()
-        _advance(world, scenario.duration_ms + scenario.settle_ms, scenario.max_events)
+        _advance(world, scenario.duration_ms + scenario.settle_ms, scenario.max_events, watcher)
         harness.finish()
     except Exception as error:
         where = traceback.format_exc(limit=-4) if not _plain(error) else ""
@@ -160,14 +177,25 @@ def _home(scenario: Scenario[Any]) -> str:
     return file.relative_to(root).as_posix() if file.is_relative_to(root) else file.as_posix()
 
 
-def _advance(world: World[Any], until_ms: float, max_events: int) -> None:
+def _advance(world: World[Any], until_ms: float, max_events: int, watcher: Watcher | None) -> None:
     until_us = round(until_ms * 1000)
-    step = world.clock.step
+    step = world.clock.step if watcher is None else _watched(world, watcher)
     while step(until_us):
         if world.events > max_events:
             raise AssertionError(
                 f"more than {max_events} events: a livelock, or a longer max_events"
             )
+
+
+def _watched(world: World[Any], watcher: Watcher) -> Callable[[int], bool]:
+    def step(until_us: int) -> bool:
+        try:
+            return world.clock.step(until_us)
+        finally:
+            watcher.stepped()
+
+    watcher.stepped()  # what was done to the world since its last step
+    return step
 
 
 def _plain(error: Exception) -> bool:

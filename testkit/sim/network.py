@@ -9,12 +9,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import Any
+from typing import Any, Literal
 
 from testkit.sim.clock import Clock
 
 Deliver = Callable[[str, str, Any], None]
 Predicate = Callable[[str, str, Any], bool]
+Fate = Literal["sent", "lost", "arrived"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +73,7 @@ class Network:
 
     `wire` (for example `lambda m: decode(encode(m))`) makes every message cross the real codec.
     `counters` says what happened: sent, delivered, dropped, duplicated, cut, reordered, targeted.
+    `tap` is told the fate of each message, with its link and its number on that link.
     """
 
     def __init__(
@@ -85,6 +87,7 @@ class Network:
     ) -> None:
         self.names = tuple(names)
         self.counters: Counter[str] = Counter()
+        self.tap: Callable[[Fate, str, str, int, Any], None] | None = None
         self._clock = clock
         self._rng = rng
         self._deliver = deliver
@@ -102,20 +105,27 @@ class Network:
         counters, rng, settings = self.counters, self._rng, link.settings
         counters["sent"] += 1
         if link.cut:
-            counters["cut"] += 1
+            self._lose("cut", source, target, link.sent, message)
             return
         if settings.drop and rng.random() < settings.drop:
-            counters["dropped"] += 1
+            self._lose("dropped", source, target, link.sent, message)
             return
         if self._rules and any(rule.takes(source, target, message) for rule in self._rules):
-            counters["targeted"] += 1
+            self._lose("targeted", source, target, link.sent, message)
             return
+        if self.tap is not None:
+            self.tap("sent", source, target, link.sent, message)
         if self._wire is not None:
             message = self._wire(message)
         self._schedule(source, target, link, message)
         if settings.duplicate and rng.random() < settings.duplicate:
             counters["duplicated"] += 1
             self._schedule(source, target, link, message)
+
+    def _lose(self, why: str, source: str, target: str, number: int, message: Any) -> None:
+        self.counters[why] += 1
+        if self.tap is not None:
+            self.tap("lost", source, target, number, message)
 
     def _schedule(self, source: str, target: str, link: _Link, message: Any) -> None:
         settings, rng = link.settings, self._rng
@@ -131,8 +141,10 @@ class Network:
     def _arrive(self, source: str, target: str, link: _Link, number: int, message: Any) -> None:
         # A cut also kills what is in flight: bytes inside a reset connection never arrive.
         if link.cut:
-            self.counters["cut"] += 1
+            self._lose("cut", source, target, number, message)
             return
+        if self.tap is not None:
+            self.tap("arrived", source, target, number, message)
         self.counters["delivered"] += 1
         if number < link.last_delivered:
             self.counters["reordered"] += 1

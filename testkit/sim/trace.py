@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 Event = tuple[int, str, tuple[Any, ...]]
@@ -19,7 +20,7 @@ def render(event: Event) -> str:
 class Trace:
     """A ring of events; `verbose` prints each at once, `fingerprint` sums up all of them."""
 
-    __slots__ = ("_ring", "_sum", "fingerprinting", "verbose")
+    __slots__ = ("_ring", "_sum", "fingerprinting", "tap", "verbose")
 
     def __init__(
         self, capacity: int = 120, *, verbose: bool = False, fingerprint: bool = False
@@ -28,10 +29,13 @@ class Trace:
         self._sum = 0
         self.verbose = verbose
         self.fingerprinting = fingerprint
+        self.tap: Callable[[Event], None] | None = None  # is told of every event
 
     def add(self, at_us: int, kind: str, *details: Any) -> None:
         event = (at_us, kind, details)
         self._ring.append(event)
+        if self.tap is not None:
+            self.tap(event)
         if self.verbose or self.fingerprinting:
             line = render(event)
             if self.verbose:

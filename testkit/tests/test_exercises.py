@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -49,3 +51,17 @@ def test_a_mistake_is_planted_without_its_name_found_mended_and_explained(
 def test_the_lecturers_sheet_has_every_exercise(capsys: pytest.CaptureFixture[str]) -> None:
     assert exercise.main(["sheet"]) == 0
     assert len(capsys.readouterr().out.splitlines()) == 32
+
+
+def test_a_mistyped_word_plants_nothing() -> None:
+    with pytest.raises(SystemExit, match="'soluton' is none of"):
+        exercise.main(["1", "soluton"])
+
+
+@pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
+@pytest.mark.parametrize("words", ["7", "7 check", "7 solution", "7 -- --solution"])
+def test_make_passes_the_words_on_and_runs_no_other_verb(words: str) -> None:
+    command = ["make", "-n", "exercise", *words.split()]
+    done = subprocess.run(command, cwd=teeth.ROOT, capture_output=True, text=True, check=True)
+    assert f"testkit.exercise {words.replace('-- ', '')}\n" in done.stdout
+    assert "ruff" not in done.stdout

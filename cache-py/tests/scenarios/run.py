@@ -2,12 +2,15 @@
 
 Prints `ID ok` or `ID FAILED at step N: why`, then `N passed, M failed`; exit code 0 only if all
 passed, 2 for a file that holds no scenarios. The format is in README.md beside this file.
+
+`--step` or `--html FILE` shows each message and what every node knows; `--only ID` picks one.
 """
 
 from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +24,7 @@ from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.records import Cas, Delete, Incr, Operation, Write
 from mesi_cache.core.step import Changed, Found, Missing, Unavailable
 
+HERE = Path(__file__).resolve().parent
 Scenario = dict[str, Any]
 
 
@@ -31,9 +35,9 @@ class BadFile(Exception):
 class Player:
     """One scenario under way. `AssertionError`: it did not come as it should."""
 
-    def __init__(self, scenario: Scenario) -> None:
+    def __init__(self, scenario: Scenario, net: type[LittleNet] = LittleNet) -> None:
         config = scenario.get("config", {})
-        self._net = LittleNet(*config.get("nodes", "abc"), capacity=config.get("capacity", 4))
+        self._net = net(*config.get("nodes", "abc"), capacity=config.get("capacity", 4))
         self._keys: dict[str, str] = {}
         for number, (name, home) in enumerate(scenario.get("keys", {"x": "a"}).items()):
             self._keys[name] = self._net.key_of(home, number)
@@ -47,6 +51,9 @@ class Player:
             check_machine(machine)
             assert machine.counts.ignored == 0, "a message that no table foresees"
         check_cluster([(machine, self._net.now_ms) for machine in self._net.machines.values()])
+
+    def _say(self, caption: str) -> None:
+        """A story's caption: nothing happens to the cluster."""
 
     # --- what clients do ----------------------------------------------------------------------
 
@@ -119,7 +126,7 @@ class Player:
     def _answered(self, call: str, expected: dict[str, Any]) -> None:
         answer = self._net.answers.get(self._calls[call])
         assert answer is not None, f"{call} has no answer yet"
-        told = _told(answer)
+        told = in_words(answer)
         wrong = {name: told.get(name) for name in expected if told.get(name) != expected[name]}
         assert not wrong, f"{call} was told {told}"
 
@@ -140,7 +147,7 @@ class Player:
         assert shown == list(values), f"{home} has logged {shown}"
 
 
-def _told(answer: Any) -> dict[str, Any]:
+def in_words(answer: Any) -> dict[str, Any]:
     """An answer in the words of the scenarios."""
     match answer:
         case Found(value=value, version=version, state=state, hit=hit):
@@ -175,9 +182,9 @@ def load(path: str) -> list[Scenario]:
     return scenarios
 
 
-def play(scenario: Scenario) -> str:
+def play(scenario: Scenario, player_of: Callable[[Scenario], Player] = Player) -> str:
     """What went wrong, and at which step; empty if nothing did."""
-    player = Player(scenario)
+    player = player_of(scenario)
     for number, step in enumerate(scenario["steps"], 1):
         try:
             player.step(*step)
@@ -187,7 +194,17 @@ def play(scenario: Scenario) -> str:
     return ""
 
 
+def show(argv: list[str]) -> int:
+    """`--step` and `--html FILE`; only they need the test kit."""
+    sys.path.append(str(HERE.parents[2]))
+    from testkit.show.scenarios import main as show_main
+
+    return show_main(HERE, argv)
+
+
 def main(argv: list[str]) -> int:
+    if any(word.startswith("-") for word in argv):
+        return show(argv)
     try:
         scenarios = [scenario for path in argv for scenario in load(path)]
     except BadFile as e:

@@ -4,6 +4,8 @@
 A PATH is a file or a folder of *.json; a file holds one scenario or an array of them. The format
 is described in FORMAT.md beside this file. Prints `ID ok` or `ID FAILED at step N: why` (steps are
 counted from 1; 0 is the set-up) and the totals; exits 0 only if every scenario passed.
+
+`--step` or `--html FILE` shows each message and what every node knows; `--only ID` picks one.
 """
 
 from __future__ import annotations
@@ -102,9 +104,11 @@ class SentMessage(msgspec.Struct, frozen=True, kw_only=True):
 class Player:
     """Plays one scenario's steps against a cluster."""
 
-    def __init__(self, scenario: Scenario) -> None:
+    def __init__(
+        self, scenario: Scenario, cluster: Callable[..., ScriptedCluster] = ScriptedCluster
+    ) -> None:
         init = {int(node): state for node, state in scenario.init.items()}
-        self.cluster = ScriptedCluster(scenario.config, init)
+        self.cluster = cluster(scenario.config, init)
         self.read_ids: dict[str, int] = {}
 
     # --------------------------------------------------------------------------------------- steps
@@ -275,16 +279,17 @@ STEPS: dict[str, tuple[Callable[..., None], tuple[type, ...]]] = {
     "remove": (Player.remove, (int, int)),
     "stabilize": (lambda player: player.cluster.stabilize(), ()),
     "send": (Player.send, (dict,)),
+    "say": (lambda player, caption: None, (str,)),
     "expect": (Player.expect, (dict,)),
 }
 
 
-def verdict(raw: Any) -> str | None:
+def verdict(raw: Any, player_of: Callable[[Scenario], Player] = Player) -> str | None:
     """None if the scenario passes, else `at step N: why`."""
     step = 0
     try:
         scenario = msgspec.convert(raw, Scenario)
-        player = Player(scenario)
+        player = player_of(scenario)
         for action in scenario.steps:
             step += 1
             player.play(action)
@@ -316,10 +321,20 @@ def scenarios(path: Path) -> list[tuple[str, Any]]:
     ]
 
 
+def show(argv: list[str]) -> int:
+    """`--step` and `--html FILE`; only they need the test kit."""
+    sys.path.append(str(HERE.parents[2]))
+    from testkit.show.scenarios import main as show_main
+
+    return show_main(HERE, argv)
+
+
 def main(paths: list[str]) -> int:
     if not paths or paths[0] in ("-h", "--help"):
         print(__doc__, file=sys.stderr)
         return 2
+    if any(word.startswith("-") for word in paths):
+        return show(paths)
     passed = failed = 0
     for path in files(paths):
         for name, raw in scenarios(path):

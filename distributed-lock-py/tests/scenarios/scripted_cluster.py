@@ -40,6 +40,7 @@ class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True):
     pre_vote: bool = True
     check_quorum: bool = True
     seed: int = 0
+    max_message_entries: int = 1024
 
 
 class InitialState(msgspec.Struct, frozen=True, kw_only=True):
@@ -116,6 +117,7 @@ class ScriptedCluster:
             reset_campaign_ms=None,
             eager_commit=True,  # `stabilize` is quiet only when everybody knows
             max_read_rounds=1_000,
+            max_message_entries=settings.max_message_entries,
             explain=True,
         )
         chance = random.Random(f"{settings.seed}/{node_id}/{node.clock}")

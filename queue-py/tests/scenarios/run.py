@@ -2,13 +2,15 @@
 
 The format is in README.md beside this file. Prints ``ID ok`` or ``ID FAILED at step N: why``, then
 ``N passed, M failed``; exits 0 only if all passed. The invariants run after every step.
+
+`--step` or `--html FILE` shows each message and what every node knows; `--only ID` picks one.
 """
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,15 +22,15 @@ for folder in (HERE, HERE.parents[1]):
 from scenario_steps import STEPS, ScenarioError, Steps  # noqa: E402 - the path comes first
 
 
-def play(scenario: dict[str, Any]) -> str | None:
+def play(scenario: dict[str, Any], cluster_of: Callable[[Any], Steps] = Steps) -> str | None:
     """None if it passed, else ``at step N: why`` (steps count from 1)."""
-    cluster = Steps(scenario.get("config", {}))
+    cluster = cluster_of(scenario.get("config", {}))
     for number, step in enumerate(scenario["steps"], 1):
         name, *arguments = step
         if name not in STEPS:
             return f"at step {number}: unknown step {name!r}"
         try:
-            getattr(cluster, name)(*arguments)
+            cluster.step(name, *arguments)
             cluster.check()
         except (ScenarioError, AssertionError) as error:
             return f"at step {number} {json.dumps(step)}: {error}"
@@ -43,7 +45,17 @@ def files(paths: Sequence[str]) -> list[Path]:
     return found
 
 
+def show(argv: Sequence[str]) -> int:
+    """`--step` and `--html FILE`; only they need the test kit."""
+    sys.path.append(str(HERE.parents[2]))
+    from testkit.show.scenarios import main as show_main
+
+    return show_main(HERE, argv)
+
+
 def main(argv: Sequence[str]) -> int:
+    if any(word.startswith("-") for word in argv):
+        return show(argv)
     passed = failed = 0
     for path in files(argv or [str(Path(__file__).parent)]):
         document = json.loads(path.read_text("utf-8"))

@@ -23,6 +23,13 @@ from message_queue.core.replication import (
 class Steps(Cluster):
     """A cluster to which things happen."""
 
+    def step(self, verb: str, *arguments: Any) -> None:
+        """One of STEPS."""
+        getattr(self, verb)(*arguments)
+
+    def say(self, caption: str) -> None:
+        """A story's caption: nothing happens to the cluster."""
+
     def hold_sync(self, i: int) -> None:
         """From now on node i syncs only when told."""
         self.nodes[i].holding = True
@@ -61,9 +68,8 @@ class Steps(Cluster):
         until = self.now_ms + ms
         while self.now_ms < until:
             self.now_ms += STEP_MS
-            for i, node in enumerate(self.nodes):
-                if node.core is not None:
-                    self.run(i, node.core.tick(self.now_ms))
+            for i in range(self.n):
+                self.tick(i)
             self.settle()
             self.check()
 
@@ -251,5 +257,5 @@ STEPS = {
     *("sync", "hold_sync", "release_sync", "deliver", "deliver_one", "deliver_last", "duplicate"),
     *("drop", "wait", "sleep", "tick", "settle", "cut", "heal", "isolate", "heal_all", "crash"),
     *("restart", "wipe", "corrupt", "produce", "ack", "stop", "damage", "expect"),
-    *("join", "leave", "forget_ring"),
+    *("join", "leave", "forget_ring", "say"),
 }

@@ -1,0 +1,83 @@
+"""The cache's nodes and messages as `--step` and `--html` show them (testkit/show)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from mesi_cache import words
+from mesi_cache.core.machine import Machine
+from mesi_cache.core.messages import Backup, Fetch, GetM, Grant, Hello, Renew, RenewAck
+from testkit.show import Box, Message, Row, fields
+
+LEGEND = (
+    "A line is Modified, Exclusive, Shared or Invalid. Each key has a home, whose directory lists"
+    " the copies; it does not tell E from M."
+)
+TONES = {"M": 7, "E": 3, "S": 1, "I": 0}
+WAITING = {"IS_D": "wants to read", "IS_D_I": "overtaken", "IM_D": "wants M", "SM_D": "wants M"}
+
+
+def _value(value: bytes | None) -> str:
+    return "nothing" if value is None else value.decode(errors="replace")
+
+
+def _line(machine: Machine, key: str, now_ms: float) -> tuple[Box, ...]:
+    line = machine.cache.table.get(key)
+    if line is None:
+        return (Box("I"),)
+    state = str(line.state)
+    letter = words.letter(state)
+    boxes = [Box(letter, TONES[letter])]
+    if letter != "I":
+        boxes.append(Box(_value(line.record.value)))
+        if not line.alive(now_ms):
+            boxes.append(Box("lease over", firm=False))
+    if state != letter:
+        boxes.append(Box(WAITING.get(state, "giving it back"), firm=False))
+    return tuple(boxes)
+
+
+def row(machine: Machine, keys: Mapping[str, str], now_ms: float) -> Row:
+    """keys: what each is called."""
+    directory = []
+    for key, called in keys.items():
+        if entry := machine.directory.entries.get(key):
+            holders = " ".join(sorted(entry.copies))
+            shared = all(copy.state == "S" for copy in entry.copies.values())
+            held = f"{'shared' if shared else 'owned'} by {holders}" if holders else "no copies"
+            parts = [f"{called} = {_value(entry.record.value)}", held]
+            if entry.waits:
+                parts.append(f"waits for {' '.join(entry.waits)}")
+            if entry.queue:
+                parts.append(f"next: {' '.join(entry.queue)}")
+            directory.append(", ".join(parts))
+    lines = {f"line {called}": _line(machine, key, now_ms) for key, called in keys.items()}
+    return {**lines, "directory": "; ".join(directory)}
+
+
+def knows(node: Any) -> Row:
+    machine = node.machine
+    keys = sorted({*machine.cache.table, *machine.directory.entries})
+    return row(machine, {key: key for key in keys}, node.now_ms)
+
+
+def described(source: str, target: str, sent: Any, keys: Mapping[str, str]) -> Message:
+    key = keys.get(sent.key, sent.key) if hasattr(sent, "key") else ""
+    match sent:
+        case Grant():
+            detail = f"{key} = {_value(sent.value)} in state {sent.state}"
+        case Backup():
+            detail = f"{key} = {_value(sent.value)}"
+        case GetM():
+            detail = f"{key}, to {type(sent.operation).__name__.lower()}"
+        case Fetch():
+            detail = f"{key}, keep {'a shared copy' if sent.keep else 'no copy'}"
+        case _:
+            detail = key or fields(sent, "request")
+    routine = isinstance(sent, Hello | Renew) or (isinstance(sent, RenewAck) and not sent.pending)
+    return Message(source, target, type(sent).__name__, detail, routine)
+
+
+def message(source: str, target: str, sent: tuple[int, Any]) -> Message:
+    return described(source, target, sent[1], {})

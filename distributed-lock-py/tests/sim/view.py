@@ -1,0 +1,60 @@
+"""Raft's nodes and messages as `--step` and `--html` show them (testkit/show)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from lock_manager.core.raft import AppendEntries, AppendReply, RaftCore, RequestVote, VoteReply
+from testkit.show import Box, Message, Row, fields
+
+LEGEND = (
+    "A log shows the term of each entry, as in the paper; an entry is settled once its node knows"
+    " it to be committed. A pair is (term, index)."
+)
+ENTRIES_SHOWN = 12
+TONES = {"leader": 3, "candidate": 2, "pre_candidate": 6}
+
+
+def row(core: RaftCore, prefix: str) -> Row:
+    """Nodes are called `prefix` and their number."""
+    hidden = max(core.snapshot_index, core.last_index - ENTRIES_SHOWN)
+    before = "snapshot" if hidden == core.snapshot_index else "entries"
+    log = [Box(f"{before} 1-{hidden}", 0, hidden <= core.commit_index)] if hidden else []
+    for index in range(hidden + 1, core.last_index + 1):
+        term = core.entry_term(index) or 0
+        log.append(Box(str(term), term, index <= core.commit_index))
+    role = str(core.role)
+    return {
+        "state": (Box(role.replace("_", "-"), TONES.get(role, 0)),),
+        "term": str(core.term),
+        "vote": "-" if core.voted_for is None else f"{prefix}{core.voted_for}",
+        "log": tuple(log),
+        "commit": str(core.commit_index),
+    }
+
+
+def knows(node: Any) -> Row:
+    return row(node.core, "n")
+
+
+def message(source: str, target: str, sent: Any) -> Message:
+    sent = getattr(sent, "message", sent)  # wipe_harness.py wraps it
+    kind = type(sent).__name__
+    match sent:
+        case RequestVote():
+            kind = "PreVote" if sent.pre_vote else kind
+            detail = f"my log ends at ({sent.last_term}, {sent.last_index})"
+        case VoteReply():
+            kind = "PreVoteReply" if sent.pre_vote else kind
+            detail = "granted" if sent.granted else "refused"
+        case AppendEntries():
+            entries = " ".join(f"({each.term}, {each.index})" for each in sent.entries[:3])
+            if len(sent.entries) > 3:
+                entries += f" and {len(sent.entries) - 3} more"
+            after = f"({sent.prev_term}, {sent.prev_index})"
+            detail = f"{entries or 'nothing'} after {after}, commit {sent.commit}"
+        case AppendReply():
+            detail = f"matches up to {sent.match_index}" if sent.success else "refused"
+        case _:
+            detail = fields(sent, "sender", "to", "term", "data", "configuration", "stamp_ms")
+    return Message(source, target, kind, f"term {sent.term}: {detail}".removesuffix(": "))

@@ -1,0 +1,64 @@
+"""The queue's nodes and messages as `--step` and `--html` show them (testkit/show)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from message_queue.core.messages import (
+    RING_PARTITION,
+    Append,
+    Frame,
+    Heartbeat,
+    HeartbeatReply,
+    PeerMessage,
+)
+from message_queue.core.replication import Replicator
+from testkit.show import Box, Message, Row, fields
+
+LEGEND = (
+    "A partition's leader (its owner) serves only while a majority renews its lease. An epoch is"
+    " one term of one leader. Heartbeats are left out unless --heartbeats is given."
+)
+
+
+def role(core: Replicator, partition: int, now_ms: int) -> Box:
+    replica = core.replicas.get(partition)
+    if replica is None:
+        return Box("no replica")
+    if core.may_serve(partition, now_ms):
+        return Box("leader", 3)
+    if replica.leadership is not None:
+        return Box("leader, not serving", 6, firm=False)
+    if replica.election is not None:
+        return Box("candidate", 2)
+    return Box("follower" if replica.state.status.name == "VOTER" else "not a voter")
+
+
+def knows(node: Any) -> Row:
+    core = node.core
+    if core is None:
+        return {"state": "starting"}
+    return {
+        "ring" if partition == RING_PARTITION else f"partition {partition}": (
+            role(core, partition, node.host.now_ms()),
+            Box(f"epoch {replica.state.current_epoch}, holds {len(replica.state.held)}"),
+        )
+        for partition, replica in sorted(core.replicas.items())
+    }
+
+
+def _detail(sent: PeerMessage) -> str:
+    detail = fields(sent, "summary", "entries", "copies", "leases", "nonce", "beat", "status")
+    if isinstance(sent, Append):
+        detail += "".join(f", {type(each).__name__} {each.seq}" for each in sent.entries[:4])
+    if getattr(sent, "granted", None) is False:
+        detail += " refused"
+    return detail
+
+
+def message(source: str, target: str, sent: Frame) -> Message:
+    news = [each for each in sent.messages if not isinstance(each, Heartbeat | HeartbeatReply)]
+    told = news or sent.messages
+    kinds = "+".join(dict.fromkeys(type(each).__name__ for each in told))
+    detail = "; ".join(map(_detail, news))
+    return Message(source, target, kinds, detail, routine=not news)

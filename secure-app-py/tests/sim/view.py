@@ -1,0 +1,34 @@
+"""The pair's nodes and messages as `--step` and `--html` show them (testkit/show)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from testkit.show import Box, Message, Row, fields
+
+LEGEND = (
+    "Records are numbered: the last one appended, the last on disk, the last that readers see."
+    " In step: the primary acknowledges nothing that the replica lacks."
+)
+
+
+def knows(node: Any) -> Row:
+    state = node.state
+    durable = state.durable
+    in_step = durable.in_step if state.is_primary else durable.told_in_step
+    return {
+        "state": (Box(durable.role.name.lower(), 3 if state.is_primary else 0),),
+        "epoch": str(durable.epoch),
+        "appended": str(state.last.seq),
+        "on disk": str(state.durable_seq),
+        "visible": str(state.shown_seq),
+        "in step": "yes" if in_step else "no",
+    }
+
+
+def message(source: str, target: str, sent: Any) -> Message:
+    sent = getattr(sent, "message", sent)  # a part of a stream
+    detail = fields(sent, "connection", "records", "rows", "cluster_id")
+    if records := getattr(sent, "records", ()):
+        detail = f"{records[0].seq} to {records[-1].seq} {detail}"
+    return Message(source, target, type(sent).__name__, detail)

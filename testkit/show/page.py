@@ -1,0 +1,26 @@
+"""Recordings as one page that needs no server and no network."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from string import Template
+
+import msgspec
+
+from testkit.show.recording import Recording
+
+_SHOWN = ("title", "source", "legend", "failure", "verdict", "columns", "frames", "arrows")
+
+
+def _part(name: str) -> str:
+    return Path(__file__).with_name(name).read_text(encoding="utf-8")
+
+
+def render(recordings: Sequence[Recording]) -> str:
+    """The page; with several recordings it has a menu."""
+    runs = [{name: getattr(each, name) for name in _SHOWN} for each in recordings]
+    data = msgspec.json.encode(runs).decode().replace("<", "\\u003c")  # no text ends the <script>
+    return Template(_part("page.html")).substitute(
+        style=_part("page.css"), script=_part("page.js"), data=data
+    )

@@ -1,0 +1,68 @@
+"""Scenario files for people: what a service's `run.py` does with `--step` or `--html FILE`.
+
+The `show.py` beside that runner has `record(scenario, recording)`, which plays one scenario and
+returns why it failed, if it did.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from testkit.show import options
+from testkit.show.recording import Recording
+from testkit.sim.loading import load
+
+Scenario = dict[str, Any]
+
+
+def read(path: Path) -> list[Scenario]:
+    """Those of one file; ValueError says what is wrong with it."""
+    try:
+        document = json.loads(path.read_text(encoding="utf-8-sig"))
+    except (OSError, ValueError, RecursionError) as error:
+        raise ValueError(f"{path}: {error}") from error
+    found = document if isinstance(document, list) else [document]
+    if not all(isinstance(one, dict) and {"id", "steps"} <= one.keys() for one in found):
+        raise ValueError(f"{path}: a scenario needs id and steps")
+    return found
+
+
+def record(folder: Path, scenario: Scenario, given: argparse.Namespace) -> Recording:
+    """Play it with the runner in `folder`."""
+    title, source = scenario.get("title", scenario["id"]), scenario.get("source", "")
+    recording = options.recording(given, str(title), str(source))
+    play = load(str(folder / "show.py")).record
+    try:
+        recording.failure = play(scenario, recording) or ""
+    except (LookupError, TypeError, ValueError, AttributeError) as error:  # a step of a wrong shape
+        recording.failure = f"after the last step shown: {type(error).__name__}: {error}"
+    return recording
+
+
+def main(folder: Path, argv: Sequence[str]) -> int:
+    """The command line of the runner in `folder`."""
+    parser = argparse.ArgumentParser(
+        prog="run.py", description="Play scenario files; with no option, print a verdict for each."
+    )
+    parser.add_argument("paths", nargs="+", type=Path, metavar="PATH", help="a file, or a folder")
+    parser.add_argument("--only", metavar="ID", help="show this scenario alone")
+    options.add(parser)
+    given = parser.parse_intermixed_args(argv)
+    files = [
+        file
+        for path in given.paths
+        for file in (sorted(path.rglob("*.json")) if path.is_dir() else [path])
+    ]
+    try:
+        found = [scenario for file in files for scenario in read(file)]
+    except ValueError as error:
+        parser.error(str(error))
+    chosen = [scenario for scenario in found if given.only in (None, scenario["id"])]
+    if not chosen:
+        there = ", ".join(str(scenario["id"]) for scenario in found) or "none"
+        parser.error(f"no such scenario; there are: {there}")
+    return options.present(given, [record(folder, scenario, given) for scenario in chosen])

@@ -1,0 +1,123 @@
+"""Records a simulated run. Looking changes nothing: the seed gives the same events as without."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from pathlib import Path
+from typing import Any, Protocol
+
+from testkit.show.recording import Message, Recording, Row, fields
+from testkit.sim.driver import Scenario, SimFailure, run
+from testkit.sim.loading import load
+from testkit.sim.network import Fate
+from testkit.sim.trace import Event
+from testkit.sim.world import World
+
+
+class View(Protocol):
+    """What the `view.py` beside a harness has."""
+
+    LEGEND: str
+
+    def knows(self, node: Any) -> Row:
+        """A running node's row."""
+
+    def message(self, source: str, target: str, sent: Any) -> Message:
+        """What a node gave to `host.send`."""
+
+
+class PlainView:
+    """For a harness without a view.py: messages and faults only."""
+
+    LEGEND = ""
+
+    def knows(self, node: Any) -> Row:
+        return {}
+
+    def message(self, source: str, target: str, sent: Any) -> Message:
+        return Message(source, target, type(sent).__name__, fields(sent) or repr(sent))
+
+
+def view_of(what: str) -> View:
+    """That of the simulation which `loading.load` finds by this name."""
+    file = Path(load(what).__file__ or what).with_name("view.py")
+    return load(str(file)) if file.is_file() else PlainView()
+
+
+class _Recorder:
+    def __init__(self, recording: Recording, view: View, from_ms: float) -> None:
+        self._recording = recording
+        self._view = view
+        self._from_ms = from_ms
+        self._events: list[str] = []
+        self._fault = False
+        self._world: World[Any]
+
+    @property
+    def _looking(self) -> bool:
+        return self._world.clock.now_ms >= self._from_ms and not self._recording.cut_short
+
+    def begin(self, world: World[Any]) -> None:
+        self._world = world
+        world.network.tap = self._carried
+        world.trace.tap = self._traced
+
+    def _carried(self, fate: Fate, source: str, target: str, number: int, sent: Any) -> None:
+        if not self._looking:
+            return
+        key: Hashable = (source, target, number)
+        message = self._view.message(source, target, sent)
+        if fate == "sent":
+            self._recording.sent(key, message)
+        elif fate == "lost" or not self._world.is_up(target):
+            self._recording.lost(key, message)
+        else:
+            self._recording.arrived(key, message)
+            unread = f" (unread: {target} is paused)" if self._world.is_paused(target) else ""
+            self._events.append(f"{message}{unread}")
+
+    def _traced(self, event: Event) -> None:
+        _, kind, details = event
+        if not self._looking or kind == "send" or (kind == "deliver" and len(details) > 1):
+            return  # the network has told of these
+        text = " ".join(map(str, details))
+        if kind == "log":
+            self._recording.note(text)
+        elif kind.isupper():
+            self._fault = True
+            self._events.append(f"{kind} {text}".rstrip())
+        else:
+            self._events.append(f"{text}: {kind}")
+
+    def stepped(self) -> None:
+        if self._looking:
+            rows = {name: self._row(name) for name in self._world.names}
+            event = "; ".join(self._events) or "time passes"
+            clock = f"{self._world.clock.now_ms:.1f} ms"
+            self._recording.frame(event, rows, clock, minor=not self._fault)
+            self._events, self._fault = [], False
+
+    def _row(self, name: str) -> Row:
+        world = self._world
+        node = world.node(name)
+        if node is None:
+            return {"state": "down"}
+        row = {"state": "up", **self._view.knows(node)}
+        if world.is_paused(name):
+            row["state"] = "paused"
+        if cut := [other for other in world.names if world.network.is_cut(name, other)]:
+            row["cannot reach"] = " ".join(cut)
+        return row
+
+
+def record(
+    scenario: Scenario[Any], seed: int, recording: Recording, view: View, from_ms: float = 0
+) -> int | None:
+    """Fill `recording` from that time of the run on; the run's fingerprint, None if it failed."""
+    recording.legend = view.LEGEND
+    try:
+        watcher = _Recorder(recording, view, from_ms)
+        return run(scenario, seed, fingerprint=True, watcher=watcher).fingerprint
+    except SimFailure as failure:
+        recording.failure = failure.reason
+        return None

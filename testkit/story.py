@@ -1,0 +1,43 @@
+"""Named stories, step by step: `python -m testkit.story [NAME] [--html FILE]`, or `make story`.
+
+Without a name it lists them; `all` is every one. They are the scenarios with captions in each
+service's tests/scenarios/stories.json, played by the real cores.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from testkit.show import options, scenarios
+from testkit.sim.loading import ROOT, SERVICES
+
+
+def stories() -> dict[str, tuple[Path, scenarios.Scenario]]:
+    """By name: the folder of its runner, and the scenario."""
+    files = [ROOT / each / "tests" / "scenarios" / "stories.json" for each in SERVICES.values()]
+    return {
+        scenario["id"]: (file.parent, scenario)
+        for file in files
+        if file.is_file()
+        for scenario in scenarios.read(file)
+    }
+
+
+def main(argv: list[str] | None = None) -> int:
+    known = stories()
+    parser = argparse.ArgumentParser(prog="python -m testkit.story", description=__doc__)
+    parser.add_argument("name", nargs="?", choices=[*known, "all"], metavar="NAME")
+    options.add(parser)
+    given = parser.parse_args(argv)
+    if not (given.name or given.html):
+        for name, (_, scenario) in known.items():
+            print(f"{name:<22} {scenario['title']}")
+        return 0
+    chosen = [known[given.name]] if given.name in known else known.values()
+    return options.present(given, [scenarios.record(*story, given) for story in chosen])
+
+
+if __name__ == "__main__":
+    sys.exit(main())

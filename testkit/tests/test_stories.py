@@ -1,0 +1,108 @@
+"""Runs for people: the stories hold, looking changes no run, Enter and the slider step."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import json
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from testkit import story
+from testkit.browser import Visitor
+from testkit.show import Recording, page, scenarios, simulation
+from testkit.sim import __main__ as sim_command
+from testkit.sim import loading
+from testkit.sim.driver import run
+
+pytest_plugins = ("testkit.browser",)
+Output = pytest.CaptureFixture[str]
+STORIES = story.stories()
+
+
+def recorded(name: str) -> Recording:
+    return scenarios.record(*STORIES[name], argparse.Namespace(heartbeats=False, frames=200))
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_every_story_holds_and_is_in_the_manual(name: str) -> None:
+    recording = recorded(name)
+    assert recording.verdict == "Every invariant and expectation held."
+    assert all(frame.caption for frame in recording.frames)
+    assert recording.arrows
+    for arrow in recording.arrows:
+        if arrow.ended is not None and not arrow.lost:
+            assert arrow.sent < arrow.ended
+            assert recording.frames[arrow.ended].event == str(arrow.message)
+    assert f"`{name}`" in (loading.ROOT / "docs/classroom.md").read_text(encoding="utf-8")
+
+
+def test_each_step_waits_for_enter(monkeypatch: pytest.MonkeyPatch, capsys: Output) -> None:
+    monkeypatch.setattr(sys, "stdin", io.StringIO("\nb\nn\nq\n"))
+    assert story.main(["split-vote"]) == 0
+    lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
+    assert [line[1] for line in lines if line.startswith("[")] == list("121234")
+    assert "state term vote log commit" in lines
+    assert "* node1 candidate 1 node1 0" in lines
+    assert "sent: node1 -> node2 RequestVote term 1: my log ends at (0, 0)" in lines
+
+
+@pytest.mark.parametrize("name", ["election", "quorum-write", "mesi"])
+def test_a_runner_shows_a_scenario_up_to_its_failure(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Output
+) -> None:
+    folder, scenario = STORIES[name]
+    file, html = tmp_path / "wrong.json", tmp_path / "wrong.html"
+    file.write_text(json.dumps([scenario | {"steps": [*scenario["steps"], ["dance"]]}]))
+    monkeypatch.setattr(sys, "stdin", io.StringIO())
+    main = loading.load(str(folder / "run.py")).main
+    assert main([str(file), "--step", "--html", str(html)]) == 1
+    for shown in (capsys.readouterr().out, html.read_text(encoding="utf-8")):
+        assert scenario["steps"][-1][1][:30] in shown
+        assert "FAILED" in shown
+    assert main([str(file), "--html", str(tmp_path)]) == 2
+    with pytest.raises(SystemExit):
+        main([str(file), "--only", "another"])
+    assert f"there are: {name}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("service", loading.SERVICES)
+def test_looking_at_a_simulation_does_not_change_it(service: str) -> None:
+    scenario = next(iter(loading.scenarios(service).values()))
+    recording = Recording(service, max_frames=150)
+    watched = simulation.record(scenario, 1, recording, simulation.view_of(service))
+    assert recording.failure == ""
+    assert watched == run(scenario, 1, fingerprint=True).fingerprint
+    assert len(recording.frames) == 150
+    assert "goes on beyond" in recording.verdict
+    assert len(recording.columns) > 2
+
+
+def test_the_simulator_steps_from_a_given_time(
+    monkeypatch: pytest.MonkeyPatch, capsys: Output
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["sim", "secure", "--step", "--from_ms=1000", "--frames=2"])
+    monkeypatch.setattr(sys, "stdin", io.StringIO())
+    assert sim_command.main() == 0
+    assert float(capsys.readouterr().out.partition("[1/2, ")[2].split()[0]) >= 1000
+
+
+@pytest.mark.cluster
+@pytest.mark.asyncio(loop_scope="session")
+async def test_the_page_steps_by_slider_and_keys_and_text_stays_text(visitor: Visitor) -> None:
+    title = "</script><b>$data</b>"
+    figure = recorded("figure-8")
+    tab = await visitor.open("about:blank")
+    await tab.set_content(page.render([replace(recorded("mesi"), title=title), figure]))
+    assert await tab.inner_text("h1") == title
+    await tab.get_by_label("Story").select_option(index=1)
+    await tab.keyboard.press("ArrowRight")
+    assert await tab.locator(".arrow.now text").text_content() == "AppendEntries"
+    node2 = tab.locator("tr:nth-child(3) .box")
+    assert await node2.all_inner_texts() == ["follower", "1", "2"]
+    await tab.get_by_role("slider").fill(str(len(figure.frames) - 1))
+    assert await node2.all_inner_texts() == ["follower", "1", "3", "5"]
+    assert await tab.inner_text("#verdict") == figure.verdict
