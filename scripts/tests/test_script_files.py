@@ -1,5 +1,6 @@
 """The script files themselves: shellcheck, a real PowerShell grammar, twins."""
 
+import re
 import shutil
 import subprocess
 import sys
@@ -65,6 +66,8 @@ def test_both_twins_know_the_same_usage_line(path: Path) -> None:
     def usage(file: Path) -> list[str]:
         lines = file.read_text(encoding="utf-8").splitlines()
         usages = [line.removeprefix("# ") for line in lines if "usage: " in line[:9]]
+        # PowerShell spells a switch -Stay where bash has --stay.
+        usages = [re.sub(r"\[-([A-Z])", lambda m: f"[--{m[1].lower()}", line) for line in usages]
         return [line.replace(file.suffix, "") for line in usages]
 
     assert usage(path) == usage(path.with_suffix(".sh"))
