@@ -411,8 +411,9 @@ class Node:
                 self._give_up_leadership()
             case ConfigurationChanged(_, configuration):
                 self._follow_configuration(configuration)
-            case ConfigurationCommitted(_, _, included):
+            case ConfigurationCommitted(index, _, included):
                 if not included:
+                    self.operators.removed_itself(index)
                     self.halt("this node was removed from the cluster", code=0)
             case _:
                 pass

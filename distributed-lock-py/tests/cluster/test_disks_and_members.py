@@ -66,6 +66,11 @@ async def test_a_node_that_lost_its_disk_counts_for_nothing_until_it_was_added_a
         leader = await cluster.leader((leader, wiped))
         kept = (await cluster.ask(leader, "/locks/kept")).json
         assert [holder["fencing_token"] for holder in kept["holders"]] == [token]
+        for index in (other, leader):  # a leader that removes itself answers before it stops
+            gone = await cluster.ask(
+                leader, members, {"action": "remove", "id": f"node{index + 1}"}
+            )
+            assert gone.status == 200, gone
 
 
 async def test_a_damaged_store_stops_its_node_in_one_line_and_nobody_else(tmp_path: Path) -> None:

@@ -142,6 +142,12 @@ class Operators:
             else:
                 change[1].set_exception(self.elsewhere())
 
+    def removed_itself(self, index: int) -> None:
+        """That entry is committed; a leader steps down before it is `applied`."""
+        change = self._changes.pop(index, None)
+        if change is not None and not change[1].done():
+            change[1].set_result(None)
+
     def leadership_lost(self) -> None:
         error = ApiError(503, "Leadership lost", headers={"Retry-After": "1"}, definite=False)
         for _, waiting in self._changes.values():
