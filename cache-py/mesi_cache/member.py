@@ -102,6 +102,8 @@ class Member:
         lines about each line's state. `routes`: what else it answers to members. `replaced`: who is
         away on this machine is back soon, so calls wait for that."""
         config, memory = opened.config, opened.memory
+        if len(memory.roster.members.names) > 1:
+            await memory.outlive_epoch()
         counted, hub = Metrics(), EventHub()
         tls = Tls(config.tls) if config.tls else None
         node = Node(config, memory, counted, hub, halted, transitions_at=transitions_at)

@@ -161,8 +161,11 @@ class Handlers:
         self, call: Call, kind: Literal["join", "leave"], addr: str, *, lost: bool
     ) -> None:
         self._check_secret(call)
-        url = f"{self._scheme}://{addr}" if ":" in addr and "://" not in addr else addr
-        status, body = await self._service.change_members(kind, url.rstrip("/"), lost=lost)
+        urls = ",".join(
+            f"{self._scheme}://{one}" if ":" in one and "://" not in one else one
+            for one in (part.strip().rstrip("/") for part in addr.split(","))
+        )
+        status, body = await self._service.change_members(kind, urls, lost=lost)
         call.answer(_encode(body), status)
 
     def _check_secret(self, call: Call) -> None:

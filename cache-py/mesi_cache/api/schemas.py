@@ -88,7 +88,8 @@ class Join(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Leave(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /admin/leave: `addr` of a member, or its id. `lost`: it is gone, with its data."""
+    """POST /admin/leave: `addr` of a member, or its id; of several, with commas between them.
+    `lost`: they are gone, with their data."""
 
     addr: Address
     lost: bool = False

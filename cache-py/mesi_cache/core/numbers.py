@@ -6,6 +6,7 @@ one home at a time, and who hears of a new one begins a new request.
 
 An epoch is at least the tenths of a second since 2020, and the counter has room for 500 million
 transactions in each of them: so a member whose disk was emptied begins above all that it ever was.
+If its clock is behind it does not, and its peers refuse it (transport/peers.py).
 """
 
 EPOCH_SHIFT = 29

@@ -24,7 +24,7 @@ from mesi_cache.core.messages import ListIs, One, Page, TakeOne, TakePage
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.step import Step
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.roster import Kept
+from mesi_cache.storage.roster import Kept, is_founder
 from mesi_cache.storage.store import StoreUnavailable
 from mesi_cache.transport.peers import Hello, Peers
 from mesi_cache.transport.wire import AskChange, TellChange, Wire
@@ -53,6 +53,8 @@ class Driver(Protocol):
     def load_here(self, keys: Sequence[str]) -> None:
         """Ask our own main memory."""
 
+    def on_conflict(self, reason: str) -> None: ...
+
     def halt(self) -> None: ...
 
 
@@ -76,8 +78,9 @@ class MembershipChanges:
         self._next_ask = 1
         self._let_in_by = ""  # the cluster of who has told us of a list with us in it
         self._loss: asyncio.Task[None] | None = None  # notes that an earlier disk was lost
-        # In the first life on this disk nothing is decided before the others were looked for.
-        self.looking = memory.roster.new and bool(config.peers)
+        # On a disk that knows nobody, nothing is decided before the others were looked for.
+        self.looking = not memory.roster.kept.met and bool(config.peers)
+        self._grants_from_ms = machine.directory.grants_from_ms
         if self.looking:
             machine.directory.hold()
 
@@ -105,7 +108,8 @@ class MembershipChanges:
         peers, kept = self._link(), self._memory.roster.kept
         others = sorted({*members.names, *members.everybody, *also} - {self._me})
         peers.me.cluster = self._cluster
-        places = {name: kept.places.get(name, name) for name in others}
+        known = kept.places | peers.places  # who leaves is on the list no longer
+        places = {name: known.get(name, name) for name in others}
         peers.connect(places, self._config.dial, self._config.peers)
 
     def refusal(self) -> str | None:
@@ -120,13 +124,25 @@ class MembershipChanges:
     def on_up(self, hello: Hello) -> None:
         """A link is up: who has the newer list tells the other."""
         self._link().send(hello.name, ListIs(self._machine.membership.members))
-        kept = self._memory.roster.kept
-        if hello.name not in kept.met:
-            first = {hello.name: hello.incarnation}
-            self._link().met |= first
-            self._remember(lambda kept: replace(kept, met={**first, **kept.met}))
-        if hello.known and self.looking and self._loss is None:
-            self._loss = self._spawn(self._begin_after_a_loss(hello))
+        if hello.known and self.may_know_more(hello.name):
+            self._loss = self._loss or self._spawn(self._begin_after_a_loss(hello))
+            self._spawn(self._meet_after(self._loss, hello))
+        elif hello.name not in self._link().met:
+            self._meet(hello)
+
+    def may_know_more(self, name: str) -> bool:
+        """Whether that member may remember a life of ours that this disk does not. Only founders
+        come back under their name without their disk."""
+        return name not in self._link().met and is_founder(self._me)
+
+    async def _meet_after(self, loss: asyncio.Task[None], hello: Hello) -> None:
+        await loss  # durable first: a member that was met is not asked again
+        self._meet(hello)
+
+    def _meet(self, hello: Hello) -> None:
+        first = {hello.name: hello.incarnation}
+        self._link().met |= first
+        self._remember(lambda kept: replace(kept, met={**first, **kept.met}))
 
     def _remember(self, change: Callable[[Kept], Kept]) -> None:
         self._spawn(self._try_to_remember(change))
@@ -148,7 +164,9 @@ class MembershipChanges:
             await self._loss
         self.looking = False
         step = self._driver.step()
-        self._machine.directory.release(step)
+        # Copies that the lost disk's life has granted may be alive at a member that is cut off.
+        wait_ms = self._config.lease_ms if self._loss is not None else 0
+        self._machine.directory.release(step, max(self._grants_from_ms, step.now_ms + wait_ms))
         self._driver.carry_out(step)
 
     async def _begin_after_a_loss(self, hello: Hello) -> None:
@@ -204,10 +222,16 @@ class MembershipChanges:
         if not members.before:
             self._spawn(self._clean_up(members))
 
-    def on_list(self, hello: Hello) -> None:
+    def on_list(self, hello: Hello, members: Members) -> None:
         """Somebody tells of his list: who wants to join takes over the cluster with it."""
         if not self._cluster:
             self._let_in_by = hello.cluster
+        ours = self._machine.membership.members
+        if members.version == ours.version and members.before != ours.before:
+            self._driver.on_conflict(
+                "Several nodes were written to before --peers was corrected: stop all, and empty "
+                "all data directories but one"
+            )
 
     def _tell(self, old: Members, members: Members) -> None:
         names = self._machine.names
@@ -293,8 +317,7 @@ class MembershipChanges:
     async def ask(self, kind: Literal["join", "leave"], url: str, *, lost: bool) -> Answer:
         """An operator's wish; the member that decides answers it."""
         members = self._machine.membership.members
-        name = self._named(url)
-        decider = members.decider(name or "" if lost else "")
+        decider = members.decider(*(self._all_named(url) if lost else ()))
         if decider == self._me:
             return await self._decide(kind, url, lost=lost)
         number, self._next_ask = self._next_ask, self._next_ask + 1
@@ -332,6 +355,11 @@ class MembershipChanges:
             await asyncio.sleep(LOOK_S)
         self._link().send(name, message)
 
+    def _all_named(self, urls: str) -> list[str]:
+        """The members of a list with commas; none unless all are."""
+        names = {self._named(url) or "" for url in urls.split(",")}
+        return [] if "" in names else sorted(names)
+
     def _named(self, url: str) -> str | None:
         """The member at `url`, or of that id."""
         places = {**self._memory.roster.kept.places, self._me: self._config.url}
@@ -342,38 +370,39 @@ class MembershipChanges:
 
     async def _decide(self, kind: Literal["join", "leave"], url: str, *, lost: bool) -> Answer:
         membership = self._machine.membership
-        name = self._named(url)
+        names = self._all_named(url)
         addr = {"addr": url}
-        if name is None and kind == "leave":
+        if not names and kind == "leave":
             return 404, {"error": "No such member", **addr}
         if kind == "join":
             try:
                 there = await self._who_is(url)
             except (OSError, TimeoutError, aiohttp.ClientError, msgspec.MsgspecError) as e:
                 return BUSY, {"error": "Nobody there wants to join", "detail": str(e), **addr}
-            if there == name or there == self._me:
+            if there in (*names, self._me):
                 return SAME, {"status": "joined", **addr, "version": membership.members.version}
-            if name is not None:
+            if names:
                 detail = "Let that one leave first (with lost=true, if its data is gone)"
                 return BUSY, {"error": "A member has that address", "detail": detail, **addr}
-            name = there
+            names = [there]
         absent = [
             each
             for each in membership.members.everybody
-            if each not in (self._me, name if lost else "") and each not in self._link().connected
+            if each not in (self._me, *(names if lost else ()))
+            and each not in self._link().connected
         ]
         if absent and self._adopting is None and not membership.members.before:
             return BUSY, {
                 "error": "A member is absent", "detail": "It has to hand over or take over keys. "
-                "Start it, or let it leave with lost=true", "absent": absent,
+                "Start it, or let it leave with lost=true (several at once: a,b)", "absent": absent,
             }  # fmt: skip
         step = self._driver.step()
-        if self._adopting is not None or name is None:
+        if self._adopting is not None:
             verdict = "busy"
         elif kind == "join":
-            verdict = membership.join(step, name, url)
+            verdict = membership.join(step, names[0], url)
         else:
-            verdict = membership.leave(step, name, lost=lost)
+            verdict = membership.leave(step, *names, lost=lost)
         version = step.adopt.version if step.adopt else membership.members.version
         self._driver.carry_out(step)
         if verdict == "begun" and self._adoption is not None:

@@ -21,7 +21,7 @@ from mesi_cache.config import Config
 from mesi_cache.core.cache.table import LETTER
 from mesi_cache.core.directory.retries import FULL, REUSED
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.messages import Backup, GetM, ListIs, Message, NoData
+from mesi_cache.core.messages import Backup, GetM, GetS, ListIs, Message, NoData, Recalled
 from mesi_cache.core.messages import Hello as CoreHello
 from mesi_cache.core.records import Claim, Once, Operation
 from mesi_cache.core.settings import Settings
@@ -65,7 +65,7 @@ CALL_IN_CLASS_MS = 12_000  # longer than any lease
 
 
 class Node:
-    """One member: `api.keys.Service` for the handlers, callbacks for the links and the store."""
+    """One member: `api.service.Service` for the handlers, callbacks for the links and the store."""
 
     def __init__(
         self,
@@ -114,8 +114,7 @@ class Node:
         self._timer_at_ms = float("inf")
         self._ids = self.machine.names
         self._ids[self._me] = config.node_id
-        self.differ: dict[str, float] = {}  # member -> when its other member list was last seen
-        self._taken_by = ""
+        self.differ: dict[str, float] = {}  # why it must not serve -> when that was last seen
         self._watchers: dict[str, list[asyncio.Future[None]]] = {}
         self._stopping = False
         self._narrator = Narrator(events.publish, transitions_at, self._name)
@@ -339,21 +338,15 @@ class Node:
         if not self.differ:
             return None
         seen = now_ms() - MEMBERS_DIFFER_S * 1000
-        for url in [url for url, at in self.differ.items() if at <= seen]:
-            del self.differ[url]
-        if not self.differ:
-            return None
-        if self._taken_by in self.differ:
-            return (
-                f"{self._config.node_id} is at {self._taken_by} already: this is a copy of its data"
-            )
-        return f"Started with other --peers than {', '.join(sorted(self.differ))}"
+        for reason in [reason for reason, at in self.differ.items() if at <= seen]:
+            del self.differ[reason]
+        return "; ".join(sorted(self.differ)) or None
 
     # --- what the links tell --------------------------------------------------------------------
 
     def on_batch(self, hello: Hello, messages: Sequence[Wire]) -> None:
         self._ids[hello.name] = hello.node_id
-        step = self._step()
+        step, unmet = self._step(), self.membership.may_know_more(hello.name)
         for message in messages:
             match message:
                 case Anew(incarnation):
@@ -376,8 +369,10 @@ class Node:
                     self._cluster_view.on_tell(message)
                 case GetM() | Backup() if why := self._memory.no_room:
                     self._refuse(step, hello.name, message, why)
-                case ListIs():
-                    self.membership.on_list(hello)
+                case GetS() | GetM() | Recalled() if unmet:
+                    pass  # as if lost: it may yet tell us that this is not our first disk
+                case ListIs(members):
+                    self.membership.on_list(hello, members)
                     self.machine.receive(step, hello.name, hello.incarnation, message)
                 case _:
                     self.machine.receive(step, hello.name, hello.incarnation, message)
@@ -412,17 +407,18 @@ class Node:
     def on_moved(self, name: str, at: str) -> None:
         self.membership.on_moved(name, at)
 
-    def on_taken(self, at: str) -> None:
-        """The others know this member as another process. Two of them would both be home of its
-        keys, so this one serves nobody."""
-        self._taken_by = at
-        self.differ[at] = now_ms()
+    def on_conflict(self, reason: str) -> None:
+        """Its keys may have another home as well, so it serves nobody while that is said."""
+        self.differ[reason] = now_ms()
+
+    def latest_epoch(self, name: str) -> int:
+        return self.machine.incarnations.get(name, 0)
 
     def on_other_members(self, url: str) -> None:
         """Who has met his members serves on: the stranger has the wrong list. Of two that have met
         nobody, neither knows, and neither serves."""
         if not self._link().met and len(self.machine.placement.members) > 1:
-            self.differ[url] = now_ms()
+            self.on_conflict(f"Started with other --peers than {url}")
 
     # --- what the store tells -------------------------------------------------------------------
 
@@ -614,8 +610,9 @@ class Node:
                 timer.cancel()
         self._timer_at_ms = float("-inf")
         await self.membership.stop()
+        earlier_leases_over = now_ms() >= self.machine.directory.grants_from_ms
         self.machine.directory.hold()
-        if not self.machine.directory.anything_out():
+        if earlier_leases_over and not self.machine.directory.anything_out():
             await self._memory.forget_lease(0)  # the next start need not wait for any
         await self._memory.stop()
 

@@ -113,6 +113,7 @@ class MainMemory:
         self._wake = asyncio.Event()
         self._store_now = asyncio.Event()
         self._saving = asyncio.Lock()
+        self._starting = asyncio.Lock()
         self._loading = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._failed: Callable[[BaseException], None] = _ignore
@@ -158,19 +159,29 @@ class MainMemory:
         longest_ms = self._lease_ms if lease_ms is None else lease_ms
         if self._started.longest_lease_ms != longest_ms:
             try:
-                await self._start_anew(Started(self.epoch, longest_ms))
+                await self._start_anew(lambda started: Started(started.epoch, longest_ms))
             except OSError as e:  # a full disk: the next start waits longer than it needs to
                 log.warning("%s: %s", self._started_path, e.strerror or e)
 
     async def next_epoch(self) -> int:
         """A new durable epoch, for a node that begins again without a restart."""
-        await self._start_anew(Started(self.epoch + 1, self._started.longest_lease_ms))
+        await self._start_anew(lambda old: Started(old.epoch + 1, old.longest_lease_ms))
+        await self.outlive_epoch()
         return self.epoch
 
-    async def _start_anew(self, started: Started) -> None:
-        content = msgspec.json.encode(started)
-        await self._in_writer(write_durably, self._started_path, content)
-        self._started, self.epoch = started, started.epoch
+    async def outlive_epoch(self) -> None:
+        """Wait until the clock has passed the epoch, before a peer hears of it: a life on an
+        emptied disk then begins above it, however soon. A clock that was set back is not waited
+        for."""
+        ahead_s = YEAR_2020_S + (self.epoch + 1) / 10 - time.time()
+        if 0 < ahead_s < 1:
+            await asyncio.sleep(ahead_s)
+
+    async def _start_anew(self, change: Callable[[Started], Started]) -> None:
+        async with self._starting:  # or a shorter lease would bring an older epoch back
+            started = change(self._started)
+            await self._in_writer(write_durably, self._started_path, msgspec.json.encode(started))
+            self._started, self.epoch = started, started.epoch
 
     async def _in_writer(self, work: Callable[..., T], *arguments: object) -> T:
         loop = asyncio.get_running_loop()
@@ -381,6 +392,8 @@ class MainMemory:
                 task = asyncio.ensure_future(self._guarded(partial(self._load, part)))
                 self._loads.add(task)
                 task.add_done_callback(self._loads.discard)
+                # Not in the task: one that is cancelled before it begins runs no `finally`.
+                task.add_done_callback(lambda _: self._load_slots.release())
 
     async def _load(self, keys: Sequence[str]) -> None:
         records: Sequence[Loaded]
@@ -388,8 +401,6 @@ class MainMemory:
             records = await self._store.load(keys)
         except StoreUnavailable as e:  # what was found there could not be noted
             records = [e] * len(keys)
-        finally:
-            self._load_slots.release()
         self._tell_trouble()
         for key, record in zip(keys, records, strict=True):
             if isinstance(record, Record):  # a key is not changed while it is being loaded
@@ -436,6 +447,7 @@ class MainMemory:
     async def begin_versions_at(self, version: int) -> None:
         """Keys without a record begin above `version`: what was here before is lost."""
         await self._store.begin_versions_at(version)
+        self._recent = Recent(self._recent.most_bytes)
 
     # --- the end ------------------------------------------------------------------------------
 

@@ -52,10 +52,9 @@ class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Roster:
     """What `members.json` says. `save` blocks for as long as the disk does."""
 
-    def __init__(self, path: Path, kept: Kept, *, new: bool) -> None:
+    def __init__(self, path: Path, kept: Kept) -> None:
         self._path = path
         self.kept = kept
-        self.new = new  # a first life: whoever knows this member has known it with another disk
 
     @classmethod
     def open(cls, config: Config, me: str, known_members: Iterable[str]) -> Roster:
@@ -65,8 +64,8 @@ class Roster:
         try:
             kept = msgspec.json.decode(path.read_bytes(), type=Kept)
         except FileNotFoundError:
-            kept, new = _begin(config, me, {*known_members})
-            roster = cls(path, kept, new=new)
+            kept = _begin(config, me, {*known_members})
+            roster = cls(path, kept)
             roster.save(kept)
             return roster
         except (OSError, msgspec.MsgspecError) as e:
@@ -76,8 +75,8 @@ class Roster:
                 f"{config.data_dir} is of a node that has left the cluster: empty it, and start "
                 "with --join"
             )
-        roster = cls(path, kept, new=False)
-        roster._correct(config)
+        roster = cls(path, kept)
+        roster._correct(config, written_to=any(known_members))
         return roster
 
     @property
@@ -93,7 +92,7 @@ class Roster:
         write_durably(self._path, msgspec.json.encode(kept))
         self.kept = kept
 
-    def _correct(self, config: Config) -> None:
+    def _correct(self, config: Config, *, written_to: bool) -> None:
         """The flags differ from what the first start was given. Nobody else has ever agreed with
         that, so it can be corrected; the keys that are others' now are handed over to them."""
         kept = self.kept
@@ -102,9 +101,9 @@ class Roster:
             return
         log.warning("nobody has been met under the first list of members: --peers replaces it")
         joined_at = {name: name for name in sorted(names)}
-        self.save(Kept(
-            kept.me, fingerprint(names), kept.version + 1, joined_at, joined_at, before=[kept.me],
-        ))  # fmt: skip
+        # With nothing to hand over it is a founder like the others, who may have been wrong too.
+        version, before = (2, [kept.me]) if written_to else (1, [])
+        self.save(Kept(kept.me, fingerprint(names), version, joined_at, joined_at, before))
 
 
 def own_name(config: Config) -> str:
@@ -121,18 +120,23 @@ def own_name(config: Config) -> str:
         raise ConfigError(f"{config.data_dir / FILE} is not readable: {e}") from e
 
 
+def is_founder(name: str) -> bool:
+    """See `own_name`."""
+    return "#" not in name
+
+
 def fingerprint(names: Iterable[str]) -> str:
     """Names a cluster by its founders."""
     return hashlib.blake2b("\n".join(sorted(names)).encode(), digest_size=8).hexdigest()
 
 
-def _begin(config: Config, me: str, known_members: set[str]) -> tuple[Kept, bool]:
+def _begin(config: Config, me: str, known_members: set[str]) -> Kept:
     identity = stored_identity(config.data_dir, Identity)
     names = {me, *config.peers}
     new = not (config.data_dir / "started.json").exists()
     if config.join:
         alone = {me: config.url}
-        return Kept(me, "", 0, alone, alone), True
+        return Kept(me, "", 0, alone, alone)
     if not new and identity is not None and identity.cluster != fingerprint(names):
         # The first release kept only the fingerprint of its list. All may have moved since.
         names = {me, *known_members}
@@ -143,4 +147,4 @@ def _begin(config: Config, me: str, known_members: set[str]) -> tuple[Kept, bool
             )
     places = {name: name for name in sorted(names)} | {me: config.url}
     members = founding(tuple(names))
-    return Kept(me, fingerprint(names), members.version, places, dict(members.places)), new
+    return Kept(me, fingerprint(names), members.version, places, dict(members.places))

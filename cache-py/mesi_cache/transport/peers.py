@@ -19,6 +19,7 @@ from mesi_cache.transport.wire import Anew, Wire
 LINK_PATH = "/peer/link"
 OTHER_MEMBERS = "was started with other --peers than this node"
 TAKEN = "is another process, at"
+BEHIND = "has a new data directory and a clock that is behind: set the clock, and restart it"
 PROTOCOL = (1, 2)  # releases of what members tell each other that this one speaks
 WATCHES = 2  # from this one on they know Watch, Seen, AskLines and TellLines
 
@@ -55,8 +56,10 @@ class Node(Protocol):
     def on_other_members(self, name: str) -> None:
         """A node has another list of members than ours."""
 
-    def on_taken(self, at: str) -> None:
-        """Others know this member as another process, which is `at`."""
+    def on_conflict(self, reason: str) -> None:
+        """Others do not take this process for the member that it believes to be."""
+
+    def latest_epoch(self, name: str) -> int: ...
 
 
 class Peers:
@@ -92,6 +95,9 @@ class Peers:
         self._untried |= {*places} - {*self.places}
         self._untried &= {*places}
         self.places, self._fixed = dict(places), fixed
+        for name, link in self.links.incoming.items():  # let in before it was known as a member
+            if places.get(name, link.hello.at) != link.hello.at and name not in fixed:
+                self._moved(name, link.hello.at)
         self._hints = [url for url in dict.fromkeys(hints) if url not in places.values()]
         self._dial()
         self._note_tried("")
@@ -136,10 +142,12 @@ class Peers:
             self._node.on_other_members(hello.name)
             return f"{hello.at} {OTHER_MEMBERS} ({self.me.at})"
         if hello.name not in self.places:
-            return f"{hello.at} is no member"
+            # Who has met nobody may have lost its disk, and with it the list that names this one.
+            return None if hello.cluster and not self.met else f"{hello.at} is no member"
         place = self.places[hello.name]
         if hello.name in self._fixed or hello.at == place:
-            return None
+            latest = max(self.met.get(hello.name, 0), self._node.latest_epoch(hello.name))
+            return f"{hello.node_id} {BEHIND}" if hello.incarnation < latest else None
         if hello.name in self.links.outgoing:  # it may have a copy of his data directory
             return f"{hello.node_id} {TAKEN} {place}"
         self._moved(hello.name, hello.at)
@@ -172,7 +180,12 @@ class Peers:
 
     def _refused(self, name: str, reason: str) -> None:
         if TAKEN in reason:
-            self._node.on_taken(reason.rpartition(" ")[2])
+            at = reason.rpartition(" ")[2]
+            self._node.on_conflict(
+                f"{self.me.node_id} is at {at} already: this is a copy of its data"
+            )
+        elif reason == f"{self.me.node_id} {BEHIND}" and name not in self.met:
+            self._node.on_conflict(reason)
         elif OTHER_MEMBERS in reason:
             self._node.on_other_members(name)
 

@@ -83,6 +83,7 @@ class Workers:
         self._ports: dict[tuple[str, int], Listening] = {}
         self._opened: list[tuple[Process | None, Opened]] = []
         self._loop: StreamLoop | None = None
+        self.clock_behind_s = 0.0
         opens = places.open_member
         patches.setattr(member, "bind", self._bind)
         patches.setattr(places, "bind", self._bind)
@@ -91,7 +92,10 @@ class Workers:
         patches.setattr(clock, "seconds", self.now_s)
         patches.setattr(cache_node, "seconds", self.now_s)
         for module in (node, membership, main_memory):
-            patches.setattr(module, "time", SimpleNamespace(time=lambda: WALL_S + self.now_s()))
+            patches.setattr(module, "time", SimpleNamespace(time=self._wall_s))
+
+    def _wall_s(self) -> float:
+        return WALL_S + self.now_s() - self.clock_behind_s
 
     def now_s(self) -> float:
         return 1000 + (self._loop.time() if self._loop is not None else 0.0)
@@ -112,10 +116,8 @@ class Workers:
             self._ports.clear()
 
     async def start(self, cache: CacheNode, name: str = "worker") -> Worker:
-        """In a process of its own. (Python alone takes longer to start than this; lives on a disk
-        are told apart by the tenth of a second in which they began.)"""
+        """In a process of its own."""
         assert self._loop is not None
-        await asyncio.sleep(0.2)
         worker = Worker(self._loop.process(name), cache)
         await worker.do(cache.start())
         return worker

@@ -175,6 +175,155 @@ def test_a_lost_disk_is_noticed_and_its_versions_do_not_come_again(
     workers.run(main, seed=4)
 
 
+async def no_version_comes_again(by: Worker) -> None:
+    """KEYS were written once, and some of them are lost."""
+    versions = {await by.do(by.cache.set(key, 0)) for key in KEYS}
+    assert min(versions) == 2
+    assert max(versions) > 1_000_000
+
+
+def _not_ready(of: Worker) -> str:
+    assert of.cache._node is not None
+    return of.cache._node.not_ready_because() or ""
+
+
+@pytest.mark.parametrize("emptied", ["b", "bc"])
+def test_emptied_disks_are_noticed_also_when_they_come_back_first(
+    workers: Workers, tmp_path: Path, emptied: str
+) -> None:
+    async def main(loop: StreamLoop) -> None:
+        for each in await begin(workers, tmp_path):
+            await each.do(each.cache.stop())
+        for who in emptied:
+            shutil.rmtree(tmp_path / who)
+        back: list[Worker] = []
+        for who, port in (("b", 2), ("c", 3), ("a", 1)):
+            back.append(await workers.start(node(tmp_path, who, port, 1, 2, 3), who))
+            await until(lambda: not _not_ready(back[-1]), "it serves")
+        await no_version_comes_again(back[-1])
+
+    workers.run(main, seed=9)
+
+
+def test_an_emptied_disk_under_a_clock_that_is_behind_is_refused_and_says_why(
+    workers: Workers, tmp_path: Path
+) -> None:
+    async def main(loop: StreamLoop) -> None:
+        a, b = await begin(workers, tmp_path, 2)
+        workers.kill(b)
+        shutil.rmtree(tmp_path / "b")
+        workers.clock_behind_s = 7 * 3600
+        b = await workers.start(node(tmp_path, "b", 2, 1), "b")
+        await until(lambda: "set the clock" in _not_ready(b), "it is told")
+        assert not _not_ready(a)
+        await b.do(b.cache.stop())
+        workers.clock_behind_s = 0
+        b = await workers.start(node(tmp_path, "b", 2, 1), "b")
+        await no_version_comes_again(b)
+
+    workers.run(main, seed=10)
+
+
+def test_a_life_on_an_emptied_disk_has_a_higher_epoch_however_soon_it_begins(
+    workers: Workers, tmp_path: Path
+) -> None:
+    async def main(loop: StreamLoop) -> None:
+        epochs = set()
+        for _ in range(3):
+            a = await workers.start(node(tmp_path, "a", 1, 2), "a")
+            epochs.add(_status(a)["epoch"])
+            workers.kill(a)
+            shutil.rmtree(tmp_path / "a")
+        assert len(epochs) == 3
+
+    workers.run(main, seed=11)
+
+
+def test_an_only_founder_with_an_emptied_disk_learns_of_those_who_joined(
+    workers: Workers, tmp_path: Path
+) -> None:
+    async def main(loop: StreamLoop) -> None:
+        (a,) = await begin(workers, tmp_path, 1)
+        b = await workers.start(node(tmp_path, "b", 2, join="http://127.0.0.1:1"), "b")
+        await settled(a, b)
+        workers.kill(a)
+        shutil.rmtree(tmp_path / "a")
+        a = await workers.start(node(tmp_path, "a", 1), "a")
+        await settled(a, b)
+        await no_version_comes_again(b)
+
+    workers.run(main, seed=12)
+
+
+@pytest.mark.parametrize(("who", "port", "other"), [("a", 1, 2), ("b", 2, 1)])
+def test_a_member_that_has_moved_is_found_by_a_newcomer_and_can_leave(
+    workers: Workers, tmp_path: Path, who: str, port: int, other: int
+) -> None:
+    async def main(loop: StreamLoop) -> None:
+        both = await begin(workers, tmp_path, 2)
+        stays = both[other - 1]
+        workers.kill(both[port - 1])
+        moved = await workers.start(node(tmp_path, who, 12, other), who)
+        await linked(stays, moved)
+        c = await workers.start(node(tmp_path, "c", 3, join=stays.cache.url), "c")
+        await settled(stays, moved, c)
+        assert (await ask(c, 3, "/admin/leave", addr=who))[0] == 202
+        await settled(stays, c)
+        await all_there(c)
+
+    workers.run(main, seed=13)
+
+
+def test_two_members_that_are_gone_are_given_up_together(workers: Workers, tmp_path: Path) -> None:
+    async def main(loop: StreamLoop) -> None:
+        a, b, c = await begin(workers, tmp_path)
+        workers.kill(b)
+        workers.kill(c)
+        assert (await ask(a, 1, "/admin/leave", addr="b, 127.0.0.1:3", lost=True))[0] == 202
+        await settled(a)
+        await no_version_comes_again(a)
+        status, body = await ask(a, 1, "/admin/leave", addr="a", lost=True)
+        assert (status, body["error"]) == (409, "The last member cannot leave")
+
+    workers.run(main, seed=14)
+
+
+@pytest.mark.parametrize("written_to", ["b", "ab"])
+def test_all_began_alone_by_mistake(workers: Workers, tmp_path: Path, written_to: str) -> None:
+    async def main(loop: StreamLoop) -> None:
+        ports = {"a": 1, "b": 2}
+        for who, port in ports.items():
+            alone = await workers.start(node(tmp_path, who, port), who)
+            if who in written_to:
+                await alone.do(alone.cache.set_many(KEYS))
+            await alone.do(alone.cache.stop())
+        a, b = [await workers.start(node(tmp_path, who, ports[who], 1, 2), who) for who in ports]
+        if written_to == "ab":
+            await until(lambda: all("but one" in _not_ready(x) for x in (a, b)), "both say why")
+            workers.kill(a)
+            shutil.rmtree(tmp_path / "a")
+            a = await workers.start(node(tmp_path, "a", 1, 2), "a")
+        await settled(a, b)
+        await all_there(a)
+
+    workers.run(main, seed=15)
+
+
+def test_an_orderly_stop_does_not_forget_the_leases_of_the_life_before(
+    workers: Workers, tmp_path: Path
+) -> None:
+    async def main(loop: StreamLoop) -> None:
+        a, b = await begin(workers, tmp_path, 2)
+        workers.kill(a)  # for all that b knows it is cut off, with its copies
+        workers.kill(b)
+        b = await workers.start(node(tmp_path, "b", 2, 1), "b")
+        await b.do(b.cache.stop())
+        started = msgspec.json.decode((tmp_path / "b" / "started.json").read_bytes())
+        assert started["longest_lease_ms"] == 2_000
+
+    workers.run(main, seed=16)
+
+
 def test_who_began_alone_by_mistake_is_corrected_and_hands_over_what_it_has(
     workers: Workers, tmp_path: Path
 ) -> None:

@@ -87,8 +87,10 @@ class Directory:
         """Grant nothing until `release`."""
         self.grants_from_ms = NEVER
 
-    def release(self, step: Step) -> None:
-        self.grants_from_ms = step.now_ms
+    def release(self, step: Step, not_before_ms: float) -> None:
+        """End `hold`, unless all members have ended it by saying that they hold nothing."""
+        if self.grants_from_ms == NEVER:
+            self.grants_from_ms = max(step.now_ms, not_before_ms)
         self.tick(step)
 
     def anything_out(self) -> bool:

@@ -67,16 +67,16 @@ class Membership:
         step.adopt = members.joined_by(name, url)
         return "begun"
 
-    def leave(self, step: Step, name: str, *, lost: bool) -> Verdict:
-        """`name` is to be a member no longer; `lost`: it is gone, with all that it was home of."""
+    def leave(self, step: Step, *names: str, lost: bool) -> Verdict:
+        """`names` are to be members no longer; `lost`: they are gone, with their data."""
         members = self.members
-        if name not in members.names:
+        if {*names}.isdisjoint(members.names):
             return "done"
-        if members.before or members.decider(name if lost else "") != self.me:
+        if members.before or members.decider(*(names if lost else ())) != self.me:
             return "busy" if members.before else "elsewhere"
-        if len(members.names) == 1:
+        if {*names} >= {*members.names}:
             return "last"
-        step.adopt = members.left_by(name, lost=lost)
+        step.adopt = members.left_by(*names, lost=lost)
         return "begun"
 
     def adopt(self, step: Step, members: Members) -> None:

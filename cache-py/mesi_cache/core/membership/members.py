@@ -34,12 +34,12 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
     @cached_property
     def keeper(self) -> str:
         """The one member that decides what the next list is."""
-        return self.decider("")
+        return self.decider()
 
-    def decider(self, lost: str) -> str:
-        """Who decides that `lost` is no longer a member: if that was the keeper, another."""
-        asked = {*(self.before or self.names)} - {*self.lost, lost}
-        return Placement(sorted(asked)).home(LIST)
+    def decider(self, *lost: str) -> str:
+        """Who decides that `lost` are no longer members: if the keeper is among them, another."""
+        asked = {*(self.before or self.names)} - {*self.lost}
+        return Placement(sorted(asked - {*lost} or asked)).home(LIST)
 
     def sources(self, me: str) -> tuple[str, ...]:
         """Who hands keys over to `me`."""
@@ -53,10 +53,10 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
         places = tuple(sorted((*self.places, (name, url))))
         return Members(self.version + 1, places, self.names)
 
-    def left_by(self, name: str, *, lost: bool) -> "Members":
-        """The next list, without `name`; `lost`: with all that it was home of."""
-        places = tuple(place for place in self.places if place[0] != name)
-        return Members(self.version + 1, places, self.names, (name,) if lost else ())
+    def left_by(self, *names: str, lost: bool) -> "Members":
+        """The next list, without `names`; `lost`: with all that they were home of."""
+        places = tuple(place for place in self.places if place[0] not in names)
+        return Members(self.version + 1, places, self.names, names if lost else ())
 
     def settled(self) -> "Members":
         """The next list: everything is handed over."""
