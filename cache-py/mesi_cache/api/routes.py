@@ -96,10 +96,10 @@ class Handlers:
         while len(results) < len(keys) and size < MOST_READ_BYTES:
             part = keys[len(results) : len(results) + most]
             answers = await self._service.read_many(part)
-            results += [
-                one_of_many(key, None, answer) for key, answer in zip(part, answers, strict=True)
-            ]
-            size += sum(len(answer.value) for answer in answers if isinstance(answer, Found))
+            for key, answer in zip(part, answers, strict=True):
+                if size < MOST_READ_BYTES:
+                    results.append(one_of_many(key, None, answer))
+                    size += len(answer.value) if isinstance(answer, Found) else 0
             # As many more as fit in, if they are like those before.
             most = (MOST_READ_BYTES - size) * len(results) // max(1, size)
             most = min(max(1, most), MOST_READ_AT_ONCE)
@@ -124,8 +124,11 @@ class Handlers:
 
     # --- looking inside -------------------------------------------------------------------------
 
-    def lines(self, call: Call) -> None:
-        call.answer(_encode({"lines": self._service.lines()}))
+    async def lines(self, call: Call) -> None:
+        # The first release ignored a query here, so what is unknown in it still is.
+        query = {name: value for name, value in call.query().items() if name in ("most", "after")}
+        asked = convert(query, schemas.LinesQuery)
+        call.answer(await self._service.lines(asked.most, asked.after))
 
     async def directory(self, call: Call) -> None:
         key = check_key(convert(call.query(), schemas.KeyQuery).key)
@@ -214,7 +217,8 @@ class Handlers:
             Route("POST", "/mwrite", self.mwrite, "Write many keys", "write",
                   body=schemas.WriteMany, answers={200: "A result for each", **_FAILS}),
             Route("GET", "/lines", self.lines,
-                  "The lines that hold a slot, least recently used first"),
+                  "The lines that hold a slot, least recently used first",
+                  query=schemas.LinesQuery),
             Route("GET", "/directory", self.directory, "The home's entry of a key",
                   query=schemas.KeyQuery,
                   answers={200: "Home, owner, sharers, version", **_FAILS}),

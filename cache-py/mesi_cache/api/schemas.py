@@ -101,6 +101,13 @@ class KeyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     key: Key
 
 
+class LinesQuery(msgspec.Struct, frozen=True):
+    """GET /lines: at `most` so many (default: all), without the first `after`."""
+
+    most: Annotated[int, Meta(ge=1, le=1 << 30)] = 1 << 30
+    after: Annotated[int, Meta(ge=0, le=1 << 30)] = 0
+
+
 class CopiesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """GET /copies: keys that have `search` in their name, from the one behind `after` on."""
 

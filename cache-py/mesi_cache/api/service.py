@@ -51,8 +51,8 @@ class Service(Inspected, Protocol):
     ) -> list[Changed | Unavailable]:
         """Like `change` of each, in this order where keys are the same; one round to each home."""
 
-    def lines(self) -> list[dict[str, object]]:
-        """The lines that hold a slot, least recently used first."""
+    async def lines(self, most: int, after: int) -> bytes:
+        """The body of GET /lines: those that hold a slot, least recently used first."""
 
     async def directory(self, key: str) -> dict[str, object] | Unavailable:
         """The home's entry of `key`, wherever the home is."""

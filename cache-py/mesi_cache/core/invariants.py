@@ -27,6 +27,8 @@ def check_machine(machine: Machine) -> None:
     assert len(cache.lines) <= machine.settings.capacity, "more lines than slots"
     held = sum(len(line.record.value or b"") for line in cache.lines.values())
     assert held == cache.bytes, "bytes are counted wrongly"
+    states: list[str] = [line.state for line in cache.lines.values()]
+    assert cache.owned == {"M": states.count("M"), "E": states.count("E")}, "states are miscounted"
     most = machine.settings.capacity_bytes
     assert held <= most or len(cache.lines) == 1, "more bytes than there is room for"
     # A line holds a slot exactly while its copy can be read.

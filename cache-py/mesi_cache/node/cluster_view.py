@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from heapq import nsmallest
 
 from mesi_cache.core.cache.table import LETTER
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Transition
 from mesi_cache.metrics import Metrics
+from mesi_cache.node.queries import Replies, in_turns
 from mesi_cache.nodekit.events import EventHub
 from mesi_cache.nodekit.metrics import Latency
 from mesi_cache.storage.store import RESERVED
@@ -34,6 +36,7 @@ FIGURES_S = 1.0
 FORGOTTEN_S = 3.0  # after so long without being asked a node tells no more
 ANSWER_S = 2.0
 MOST_CHANGES = 64  # lines told at once
+MOST_ANSWERING = 16
 MOST_KEYS = 100  # in one answer
 # A line that is on its way is what it can be read as.
 _LETTERS = {state.value: letter for state, letter in LETTER.items()}
@@ -99,8 +102,8 @@ class ClusterView:
         self._turn = 0
         self._counted = _Counted(counters)
         self._counted_for_others = _Counted(counters)
-        self._asked: dict[int, asyncio.Future[TellLines]] = {}
-        self._next_ask = 1
+        self._replies = Replies[TellLines]()
+        self._answering: set[asyncio.Task[None]] = set()
 
     def start(self, peers: Peers) -> None:
         """Pages can be shown from now on."""
@@ -208,18 +211,14 @@ class ClusterView:
     async def copies(self, search: str, after: str) -> dict[str, object]:
         """Cached keys in the order of their names, and which node holds which copy."""
         links, names = self._links(), self._machine.names
-        members = links.watchable
-        numbers = range(self._next_ask, self._next_ask + len(members))
-        self._next_ask = numbers.stop
         waiting = {}
-        for number, member in zip(numbers, members, strict=True):
-            waiting[member] = self._asked[number] = asyncio.get_running_loop().create_future()
-            links.send(member, AskLines(search, after, number))
-        told = {self._machine.settings.me: self._lines(AskLines(search, after, 0))}
-        if waiting:
-            await asyncio.wait(waiting.values(), timeout=ANSWER_S)
-        for number in numbers:
-            del self._asked[number]
+        with ExitStack() as expected:
+            for member in links.watchable:
+                number, waiting[member] = expected.enter_context(self._replies.expect())
+                links.send(member, AskLines(search, after, number))
+            told = {self._machine.settings.me: await self._lines(AskLines(search, after, 0))}
+            if waiting:
+                await asyncio.wait(waiting.values(), timeout=ANSWER_S)
         told |= {member: each.result() for member, each in waiting.items() if each.done()}
         # Each has told its first ones: whatever is among the first of all is among them.
         keys = nsmallest(MOST_KEYS + 1, {key for each in told.values() for key in each.lines})
@@ -244,26 +243,31 @@ class ClusterView:
 
     def on_ask(self, member: str, ask: AskLines) -> None:
         """A page at `member` wants to see our lines."""
-        self._links().send(member, self._lines(ask))
+        if len(self._answering) < MOST_ANSWERING:
+            task = asyncio.ensure_future(self._answer(member, ask))
+            self._answering.add(task)
+            task.add_done_callback(self._answering.discard)
+
+    async def _answer(self, member: str, ask: AskLines) -> None:
+        self._links().send(member, await self._lines(ask))
 
     def on_tell(self, tell: TellLines) -> None:
-        future = self._asked.get(tell.request)
-        if future is not None and not future.done():
-            future.set_result(tell)
+        self._replies.arrived(tell.request, tell)
 
-    def _lines(self, ask: AskLines) -> TellLines:
+    async def _lines(self, ask: AskLines) -> TellLines:
         sought = ask.search.lower()
 
         def fits(key: str) -> bool:
             return key > ask.after and sought in key.lower() and not key.startswith(RESERVED)
 
         lines = self._machine.cache.lines
-        first = nsmallest(MOST_KEYS + 1, filter(fits, lines))
-        entries = self._machine.directory.entries.values()
-        at_home = sum(1 for entry in entries if entry.copies and fits(entry.key))
-        return TellLines(
-            ask.request, {key: LETTER.get(lines[key].state, "I") for key in first}, at_home
-        )
+        at_home, first = 0, list[str]()
+        async for entries in in_turns(list(self._machine.directory.entries.values())):
+            at_home += sum(1 for entry in entries if entry.copies and fits(entry.key))
+        async for keys in in_turns(list(dict.keys(lines))):  # quicker than in their order of use
+            first = nsmallest(MOST_KEYS + 1, [*first, *filter(fits, keys)])
+        states = {key: LETTER.get(lines[key].state, "I") for key in first if key in lines}
+        return TellLines(ask.request, states, at_home)
 
     def _home(self, key: str) -> str:
         member = self._machine.placement.home(key)

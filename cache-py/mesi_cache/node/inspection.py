@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import islice
 
 import msgspec
 
@@ -17,6 +18,7 @@ from mesi_cache.core.numbers import counter_of, epoch_of
 from mesi_cache.core.records import Record
 from mesi_cache.core.step import Unavailable
 from mesi_cache.metrics import Metrics
+from mesi_cache.node.queries import Replies, in_turns
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailable
 from mesi_cache.transport.wire import AskEntry, TellEntry, Wire
@@ -41,27 +43,32 @@ class Inspection:
         self._memory = memory
         self._metrics = counters
         self._send = send
-        self._asked: dict[int, asyncio.Future[bytes]] = {}
+        self._replies = Replies[bytes]()
         self._answering: set[asyncio.Task[None]] = set()
-        self._next_ask = 1
 
-    def lines(self) -> list[dict[str, object]]:
-        now = now_ms()
-        return [
-            {
-                "key": line.key,
-                "state": LETTER[line.state],
-                "version": line.record.version,
-                "lease_left_ms": int(line.lease_left_ms(now)),
-            }
-            for line in self._machine.cache.lines.in_order()
-        ]
+    async def lines(self, most: int, after: int) -> bytes:
+        """The order is one moment's; a line that goes while the list is made is left out."""
+        slots = self._machine.cache.lines
+        rest = b',"next":%d' % (after + most) if len(slots) > after + most else b""
+        pieces: list[bytes] = []
+        async for lines in in_turns(list(islice(slots.in_order(), after, after + most))):
+            now = now_ms()
+            rows = [
+                {
+                    "key": line.key,
+                    "state": LETTER[line.state],
+                    "version": line.record.version,
+                    "lease_left_ms": int(line.lease_left_ms(now)),
+                }
+                for line in lines
+                if line.state in LETTER
+            ]
+            pieces.append(msgspec.json.encode(rows)[1:-1])
+        return b'{"lines":[%b]%b}' % (b",".join(filter(None, pieces)), rest)
 
     def metrics_json(self) -> dict[str, object]:
-        states = {"M": 0, "E": 0, "S": 0}
-        lines = self._machine.cache.lines
-        for line in lines.values():
-            states[LETTER[line.state]] += 1
+        lines, owned = self._machine.cache.lines, self._machine.cache.owned
+        states = {**owned, "S": len(lines) - sum(owned.values())}
         return metrics.as_json(
             self._metrics, self._machine.counts, len(lines), self._config.capacity, states
         ) | {"bytes": self._machine.cache.bytes}
@@ -99,21 +106,15 @@ class Inspection:
             return await self._entry(key)
         if why := self._machine.cache.out_of_reach(home):
             return Unavailable(True, why)
-        number = self._next_ask
-        self._next_ask += 1
-        future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._asked[number] = future
         try:
-            self._send(home, AskEntry(key, number))
-            async with asyncio.timeout(ASK_S):
-                entry: dict[str, object] = msgspec.json.decode(await future)
+            with self._replies.expect() as (number, reply):
+                self._send(home, AskEntry(key, number))
+                entry: dict[str, object] = msgspec.json.decode(await asyncio.wait_for(reply, ASK_S))
             if "unavailable" in entry:
                 return Unavailable(True, str(entry["unavailable"]))
             return entry
         except TimeoutError:
             return Unavailable(True, f"The key's home {home} does not answer")
-        finally:
-            self._asked.pop(number, None)
 
     def on_ask(self, source: str, ask: AskEntry) -> None:
         """A peer's client wants to see one of our entries."""
@@ -123,9 +124,7 @@ class Inspection:
             task.add_done_callback(self._answering.discard)
 
     def on_tell(self, tell: TellEntry) -> None:
-        future = self._asked.get(tell.request)
-        if future is not None and not future.done():
-            future.set_result(tell.entry)
+        self._replies.arrived(tell.request, tell.entry)
 
     async def _answer(self, source: str, ask: AskEntry) -> None:
         entry = await self._entry(ask.key)

@@ -23,6 +23,7 @@ from mesi_cache.core.membership.members import Members
 from mesi_cache.core.messages import ListIs, One, Page, TakeOne, TakePage
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.step import Step
+from mesi_cache.node.queries import Replies
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.roster import Kept, is_founder
 from mesi_cache.storage.store import StoreUnavailable
@@ -74,8 +75,7 @@ class MembershipChanges:
         self._adoption: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._loads: set[asyncio.Task[None]] = set()
-        self._asked: dict[int, asyncio.Future[TellChange]] = {}
-        self._next_ask = 1
+        self._replies = Replies[TellChange]()
         self._let_in_by = ""  # the cluster of who has told us of a list with us in it
         self._loss: asyncio.Task[None] | None = None  # notes that an earlier disk was lost
         # On a disk that knows nobody, nothing is decided before the others were looked for.
@@ -320,27 +320,21 @@ class MembershipChanges:
         decider = members.decider(*(self._all_named(url) if lost else ()))
         if decider == self._me:
             return await self._decide(kind, url, lost=lost)
-        number, self._next_ask = self._next_ask, self._next_ask + 1
-        future: asyncio.Future[TellChange] = asyncio.get_running_loop().create_future()
-        self._asked[number] = future
         try:
-            async with asyncio.timeout(ASK_S):
-                await self._send_soon(decider, AskChange(kind, url, lost, number))
-                answer = await future
+            with self._replies.expect() as (number, reply):
+                async with asyncio.timeout(ASK_S):
+                    await self._send_soon(decider, AskChange(kind, url, lost, number))
+                    answer = await reply
             return answer.status, msgspec.json.decode(answer.body)
         except TimeoutError:
             return 503, {"error": "Unavailable", "definite": False,
                          "reason": f"{decider}, which decides, does not answer"}  # fmt: skip
-        finally:
-            del self._asked[number]
 
     def on_ask(self, source: str, ask: AskChange) -> None:
         self._spawn(self._answer(source, ask))
 
     def on_tell(self, tell: TellChange) -> None:
-        future = self._asked.get(tell.request)
-        if future is not None and not future.done():
-            future.set_result(tell)
+        self._replies.arrived(tell.request, tell)
 
     async def _answer(self, source: str, ask: AskChange) -> None:
         status, body = await self._decide(ask.kind, ask.url, lost=ask.lost)

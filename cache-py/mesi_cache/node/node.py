@@ -279,8 +279,8 @@ class Node:
             return ""
         return why if self.machine.placement.home(key) == self._me else ""
 
-    def lines(self) -> list[dict[str, object]]:
-        return self._inspection.lines()
+    async def lines(self, most: int, after: int) -> bytes:
+        return await self._inspection.lines(most, after)
 
     async def directory(self, key: str) -> dict[str, object] | Unavailable:
         return await self._inspection.directory(key)

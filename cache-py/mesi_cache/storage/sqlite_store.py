@@ -10,7 +10,7 @@ import asyncio
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -31,6 +31,7 @@ from mesi_cache.storage.store import (
     Saving,
     StoreUnavailable,
     bucket,
+    one_page,
 )
 
 T = TypeVar("T")
@@ -290,12 +291,11 @@ class SqliteFile:
         if not table:
             floors = self._reader.execute("SELECT bucket, version FROM floors").fetchall()
             return msgspec.msgpack.encode(("floors", [(-1, self._base), *floors])), f"{_TABLES[0]}:"
-        scanned = self._reader.execute(
-            f"SELECT * FROM {table} WHERE key > ? ORDER BY key LIMIT ?",  # noqa: S608 - checked
-            (last, PAGE),
-        ).fetchall()
+        query = f"SELECT * FROM {table} WHERE key > ? ORDER BY key"  # noqa: S608 - checked
+        with closing(self._reader.execute(query, (last,))) as cursor:
+            scanned, more = one_page(cursor, lambda row: row[1])
         rows = msgspec.msgpack.encode((table, [row for row in scanned if theirs(row[0])]))
-        if len(scanned) == PAGE:
+        if more:
             return rows, f"{table}:{scanned[-1][0]}"
         following = _TABLES[_TABLES.index(table) + 1 :]
         return rows, f"{following[0]}:" if following else None

@@ -9,9 +9,9 @@ buckets. A key without a record begins above its bucket's floor.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Protocol, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -19,6 +19,7 @@ import msgspec
 from mesi_cache.core.directory.retries import RetryRow
 from mesi_cache.core.records import Outcome, Record
 
+T = TypeVar("T")
 AppliedRow = tuple[str, int, int, Outcome | None]
 
 BUCKETS = 1 << 20
@@ -26,6 +27,7 @@ MOST_TOMBSTONES = 10_000
 SWEEP = 1_000  # rows that one save removes at most
 OVERDUE_MS = 60_000  # a value whose time is up so long ago, and that nobody asked for, is removed
 PAGE = 1_000  # keys that are handed over at a time
+PAGE_BYTES = 1 << 20  # of their values, but for the last one: a link drops what is too large
 RESERVED = "\x00"  # first character of keys that no client can name
 
 
@@ -34,6 +36,18 @@ _page = msgspec.msgpack.Decoder(tuple[int, dict[int, int], list[tuple[str, Recor
 
 def bucket(key: str) -> int:
     return crc32(key.encode()) & (BUCKETS - 1)
+
+
+def one_page(rows: Iterable[T], value: Callable[[T], object]) -> tuple[list[T], bool]:
+    """The first of `rows`, and whether there may be more."""
+    page: list[T] = []
+    size = 0
+    for row in rows:
+        page.append(row)
+        size += len(content) if isinstance(content := value(row), bytes) else 0
+        if len(page) >= PAGE or size >= PAGE_BYTES:
+            return page, True
+    return page, False
 
 
 class StoreUnavailable(Exception):
@@ -167,9 +181,9 @@ class MemoryStore:
 
     async def page(self, after: str, theirs: Callable[[str], bool]) -> tuple[bytes, str | None]:
         keys = sorted(key for key in self._records if key > after and theirs(key))
-        rows = [(key, self._records[key]) for key in keys[:PAGE]]
+        rows, more = one_page(((k, self._records[k]) for k in keys), lambda row: row[1].value)
         content = msgspec.msgpack.encode((self._base, self._floors, rows))
-        return content, keys[PAGE - 1] if len(keys) > PAGE else None
+        return content, rows[-1][0] if more else None
 
     async def take_in(self, rows: bytes) -> None:
         base, floors, records = _page.decode(rows)

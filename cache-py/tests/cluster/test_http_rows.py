@@ -297,6 +297,10 @@ async def test_lines_are_those_that_hold_a_slot_in_the_order_of_use(
     await answer(nodes[2].get("/read?key=line0"))
     await answer(nodes[2].get("/read?key=line-absent"), 404)
     lines = (await answer(nodes[2].get("/lines")))["lines"]
+    first = await answer(nodes[2].get("/lines?most=1"))
+    rest = await answer(nodes[2].get(f"/lines?after={first['next']}"))
+    assert [x["key"] for x in first["lines"] + rest["lines"]] == [x["key"] for x in lines]
+    assert "next" not in rest
     assert [each["key"] for each in lines][-3:] == ["line1", "line2", "line0"]
     assert lines[-1].keys() == {"key", "state", "version", "lease_left_ms"}
     assert "line-absent" not in {each["key"] for each in lines}

@@ -142,7 +142,7 @@ class Asked:
 
 @pytest.mark.parametrize(
     ("sizes", "read"),
-    [([3] * 1000, 1000), ([100_000] * 100, 64), ([3] * 64 + [100_000] * 100, 164)],
+    [([3] * 1000, 1000), ([100_000] * 100, 42), ([3] * 64 + [100_000] * 100, 106)],
 )
 async def test_the_answer_to_mread_is_bounded(sizes: list[int], read: int) -> None:
     handlers = Handlers(cast("Service", FakeNode()), Metrics(), "http", None)

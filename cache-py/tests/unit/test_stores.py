@@ -144,13 +144,15 @@ async def _hand_over(source: Store, target: Store, *keys: str) -> int:
 
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite", "fake"])
+@pytest.mark.parametrize("limit", ["PAGE", "PAGE_BYTES"])
 async def test_what_is_handed_over_arrives_whole_and_overwrites_nothing_newer(
+    limit: str,
     kind: str,
     tmp_path: Path,
     threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(store, "PAGE", 3)
+    monkeypatch.setattr(store, limit, 3)
     monkeypatch.setattr(sqlite_store, "PAGE", 3)
     origin = FakeOrigin()
 

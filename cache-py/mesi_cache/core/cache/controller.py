@@ -250,6 +250,7 @@ class Cache(Requester):
         for line in list(self.lines.in_order()):
             self.lines.remove(line)
         self.bytes = 0
+        self.owned = dict.fromkeys(self.owned, 0)
         self.table.clear()
         self.sessions.clear()
         self._resends.clear()

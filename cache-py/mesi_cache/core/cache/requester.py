@@ -54,6 +54,7 @@ class Requester:
         self._counts = counts
         self.lines: Slots = slots(settings.policy, settings.capacity)  # those that hold a slot
         self.bytes = 0  # of their values
+        self.owned = {"M": 0, "E": 0}  # how many of them are in these states
         self.table: dict[str, Line] = {}  # every line that is not simply I
         self.sessions: dict[str, Session] = {}
         self._out_of_reach: dict[str, str] = {}  # homes that cannot be connected to, and why
@@ -94,6 +95,11 @@ class Requester:
             return
         before = line.state
         line.state, actions = row
+        if line.state is not before:
+            if before in self.owned:
+                self.owned[before] -= 1
+            if line.state in self.owned:
+                self.owned[line.state] += 1
         for do in actions:
             _DOES[do](self, step, line, before, message)
         if line.state is not before:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
+from itertools import chain
 from typing import Literal
 
 from mesi_cache.core.cache.line import Line
@@ -98,7 +99,7 @@ class S3Fifo(dict[str, Line]):
 
     def in_order(self) -> Iterable[Line]:
         """The small queue's, then the main one's, each oldest first."""
-        return [*self.small.values(), *self.main.values()]
+        return chain(self.small.values(), self.main.values())
 
     def _remember(self, key: str) -> None:
         self.ghost[key] = None

@@ -1,0 +1,44 @@
+"""What operators' requests have in common: they ask other members, and look through many lines."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import count
+from typing import Generic, TypeVar
+
+ROWS_A_TURN = 1_000
+
+T = TypeVar("T")
+
+
+class Replies(Generic[T]):
+    """Questions to other members that wait for their answers, by request number."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[int, asyncio.Future[T]] = {}
+        self._numbers = count(1)
+
+    @contextmanager
+    def expect(self) -> Iterator[tuple[int, asyncio.Future[T]]]:
+        """The number to ask under, and the answer, which may never come."""
+        number = next(self._numbers)
+        self._waiting[number] = asyncio.get_running_loop().create_future()
+        try:
+            yield number, self._waiting[number]
+        finally:
+            del self._waiting[number]
+
+    def arrived(self, number: int, answer: T) -> None:
+        future = self._waiting.get(number)
+        if future is not None and not future.done():
+            future.set_result(answer)
+
+
+async def in_turns(rows: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+    """Some at a time, with a turn of the loop for clients in between."""
+    for start in range(0, len(rows), ROWS_A_TURN):
+        if start:
+            await asyncio.sleep(0)
+        yield rows[start : start + ROWS_A_TURN]
