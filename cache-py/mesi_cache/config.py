@@ -57,12 +57,12 @@ def _store(text: str) -> str:
     if text.startswith(("redis://", "rediss://", "http://", "https://")):
         _check_store_url(text)
         return text
-    path = text.removeprefix("sqlite:")
+    path = os.path.expanduser(text.removeprefix("sqlite:"))
     if not text.startswith("sqlite:") or not path:
         raise ValueError(_NO_SUCH.format(text))
     if not Path(path).parent.is_dir():
         raise ValueError(f"no such directory: {Path(path).parent}")
-    return text
+    return f"sqlite:{path}"
 
 
 def _check_store_url(store: str) -> None:
@@ -90,6 +90,10 @@ class Config(settings.Node):
     """One node's settings."""
 
     addr: Address = setting(read_address, "host:port for clients and peers")
+    advertise_addr: Address | None = setting(
+        read_address, "where others reach --addr, if that is elsewhere (NAT, published ports)",
+        default=None, shown="--addr",
+    )  # fmt: skip
     peers: tuple[str, ...] = setting(
         _members, "URLs of the other members, separated by commas; at the first start the same set "
         "everywhere, later only where others may be found", default=(),
@@ -140,6 +144,12 @@ class Config(settings.Node):
         vars(self)["join"] = tuple(member for member in self.join if member != self.url)
         if self.join and self.peers:
             raise ConfigError("--join: is instead of --peers")
+        if self.advertise_addr is not None and self.advertise_addr.is_wildcard:
+            raise ConfigError(f"--advertise_addr: others cannot dial {self.advertise_addr}")
+        for flag, urls in (("--peers", self.peers), ("--join", self.join)):
+            for url in urls:
+                if url.replace("//localhost:", "//127.0.0.1:") == self.url:
+                    raise ConfigError(f"{flag}: {url} is this node: spell members as in --addr")
         for member, _ in self.dials:
             if member not in self.peers:
                 raise ConfigError(f"--dial: {member} is not among --peers")
@@ -149,7 +159,7 @@ class Config(settings.Node):
     @property
     def url(self) -> str:
         """Where others reach this node."""
-        return f"{self.scheme}://{self.addr}"
+        return f"{self.scheme}://{self.advertise_addr or self.addr}"
 
     @property
     def dial(self) -> Mapping[str, str]:
@@ -170,4 +180,10 @@ def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Confi
     if exposed and config.tokens_file is None:
         log.warning("clients need no token (--tokens_file): whoever reaches %s can do everything",
                     config.addr)  # fmt: skip
+    for url in (*config.peers, *config.join):
+        if not url.startswith(f"{config.scheme}:"):
+            log.warning("%s is named, but this node speaks %s: do all have --tls_cert, or none?",
+                        url, config.scheme)  # fmt: skip
+    if config.addr.is_wildcard and not config.advertise_addr and (config.peers or config.join):
+        log.warning("others cannot dial %s: name this node by --advertise_addr", config.addr)
     return config

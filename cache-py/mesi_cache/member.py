@@ -123,7 +123,7 @@ class Member:
              Route("GET", "/readyz", handlers.readyz, "The node can serve", None),
              Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True)),
             counted,
-            origins=Origins(config.scheme, config.addr),
+            origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
             tokens=Tokens.load(config.tokens_file, NAME) if config.tokens_file else None,
             max_body_bytes=config.max_body_bytes,
         ))  # fmt: skip

@@ -163,7 +163,7 @@ class Handlers:
     async def _change_members(
         self, call: Call, kind: Literal["join", "leave"], addr: str, *, lost: bool
     ) -> None:
-        self._check_secret(call)
+        check_secret(call, self._secret)
         urls = ",".join(
             f"{self._scheme}://{one}" if ":" in one and "://" not in one else one
             for one in (part.strip().rstrip("/") for part in addr.split(","))
@@ -171,20 +171,14 @@ class Handlers:
         status, body = await self._service.change_members(kind, urls, lost=lost)
         call.answer(_encode(body), status)
 
-    def _check_secret(self, call: Call) -> None:
-        """Who changes the members must have what they present to each other."""
-        given = call.headers.get(CLUSTER_SECRET, "").encode("latin-1", "replace")
-        if self._secret is not None and not hmac.compare_digest(given, self._secret):
-            raise ApiError(403, "Cluster secret required", header=CLUSTER_SECRET)
-
     def peer_name(self, call: Call) -> None:
         """Who is here, for a member that is asked to let him in."""
-        self._check_secret(call)
+        check_secret(call, self._secret)
         call.answer(_encode({"name": self._service.name}))
 
     async def peer_join(self, call: Call) -> None:
         """A node that was started with --join asks for itself."""
-        self._check_secret(call)
+        check_secret(call, self._secret)
         addr = decode_json(call.body, _join).addr
         status, body = await self._service.change_members("join", addr, lost=False)
         call.answer(_encode(body), status)
@@ -231,6 +225,17 @@ class Handlers:
             Route("POST", "/admin/leave", self.leave, "Take a member out", "admin",
                   body=schemas.Leave, answers={404: "No such member", **_CHANGES}),
         )  # fmt: skip
+
+
+def check_secret(call: Call, secret: bytes | None) -> None:
+    """Who changes the members must have what they present to each other. Raises ApiError 403."""
+    if secret is None:
+        return
+    given = call.headers.get(CLUSTER_SECRET, "")
+    # Beyond ASCII: curl sends the secret's own bytes, a node one character for each of them.
+    spellings = given.encode("utf-8", "surrogateescape"), given.encode("latin-1", "replace")
+    if not any(hmac.compare_digest(each, secret) for each in spellings):
+        raise ApiError(403, "Cluster secret required", header=CLUSTER_SECRET)
 
 
 def _either(handler: Callable[[Call], Maybe]) -> Handler:

@@ -13,19 +13,17 @@ time, however many workers there are:
 from __future__ import annotations
 
 import asyncio
-import hmac
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import aiohttp
 
-from mesi_cache.api.routes import CLUSTER_SECRET
+from mesi_cache.api.routes import CLUSTER_SECRET, check_secret
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.library.address_list import as_they_begin, put_away, was_here
 from mesi_cache.member import Member, Opened, PlaceTaken, bind, open_member
 from mesi_cache.nodekit.calls import Call
-from mesi_cache.nodekit.errors import ApiError
 from mesi_cache.nodekit.routes import Route
 from mesi_cache.nodekit.tls import Tls
 
@@ -109,10 +107,7 @@ class _StandIn:
             await self._member.stop()
 
     def _give_way(self, call: Call) -> None:
-        secret = self.opened.config.cluster_secret or b""
-        given = call.headers.get(CLUSTER_SECRET, "").encode("latin-1", "replace")
-        if not hmac.compare_digest(given, secret):
-            raise ApiError(403, "Cluster secret required")
+        check_secret(call, self.opened.config.cluster_secret)
         self.wanted.set()
         call.answer(b'{"status":"ok"}')
 

@@ -25,6 +25,21 @@ def test_the_seeds_flags_are_all_that_is_needed() -> None:
     assert (parsed.capacity, parsed.lease_ms, parsed.fsync) == (10, 2000, "interval")
 
 
+def test_a_node_is_a_member_under_the_address_that_it_advertises() -> None:
+    parsed = config.parse([*SEED, "--advertise_addr=a:1", "--peers=http://a:1,http://b:1"], {})
+    assert (parsed.url, parsed.peers, parsed.addr.port) == ("http://a:1", ("http://b:1",), 8000)
+
+
+def test_a_peer_of_another_scheme_is_named(caplog: pytest.LogCaptureFixture) -> None:
+    config.parse([*SEED, "--peers=https://b:1"], {})
+    assert "https://b:1 is named, but this node speaks http" in caplog.text
+
+
+def test_a_store_may_be_in_the_home_directory() -> None:
+    store = config.parse([*SEED, "--store=sqlite:~/x.db"], {}).store
+    assert Path(store.removeprefix("sqlite:")) == Path.home() / "x.db"
+
+
 def test_its_own_url_among_the_peers_is_ignored() -> None:
     flags = ["--addr=127.0.0.1:8000", "--id=a", "--peers=http://127.0.0.1:8000/,http://x:1"]
     assert config.parse(flags, {}).peers == ("http://x:1",)
@@ -56,6 +71,8 @@ def test_its_own_url_among_the_peers_is_ignored() -> None:
         (["--fsync=never"], "--fsync"),
         (["--addr=0.0.0.0:8000"], "beyond loopback"),
         (["--dial=http://a:1=http://b:1"], "--dial"),
+        (["--advertise_addr=0.0.0.0:1"], "--advertise_addr"),
+        (["--peers=http://LOCALHOST:8000"], "is this node"),
         (["--cap=3"], "--cap"),
     ],
 )

@@ -6,18 +6,20 @@ import asyncio
 import re
 import socket
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import Any, cast
 
 import msgspec
 import pytest
 
-from mesi_cache.api.routes import Handlers
+from mesi_cache.api.routes import Handlers, check_secret
 from mesi_cache.api.service import Listener, Service
 from mesi_cache.core.records import Incr, Operation, Outcome
 from mesi_cache.core.step import Answer, Changed, Found, Missing, Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.nodekit.api import Api
 from mesi_cache.nodekit.calls import Call
+from mesi_cache.nodekit.errors import ApiError
 from mesi_cache.nodekit.front import Front
 
 
@@ -152,3 +154,15 @@ async def test_the_answer_to_mread_is_bounded(sizes: list[int], read: int) -> No
     assert [each.get("error") for each in asked.results] == [None] * read + ["Answer is full"] * (
         len(sizes) - read
     )
+
+
+def test_a_secret_with_accents_is_taken_from_curl_and_from_nodes() -> None:
+    secret = "kafé-密码".encode()
+
+    def call(header: str) -> Call:
+        return cast("Call", SimpleNamespace(headers={"X-Cluster-Secret": header}))
+
+    for header in (secret.decode(), secret.decode("latin-1")):
+        check_secret(call(header), secret)
+    with pytest.raises(ApiError):
+        check_secret(call("kafé-??"), secret)
