@@ -24,7 +24,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
 from mesi_cache import config, library
 from mesi_cache.calls import (
@@ -94,10 +94,16 @@ class CacheNode(Blocking[library.CacheNode]):
     incr = method(library.CacheNode.incr)
     set_many = method(library.CacheNode.set_many)
 
-    def memoize(self, **how: Any) -> Callable[[Callable[P, T]], Memoized[P, T]]:
+    @overload
+    def memoize(self, function: Callable[P, T], /) -> Memoized[P, T]: ...
+    @overload
+    def memoize(self, /, **how: Any) -> Callable[[Callable[P, T]], Memoized[P, T]]: ...
+    def memoize(self, function: Any = None, /, **how: Any) -> Any:
         """Decorate a function: its results are kept, and computed once for all nodes. Takes what
         the asynchronous one takes: `ttl` (seconds), `prefix`, `key`, `type`."""
-        return lambda function: Memoized(self, function, how)
+        return (
+            partial(Memoized, self, how=how) if function is None else Memoized(self, function, how)
+        )
 
 
 class Memoized(Generic[P, T]):
@@ -105,6 +111,10 @@ class Memoized(Generic[P, T]):
     has that one's database connection), unless another one computes the same already."""
 
     def __init__(self, cache: CacheNode, function: Callable[P, T], how: dict[str, Any]) -> None:
+        given: Any = function
+        self._kind = type(given)
+        if self._kind in (classmethod, staticmethod):
+            function = given.__func__
         functools.update_wrapper(self, function)
         self._cache = cache
         self._how = how
@@ -123,6 +133,15 @@ class Memoized(Generic[P, T]):
         caller = _Caller()
         _caller.set(caller)
         return caller.wait(submit(memoized(*arguments, **named)))
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        """Of a method: `api.page(2)` and `api.page.invalidate(2)` are about that `api`."""
+        first: Any = owner if self._kind is classmethod else instance
+        if first is None or self._kind is staticmethod:
+            return self
+        bound: Any = partial(self, first)
+        bound.key, bound.invalidate = partial(self.key, first), partial(self.invalidate, first)
+        return bound
 
     def key(self, *arguments: P.args, **named: P.kwargs) -> str:
         """Under which key this call's result is kept."""

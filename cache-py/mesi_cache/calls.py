@@ -17,6 +17,10 @@ _encoder = msgspec.json.Encoder()
 class CacheError(Exception):
     """Why a call of `CacheNode` has no result."""
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Process pools pickle errors; by default that calls `__init__` with the message alone."""
+        return type(self).__new__, (type(self), *self.args), vars(self)
+
 
 class CacheUnavailable(CacheError):
     """No answer in time, rather than an old one. `definite`: nothing happened and nothing will."""

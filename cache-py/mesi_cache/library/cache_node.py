@@ -114,6 +114,7 @@ class CacheNode:
         Raises ConfigError for what `main.py` would refuse, here or when it starts.
         """
         addrs = [addr] if isinstance(addr, str) else list(addr)
+        others = [peers] if isinstance(peers, str) else list(peers)
         urls = [f"{'https' if flags.get('tls_cert') else 'http'}://{each}" for each in addrs]
         if not addrs:
             raise ConfigError("addr: no address")
@@ -121,7 +122,7 @@ class CacheNode:
         def place(addr: str) -> Config:
             return configuration.parse(
                 _argv(
-                    {"addr": addr, "peers": ",".join(dict.fromkeys((*urls, *peers))),
+                    {"addr": addr, "peers": ",".join(dict.fromkeys((*urls, *others))),
                      "id": id or addr.translate(_FOLDER), "data_dir": data_dir, **flags}
                 )
             )  # fmt: skip

@@ -1,0 +1,61 @@
+"""The node of a program without asyncio takes what the asynchronous one takes."""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+from embedded_nodes import free_ports
+
+from mesi_cache.blocking import CacheNode, VersionMismatch
+
+
+@pytest.fixture
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CacheNode]:
+    # A busy machine is no outage.
+    monkeypatch.setattr("mesi_cache.memoize.circuit_breaker.PATIENCE_S", 30.0)
+    with CacheNode(addr=f"127.0.0.1:{free_ports(1)[0]}", data_dir=tmp_path) as node:
+        yield node
+
+
+def test_methods_are_memoized_for_each_object(cache: CacheNode) -> None:
+    @dataclass
+    class Shop:
+        name: str
+
+        @cache.memoize
+        def page(self, number: int) -> str:
+            return f"{self.name} {number}"
+
+        @cache.memoize(ttl=60)
+        @classmethod
+        def kind(cls, number: int) -> str:
+            return f"{cls.__name__} {number}"
+
+    assert [Shop("a").page(2), Shop("b").page(2), Shop.kind(2)] == ["a 2", "b 2", "Shop 2"]
+    assert [Shop(name).page.invalidate(2) for name in "aab"] == [True, False, True]
+
+
+def test_functions_of_one_factory_keep_their_results_apart(cache: CacheNode) -> None:
+    def loader(table: str) -> object:
+        @cache.memoize()
+        def load(row: int) -> str:
+            return f"{table} {row}"
+
+        return load(1)
+
+    assert [loader("users"), loader("orders")] == ["users 1", "orders 1"]
+
+
+def test_an_error_comes_back_whole_from_a_process_pool(cache: CacheNode) -> None:
+    with pytest.raises(VersionMismatch) as caught:
+        cache.cas("k", 7, "value")
+    back = pickle.loads(pickle.dumps(caught.value))  # noqa: S301 - our own
+    assert (type(back), str(back), back.version) == (VersionMismatch, str(caught.value), 0)
