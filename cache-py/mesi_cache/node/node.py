@@ -56,6 +56,7 @@ NAMED_S = 4.5
 CLAIM_PREFIX = RESERVED + "once" + RESERVED
 CLAIM_MS = 3_600_000  # how long an Idempotency-Key is remembered: an hour
 MEMBERS_DIFFER_S = 2.0
+OTHER_PEERS = "Started with other --peers than"
 HAND_OVER = 10_000
 HIT_SAMPLE = 7  # a hit is so quick that timing each would double it: one in eight
 STARTUP_GRACE_MS = 20
@@ -340,7 +341,7 @@ class Node:
         seen = now_ms() - MEMBERS_DIFFER_S * 1000
         for reason in [reason for reason, at in self.differ.items() if at <= seen]:
             del self.differ[reason]
-        return "; ".join(sorted(self.differ)) or None
+        return ", ".join(sorted(self.differ)).replace(f", {OTHER_PEERS}", ",") or None
 
     # --- what the links tell --------------------------------------------------------------------
 
@@ -418,7 +419,7 @@ class Node:
         """Who has met his members serves on: the stranger has the wrong list. Of two that have met
         nobody, neither knows, and neither serves."""
         if not self._link().met and len(self.machine.placement.members) > 1:
-            self.on_conflict(f"Started with other --peers than {url}")
+            self.on_conflict(f"{OTHER_PEERS} {url}")
 
     # --- what the store tells -------------------------------------------------------------------
 
