@@ -357,6 +357,7 @@ class Engine:
         for request in requests:
             try:
                 planned = plan.plan(self.waiting.asked(request), self.view, now_ms)
+                payload = encode_changes(planned.changes)  # before anything has seen them
             except Exception as e:  # noqa: BLE001 - a refusal, damaged data, or a bug: this one's
                 self.waiting.after(seq, self.state.shown_seq, request, e)
                 continue
@@ -368,7 +369,7 @@ class Engine:
             self.view.append(planned.changes, seq)
             self._viewed_seq = seq
             self._planned.append((seq, planned.changes))
-            entries.append((request, encode_changes(planned.changes)))
+            entries.append((request, payload))
         self._events.appendleft(Append(tuple(entries), clock_ms()))
 
     # --- following the role -------------------------------------------------------------------

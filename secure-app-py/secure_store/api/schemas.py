@@ -18,6 +18,7 @@ from secure_store.nodekit.errors import ApiError
 
 MAX_JSON_DEPTH = 64
 MAX_VALUE_BYTES = 1 << 20
+MAX_TTL_MS = 10 * 365 * 86_400_000
 
 T = TypeVar("T")
 _STRING = re.compile(rb'"(?:[^"\\]|\\.)*"', re.DOTALL)
@@ -36,7 +37,7 @@ Key = Annotated[str, Meta(min_length=1, max_length=256, extra_json_schema=_NO_CO
 RoleName = Annotated[str, Meta(extra_json_schema={"pattern": r"^[a-z][a-z0-9._-]{0,63}$"})]
 VersionNumber = Annotated[int, Meta(ge=1, le=1 << 53)]
 ExpectedVersion = Annotated[int, Meta(ge=0, le=1 << 53)]
-PositiveMs = Annotated[int, Meta(ge=1, le=10 * 365 * 86_400_000)]
+PositiveMs = Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
 
 
 class SetBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

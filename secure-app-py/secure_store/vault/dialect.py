@@ -10,6 +10,7 @@ import msgspec
 
 from secure_store.api.access import bearer
 from secure_store.api.asked import Answer, Asked, Dialect
+from secure_store.api.schemas import MAX_TTL_MS
 from secure_store.nodekit.errors import ApiError, Headers
 
 JSON = "application/json"  # to the letter: hvac reads no errors from anything else
@@ -70,10 +71,13 @@ def timestamp(ms: int) -> str:
 def read_duration(given: str | int) -> int:
     """`90`, `"90s"`, `"1h30m"` in milliseconds. Raises ApiError 400."""
     text = str(given)
-    parts = list(_PART.finditer(text))
+    parts = list(_PART.finditer(text[:64]))
     if not parts or "".join(part[0] for part in parts) != text:
         raise ApiError(400, f"error parsing duration {text[:40]!r}")
-    return int(sum(float(part[1]) * _UNIT_MS[part[2] or ""] for part in parts))
+    ms = sum(float(part[1]) * _UNIT_MS[part[2] or ""] for part in parts)
+    if ms and not 1 <= ms <= MAX_TTL_MS:  # (less would become 0, which is never)
+        raise ApiError(400, f"a duration is 0, or from 1ms to {duration(MAX_TTL_MS)}")
+    return int(ms)
 
 
 def duration(ms: int) -> str:

@@ -55,7 +55,7 @@ class _Write(msgspec.Struct, frozen=True):
 
 
 class _Versions(msgspec.Struct, frozen=True):
-    versions: Numbers = ()
+    versions: Numbers | int | str = ()  # `vault write … versions=1,2` sends text
 
 
 class _Metadata(msgspec.Struct, frozen=True):
@@ -73,7 +73,7 @@ class _Query(msgspec.Struct, frozen=True):
 
 _write = msgspec.json.Decoder(_Write)
 _versions = msgspec.json.Decoder(_Versions)
-_metadata = msgspec.json.Decoder(_Metadata)
+_metadata = msgspec.json.Decoder(_Metadata, strict=False)  # `vault write` sends only text
 _fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -180,7 +180,7 @@ def _names(value: dict[str, Any], depth: int) -> dict[str, Any]:
 
 
 async def read_metadata(asked: Asked) -> Answer:
-    if _query(asked).list.lower() == "true":
+    if _query(asked).list.lower() in ("true", "t", "1"):
         asked.action = "vault/list"
         return await list_secrets(asked)
     state = await _state(asked, _begin(asked, "read"))
@@ -343,7 +343,8 @@ async def destroy_versions(asked: Asked) -> Answer:
 
 async def _asked_versions(asked: Asked) -> tuple[str, list[Version]]:
     """The key, and those of the versions named that there are."""
-    numbers = {_number(given) for given in read_json(asked, _versions).versions}
+    named = read_json(asked, _versions).versions
+    numbers = set(map(_number, named if isinstance(named, tuple) else str(named).split(",")))
     if not numbers:
         raise ApiError(400, "No version number provided")
     key = _begin(asked, "delete")

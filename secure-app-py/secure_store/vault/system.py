@@ -6,6 +6,7 @@ import time
 
 import msgspec
 
+from secure_store.api import access
 from secure_store.api.asked import Answer, Asked
 from secure_store.nodekit.errors import ApiError
 from secure_store.vault.dialect import JSON, answer, find_token, timestamp
@@ -60,11 +61,17 @@ def seal_status(asked: Asked) -> Answer:
     return Answer(_encode(state), content_type=JSON)
 
 
-def leader(asked: Asked) -> Answer:
-    """Who the primary is: `vault status` asks."""
+async def leader(asked: Asked) -> Answer:
+    """Who the primary is: `vault status` asks, as a readiness probe without a token. Where the
+    primary is, only the holder of one is told."""
     service = asked.service
     is_self = service.is_primary_here()
-    url = service.status()["url"] if is_self else service.primary_url()
+    url = None
+    if find_token(asked.headers):
+        access.identify(asked)
+        if asked.principal.uses_left >= 0:
+            await access.spend(asked)
+        url = service.status()["url"] if is_self else service.primary_url()
     found = {"ha_enabled": True, "is_self": is_self, "leader_address": url or "",
              "leader_cluster_address": "", "performance_standby": False}  # fmt: skip
     return Answer(_encode(found), content_type=JSON)

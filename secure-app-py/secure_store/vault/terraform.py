@@ -11,6 +11,7 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Mapping
+from typing import Annotated
 
 import msgspec
 
@@ -29,7 +30,7 @@ _any = msgspec.json.Decoder(msgspec.Raw)
 
 
 class _Holder(msgspec.Struct, frozen=True):
-    ID: str
+    ID: Annotated[str, msgspec.Meta(min_length=1)]  # (an empty one is that of who has no lock)
 
 
 _holder = msgspec.json.Decoder(_Holder)

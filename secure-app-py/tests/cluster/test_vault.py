@@ -183,3 +183,18 @@ def test_one_of_many_gets_terraforms_lock_and_only_it_writes(pair: Cluster) -> N
     assert terraform("DELETE").status_code == 200
     assert terraform("GET").status_code == 404
     assert ask(pair, "GET", "/terraform/team/prod", headers={}).status_code == 401
+
+
+def test_what_vaults_own_command_sends(pair: Cluster) -> None:
+    """`vault status` asks without a token, and `vault write` sends every value as text."""
+    leader = ask(pair, "GET", "/v1/sys/leader", headers={}).json()
+    assert (leader["is_self"], leader["leader_address"]) == (True, "")
+    assert ask(pair, "GET", "/v1/sys/leader").json()["leader_address"] == pair.url(0)
+    assert ask(pair, "GET", "/v1/sys/leader", headers={"X-Vault-Token": "no"}).status_code == 403
+    for n in range(3):
+        ask(pair, "PUT", "/v1/secret/data/cli", {"data": {"n": n}})
+    ask(pair, "PUT", "/v1/secret/metadata/cli", {"max_versions": "5", "cas_required": "true"})
+    ask(pair, "PUT", "/v1/secret/destroy/cli", {"versions": "1,3"})
+    found = ask(pair, "GET", "/v1/secret/metadata/cli").json()["data"]
+    assert (found["max_versions"], found["cas_required"]) == (5, True)
+    assert [each["destroyed"] for each in found["versions"].values()] == [True, False, True]

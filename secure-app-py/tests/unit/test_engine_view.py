@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 from secure_store.core.changes import PutToken, PutValue, Remember
+from secure_store.core.plan import SetOp, Write
 from secure_store.engine import Engine
 from secure_store.storage.database import Database
 from secure_store.storage.view import View
@@ -19,6 +21,27 @@ def nothing(*_: object) -> Any:
     return 0
 
 
+def engine_of(state: Any, view: View, database: Database) -> Engine:
+    return Engine(
+        state, view=view, reader=database, open_reader=nothing, replica_flag=None,
+        on_shown=nothing, on_told=nothing, on_reset=nothing, on_note=nothing, on_head=nothing,
+        next_head=nothing, next_told=nothing, on_failed=nothing,
+    )  # fmt: skip
+
+
+async def test_a_write_that_cannot_be_encoded_fails_alone(tmp_path: Path) -> None:
+    database, _ = stored.filled(tmp_path)
+    view = View(database, None)
+    engine = engine_of(Mock(last=database.last()), view, database)
+    ops = (SetOp("bad", b"1", ttl_ms=1 << 70), SetOp("good", b"1"))
+    engine.waiting = Mock(asked=lambda request: Write((ops[request],), lambda _: b""))
+    engine._admit([0, 1])
+    assert isinstance(engine.waiting.after.call_args.args[-1], OverflowError)
+    assert view.head_state("bad") is None
+    assert view.head_state("good") is not None
+    database.close()
+
+
 async def test_records_that_are_decided_as_they_come_are_planned_on_all_the_same(
     tmp_path: Path,
 ) -> None:
@@ -27,12 +50,7 @@ async def test_records_that_are_decided_as_they_come_are_planned_on_all_the_same
     database, keyring = stored.filled(tmp_path)  # key "a" is there, applied
     before = database.last()
     view = View(Database(tmp_path / "store.db", keyring), None)
-    # (Keeping and showing look at no other part than the view.)
-    engine = Engine(
-        None, view=view, reader=database, open_reader=nothing, replica_flag=None,
-        on_shown=nothing, on_told=nothing, on_reset=nothing, on_note=nothing, on_head=nothing,
-        next_head=nothing, next_told=nothing, on_failed=nothing,
-    )  # fmt: skip
+    engine = engine_of(None, view, database)  # (keeping and showing look at the view alone)
     engine._viewed_seq = before.seq
     own = stored.records(PutValue("tail", 1, b"1", 1, 0), start=before)
     engine._keep(own)

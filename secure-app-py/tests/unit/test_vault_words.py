@@ -24,7 +24,7 @@ def test_durations_are_read_and_written_as_go_does() -> None:
     for text, ms in (("0s", 0), ("30s", 30_000), ("30m0s", 1_800_000), ("26h0m1.5s", 93_601_500)):
         assert (read_duration(text), duration(ms)) == (ms, text)
     assert read_duration(90) == read_duration("1m30s") == 90_000
-    for wrong in ("", "-1s", "1x", "s", "1 m"):
+    for wrong in ("", "-1s", "1x", "s", "1 m", "0.0001s", "99999999h", "9" * 25, "9" * 400):
         with pytest.raises(ApiError):
             read_duration(wrong)
 
