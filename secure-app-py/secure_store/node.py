@@ -230,13 +230,13 @@ class Node:
         """Readable keys that the principal may list (`deleted`: and others); `next` says where to
         go on, if anywhere: it names no other key."""
         keys: list[str] = []
-        found = self._view.scan(prefix, after, wall_ms(), deleted=deleted)
-        for scanned, key in enumerate(found, 1):
-            if self.allows(principal, "list", key):
+        now_ms = wall_ms()
+        for scanned, (key, state) in enumerate(self._view.scan(prefix, after), 1):
+            if (deleted or state.newest.readable(now_ms)) and self.allows(principal, "list", key):
                 if len(keys) == limit:
                     return Listing(tuple(keys), keys[-1])
                 keys.append(key)
-            elif scanned >= MAX_SCAN:  # a long stretch of other people's keys
+            elif scanned >= MAX_SCAN:  # a long stretch of deleted or other people's keys
                 return Listing(tuple(keys), seal_cursor(self._view.token_key or b"", key))
         return Listing(tuple(keys), None)
 

@@ -7,6 +7,7 @@ two counts, and the one that is passed over may be what denied something.
 from __future__ import annotations
 
 import json
+from collections import Counter
 from typing import Any, TypeVar
 
 import msgspec
@@ -14,6 +15,7 @@ import msgspec
 from secure_store.nodekit.text import to_utf8
 
 T = TypeVar("T")
+_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def decode(raw: bytes, kind: type[T]) -> T:
@@ -28,17 +30,20 @@ def decode(raw: bytes, kind: type[T]) -> T:
 
 def check_names(text: bytes, *, is_outermost: bool = False) -> None:
     """Raise ValueError if an object in this (valid) JSON has a name twice; `is_outermost`: only if
-    that one has."""
+    that one has (the text must be an object)."""
     if not is_outermost:
         json.loads(text, object_pairs_hook=_unique)
         return
-    _unique(json.loads(text, object_pairs_hook=list) if text.lstrip()[:1] == b"{" else [])
+    # A name that was passed over leaves quotes that no member accounts for. (So does one with a
+    # quote in it: only then is the whole text parsed.)
+    quotes = sum([2 + bytes(value).count(b'"') for value in _members(text).values()])
+    if quotes != text.count(b'"'):
+        _unique(json.loads(text, object_pairs_hook=list))
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
-        names = [name for name, _ in pairs]
-        twice = next(name for name in names if names.count(name) > 1)
+        twice, _ = Counter(name for name, _ in pairs).most_common(1)[0]
         raise ValueError(f"the name {twice!r} stands twice in one object")
     return found

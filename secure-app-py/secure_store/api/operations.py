@@ -140,7 +140,7 @@ async def destroy(asked: Asked) -> Answer:
 
 async def txn(asked: Asked) -> Answer:
     body = read_json(asked, _txn)
-    check_ops(asked.body, len(body.ops))
+    check_ops(asked.body)
     ops = tuple(_txn_op(op, i) for i, op in enumerate(body.ops))
     asked.key = " ".join(dict.fromkeys(op.key for op in body.ops))
     for op in body.ops:

@@ -21,14 +21,13 @@ MAX_VALUE_BYTES = 1 << 20
 MAX_TTL_MS = 10 * 365 * 86_400_000
 
 T = TypeVar("T")
-_STRING = re.compile(rb'"(?:[^"\\]|\\.)*"', re.DOTALL)
-_BRACKET = re.compile(rb"[][{}]")
+_ONE_KIND = bytes.maketrans(b"{}", b"[]")
+_NO_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
 MAX_DIGITS = 308  # of a whole number: more than fit into a double (RFC 8259, section 6)
 _TOO_LONG = b"0" * (MAX_DIGITS + 1)
 _DIGITS = bytes.maketrans(b"123456789", b"000000000")
-_ESCAPED = re.compile(rb"\\u00[4-7]")  # a letter that needs no escape
 _ops = msgspec.json.Decoder(dict[str, tuple[msgspec.Raw, ...]])
-_MINUS_ZERO = re.compile(rb"-0(?![\d.eE])")  # which is 0 to a whole number
+_MINUS_ZERO = re.compile(rb"-0(?![^\s,\]}])")  # which is 0 to a whole number
 
 
 # Patterns stand in /openapi.json only (core.policy checks more than they say).
@@ -171,9 +170,10 @@ def read_json(
     except ApiError as e:
         e.details.pop("near", None)  # an excerpt of the body, which may be a secret's
         raise
+    body = text.to_utf8(body)
     if body.count(b"[") + body.count(b"{") > MAX_JSON_DEPTH:
         _check_depth(body)
-    if decides_rights or _may_repeat(body, getattr(decoder.type, "__struct_fields__", ())):
+    if decides_rights or isinstance(value, msgspec.Struct):
         check_names(body, is_outermost=not decides_rights)
     return value
 
@@ -181,24 +181,15 @@ def read_json(
 def check_names(body: bytes, *, is_outermost: bool) -> None:
     """Raise ApiError 400 for a name that stands twice in an object, or in the outermost one."""
     try:
-        rights.check_names(text.to_utf8(body), is_outermost=is_outermost)
+        rights.check_names(body, is_outermost=is_outermost)
     except ValueError as e:
         raise ApiError(400, "Duplicate field", detail=str(e)) from None
 
 
-def _may_repeat(body: bytes, names: tuple[str, ...], times: int = 1) -> bool:
-    """Whether one of these names could stand in `body` more often than that: worth a look."""
-    body = text.to_utf8(body)
-    return _ESCAPED.search(body) is not None or any(
-        body.count(b'"%s"' % name.encode()) > times for name in names
-    )
-
-
-def check_ops(body: bytes, count: int) -> None:
+def check_ops(body: bytes) -> None:
     """Raise ApiError 400 for an operation of a transaction in which a name stands twice."""
-    if _may_repeat(body, TxnOp.__struct_fields__, count):
-        for op in _ops.decode(text.to_utf8(body))["ops"]:
-            check_names(bytes(op), is_outermost=True)
+    for op in _ops.decode(text.to_utf8(body))["ops"]:
+        check_names(bytes(op), is_outermost=True)
 
 
 def read_query(asked: Asked, struct: type[T]) -> T:
@@ -206,7 +197,7 @@ def read_query(asked: Asked, struct: type[T]) -> T:
     try:
         return msgspec.convert(asked.query(), struct, strict=False)
     except msgspec.ValidationError as e:
-        raise bodies.bad_field(e) from None
+        raise bodies.bad_field(e, struct) from None
 
 
 def checked_key(key: str, field: str = "key") -> str:
@@ -259,7 +250,7 @@ def _with_numbers(raw: bytes) -> Any:
     if (
         len(raw) > MAX_DIGITS
         and _TOO_LONG in raw.translate(_DIGITS)
-        and _TOO_LONG in _STRING.sub(b"", raw).translate(_DIGITS)
+        and _TOO_LONG in _outside_strings(raw).translate(_DIGITS)
     ):
         raise ValueError("Number out of range")
     if b"-0" in raw and _MINUS_ZERO.search(raw):
@@ -267,10 +258,17 @@ def _with_numbers(raw: bytes) -> Any:
     return _numbered.decode(raw)
 
 
+def _outside_strings(valid: bytes, without: bytes = b"") -> bytes:
+    """JSON without its strings, and without these bytes. (A regular expression would hold the loop
+    up for more than 100 ms a MiB.)"""
+    unescaped = valid.replace(b"\\\\", b"").replace(b'\\"', b"")
+    return b"".join(unescaped.translate(None, without).replace(b'""', b"").split(b'"')[::2])
+
+
 def _check_depth(body: bytes) -> None:
     """Refuse deep nesting (of valid JSON)."""
-    depth = 0
-    for bracket in _BRACKET.findall(_STRING.sub(b"", body)):
-        depth += 1 if bracket in b"[{" else -1
-        if depth > MAX_JSON_DEPTH:
-            raise ApiError(400, "JSON nested too deeply")
+    brackets = _outside_strings(body, _NO_STRUCTURE).translate(_ONE_KIND)
+    for _ in range(MAX_JSON_DEPTH):
+        brackets = brackets.replace(b"[]", b"")  # the innermost level
+    if brackets:
+        raise ApiError(400, "JSON nested too deeply")

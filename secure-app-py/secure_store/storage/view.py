@@ -7,8 +7,10 @@ appended, decided or not: only plans see it. Overlay entries live until the tabl
 
 from __future__ import annotations
 
+import heapq
 from collections import OrderedDict, deque
 from collections.abc import Iterator
+from itertools import takewhile
 
 from secure_store.core import kv
 from secure_store.core.changes import (
@@ -227,37 +229,19 @@ class View:
         if dropped is not None:
             self._cache_bytes -= len(key) + len(dropped[1] or b"") + _ENTRY_BYTES
 
-    def scan(self, prefix: str, after: str, now_ms: int, *, deleted: bool = False) -> Iterator[str]:
-        """Readable keys with this prefix, greater than `after`, in order; with `deleted` the others
-        that there are, too."""
-
-        def counts(state: KeyState | None) -> bool:
-            return state is not None and (deleted or state.newest.readable(now_ms))
-
+    def scan(self, prefix: str, after: str) -> Iterator[tuple[str, KeyState]]:
+        """The keys with this prefix that are greater than `after`, in order; deleted ones too."""
         start = max(prefix, after + "\0" if after else prefix)
-        overlay = iter(sorted(k for k in self._shown.states if k >= start and k.startswith(prefix)))
-        pending = next(overlay, None)
-        while True:
-            page = self._database.keys_from(start, 256)
-            for key, state in page:
-                while pending is not None and pending < key:
-                    if counts(self.state(pending)):
-                        yield pending
-                    pending = next(overlay, None)
-                if not key.startswith(prefix):
-                    break
-                if key == pending:
-                    if counts(self.state(key)):
-                        yield key
-                    pending = next(overlay, None)
-                elif counts(state):
-                    yield key
-            else:
-                if len(page) == 256:
-                    start = page[-1][0] + "\0"
-                    continue
-            break
-        while pending is not None:
-            if counts(self.state(pending)):
-                yield pending
-            pending = next(overlay, None)
+        newer = self._shown.states
+        shown = [
+            (key, state)
+            for key in sorted(k for k in newer if k >= start and k.startswith(prefix))
+            if (state := newer[key][0]) is not None
+        ]
+        stored = takewhile(lambda row: row[0].startswith(prefix), self._stored_from(start))
+        return heapq.merge(shown, (row for row in stored if row[0] not in newer))
+
+    def _stored_from(self, start: str) -> Iterator[tuple[str, KeyState]]:
+        while page := self._database.keys_from(start, 256):
+            yield from page
+            start = page[-1][0] + "\0"

@@ -116,12 +116,33 @@ async def test_a_field_that_stands_twice_is_refused_and_a_values_own_names_are_n
         ("/set", b'{"key":"a","key":"b","value":1}'),
         ("/set", rb'{"key":"a","\u006bey":"b","value":1}'),
         ("/txn", b'{"ops":[{"op":"set","key":"a","value":1,"value":2}]}'),
+        ("/txn", b'{"ops":[{"op":"set","key":"a","value":1,"value":2},{"op":"delete","key":"b"}]}'),
         ("/delete", b'{"key":"a","key":"b"}'),
     ):
         refused = await admin.request("POST", path, body=body)
         assert (refused.status, refused.json["error"]) == (400, "Duplicate field"), body
     own = b'{"ops":[{"op":"set","key":"own","value":{"key":1,"value":{"key":2}}}]}'
     assert (await admin.request("POST", "/txn", body=own)).status == 200
+
+
+async def test_a_page_of_a_list_ends_in_a_long_stretch_of_deleted_keys(admin: HttpClient) -> None:
+    for batch in range(16):
+        keys = [f"~gone/{batch}-{n}" for n in range(128)]
+        for op in ({"op": "set", "value": 1}, {"op": "delete"}):
+            done = await kit.call(admin, "POST", "/txn", {"ops": [{**op, "key": k} for k in keys]})
+            assert done.status == 200
+    await kit.set_value(admin, "~gone/last", 1)
+    first = (await kit.get(admin, "/list?prefix=~gone/")).json
+    rest = (await kit.get(admin, f"/list?prefix=~gone/&after={first['next']}")).json
+    assert (first["keys"], rest["keys"]) == ([], ["~gone/last"])
+
+
+async def test_depth_is_that_of_brackets_outside_of_strings(admin: HttpClient) -> None:
+    value: object = '"[[[\\'
+    for n in range(63):
+        value = ["\\", "]", "", value] if n % 2 else {'"}': value}
+    assert (await kit.set_value(admin, "deep", value)).status == 200
+    assert (await kit.set_value(admin, "deep", [value])).json["error"] == "JSON nested too deeply"
 
 
 async def test_versions_deletes_and_history(admin: HttpClient) -> None:

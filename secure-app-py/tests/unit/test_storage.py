@@ -31,6 +31,10 @@ MASTER, VALUE, filled, contents, records = (
 )  # fmt: skip
 
 
+def readable(view: View, prefix: str, after: str) -> list[str]:
+    return [key for key, state in view.scan(prefix, after) if state.newest.readable(100)]
+
+
 def test_what_was_committed_is_read_back_by_another_connection(tmp_path: Path) -> None:
     database, _ = filled(tmp_path)
     again = Database(tmp_path / "store.db", Keyring.open_or_make(tmp_path / "keyring.json", MASTER))
@@ -192,10 +196,10 @@ def test_reads_see_what_is_shown_and_plans_what_is_appended(tmp_path: Path) -> N
     assert not view.is_open("a", 10)
     view.show((change,), 10)
     assert view.current("a", 100) == (3, b"3")
-    assert list(view.scan("", "", 100)) == ["a"]
+    assert readable(view, "", "") == ["a"]
     view.show((PutValue("aa", 1, b"1", 8, 0),), 11)
-    assert list(view.scan("", "", 100)) == ["a", "aa"]
-    assert list(view.scan("", "a", 100)) == ["aa"]
+    assert readable(view, "", "") == ["a", "aa"]
+    assert readable(view, "", "a") == ["aa"]
     more = records(change, PutValue("aa", 1, b"1", 8, 0), start=database.last())
     database.begin()
     database.append(more)
@@ -204,7 +208,7 @@ def test_reads_see_what_is_shown_and_plans_what_is_appended(tmp_path: Path) -> N
     view.applied(11)
     assert view.current("a", 100) == (3, b"3")
     assert view.value("a", 1) == VALUE
-    assert list(view.scan("a", "", 100)) == ["a", "aa"]
+    assert readable(view, "a", "") == ["a", "aa"]
 
 
 def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_path: Path) -> None:
