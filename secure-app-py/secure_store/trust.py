@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from secure_store.nodekit.text import TextError, read
+
 
 class TrustError(ValueError):
     """What was given to trust by is unusable; the text says why."""
@@ -117,8 +119,8 @@ class Trust:
 def _certificate(path: Path) -> bytes:
     """The first certificate of a PEM file, as DER."""
     try:
-        text = path.read_text()
-    except (OSError, UnicodeDecodeError) as e:
+        text = read(path)
+    except (OSError, TextError) as e:
         raise TrustError(f"certificate {path}: {getattr(e, 'strerror', None) or e}") from None
     end = "-----END CERTIFICATE-----"
     start = text.find("-----BEGIN CERTIFICATE-----")

@@ -15,7 +15,7 @@ import msgspec
 from secure_store import rights
 from secure_store.client import SecureClient
 from secure_store.commands.remote import add_connection, ask, urls_of
-from secure_store.commands.terminal import TOKEN_VARIABLE, say
+from secure_store.commands.terminal import TOKEN_VARIABLE, given_path, say
 from secure_store.config import ConfigError
 from secure_store.core.policy import (
     VERBS,
@@ -196,12 +196,12 @@ def _create_token(args: argparse.Namespace) -> int:
 def _new_file(name: str) -> Path:
     """An empty file of mode 0600, made before anything that is to be written there exists."""
     try:
-        write_private(Path(name), b"")
+        write_private(given_path(name), b"")
     except FileExistsError:
         raise ConfigError(f"--out: {name} exists already; it is not overwritten") from None
     except OSError as e:
         raise ConfigError(f"--out: {name}: {e.strerror or e}") from None
-    return Path(name)
+    return given_path(name)
 
 
 def _list_tokens(args: argparse.Namespace) -> int:
@@ -241,7 +241,7 @@ def _revoke_token(args: argparse.Namespace) -> int:
 
 
 def _bootstrap(args: argparse.Namespace) -> int:
-    path, roles = Path(args.file), tuple(args.role or ["admin"])
+    path, roles = given_path(args.file), tuple(args.role or ["admin"])
     try:
         for role in roles:
             check_role_name(role)
@@ -288,7 +288,7 @@ def _bootstrap(args: argparse.Namespace) -> int:
 def _read_rules(source: str, role: str) -> tuple[Rule, ...]:
     """A list of rules, `{"rules": […]}`, or a policies file with this role; raises ConfigError."""
     try:
-        raw = sys.stdin.buffer.read() if source == "-" else Path(source).read_bytes()
+        raw = sys.stdin.buffer.read() if source == "-" else given_path(source).read_bytes()
         found = rights.decode(raw, Any)
         if isinstance(found, dict):
             found = found["rules"] if isinstance(found.get("rules"), list) else found.get(role, [])

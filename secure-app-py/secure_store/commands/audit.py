@@ -7,12 +7,18 @@ import os
 import ssl
 import urllib.request
 from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from secure_store.commands.terminal import TOKEN_VARIABLE, add_node, node_files, say, warn
+from secure_store.commands.terminal import (
+    TOKEN_VARIABLE,
+    add_node,
+    given_path,
+    node_files,
+    say,
+    warn,
+)
 from secure_store.config import ConfigError, https_url
 from secure_store.core.audit import Code, Head, verify
 from secure_store.storage.anchors import AnchorError, Pin, check_heads, read_anchors
@@ -75,7 +81,7 @@ def _add_archive(actions: Any) -> None:
 
 def _verify(args: argparse.Namespace) -> int:
     data_dir, keyring = node_files(args)
-    log_path = Path(args.audit_file or data_dir / "audit" / "audit.log")
+    log_path = given_path(args.audit_file or data_dir / "audit" / "audit.log")
     heads = _heads(args, keyring)
     if not segments(log_path) and not heads:
         raise ConfigError(f"{log_path} does not exist")
@@ -95,7 +101,7 @@ def _verify(args: argparse.Namespace) -> int:
 def _archive(args: argparse.Namespace) -> int:
     data_dir, keyring = node_files(args)
     key = keyring.audit_mac_key
-    files = [Path(path) for path in args.audit_file] or [data_dir / "audit" / "audit.log"]
+    files = [given_path(path) for path in args.audit_file] or [data_dir / "audit" / "audit.log"]
     with closing(Database(data_dir / "store.db", keyring)) as database:
         told = database.load_told()  # a start still looks at the lines behind this one
     for log in files:
@@ -106,7 +112,7 @@ def _archive(args: argparse.Namespace) -> int:
             if args.accept is None:
                 raise ConfigError(f"{log}: {wrong} (--accept REASON archives it all the same)")
             why = f"accepted: {args.accept}; it was {wrong}"
-        folder = Path(args.to) / log.parent.name if len(files) > 1 else Path(args.to)
+        folder = given_path(args.to) / log.parent.name if len(files) > 1 else given_path(args.to)
         try:
             done = archive(log, folder, key, up_to_seq=told.line, why=why)
         except OSError as e:
@@ -125,7 +131,7 @@ def _heads(args: argparse.Namespace, keyring: Keyring) -> list[Head]:
     heads: list[Head] = []
     try:
         for path in args.anchors:
-            pin, found = read_anchors(Path(path))
+            pin, found = read_anchors(given_path(path))
             heads += _own(found, pin, public, path)
         if args.peer is not None:
             lines = _ask(https_url(args.peer, "--peer"), args.peer_cert).split(b"\n")

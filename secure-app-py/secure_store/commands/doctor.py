@@ -20,6 +20,7 @@ from secure_store.commands.terminal import (
     TOKEN_VARIABLE,
     add_node,
     data_dir_of,
+    given_path,
     node_files,
     say,
     steady,
@@ -55,11 +56,11 @@ class Patient:
 
     @property
     def master_path(self) -> Path:
-        return Path(self.args.master_key_file or self.data_dir / "master.key")
+        return given_path(self.args.master_key_file or self.data_dir / "master.key")
 
     @property
     def audit_files(self) -> list[Path]:
-        given = [Path(path) for path in self.args.audit_file]
+        given = [given_path(path) for path in self.args.audit_file]
         return given or [self.data_dir / "audit" / "audit.log"]
 
 
@@ -103,7 +104,7 @@ def _doctor(args: argparse.Namespace) -> int:
     patient = Patient(args, data_dir, keyring)
     if args.production or args.only:
         return _checklist(patient)
-    problems = _data(patient) + _audit_chain(patient) + certificate_problems(Path(args.cert))
+    problems = _data(patient) + _audit_chain(patient) + certificate_problems(given_path(args.cert))
     problems += _apart(patient)
     for problem in problems:
         say(problem)
@@ -180,9 +181,11 @@ def _master_key(patient: Patient) -> list[str]:
 
 def _certificate(patient: Patient) -> list[str]:
     args = patient.args
-    problems = certificate_problems(Path(args.cert)) + key_problems(Path(args.cert), Path(args.key))
+    problems = certificate_problems(given_path(args.cert)) + key_problems(
+        given_path(args.cert), given_path(args.key)
+    )
     for path in args.peer_cert:
-        problems += certificate_problems(Path(path))
+        problems += certificate_problems(given_path(path))
     if not args.peer_cert:
         problems.append("no --peer_cert: both nodes share one key")
     return problems
@@ -198,7 +201,7 @@ def _tokens(patient: Patient) -> list[str]:
     if patient.args.tokens_file is None:
         problems = [f"no --tokens_file: the demo tokens are on ({typed('token bootstrap')})"]
     else:
-        entries = read_tokens_file(Path(patient.args.tokens_file))
+        entries = read_tokens_file(given_path(patient.args.tokens_file))
         problems = [f"static token {e.name!r} stands there in the clear: use sha256"
                     for e in entries if e.token]  # fmt: skip
         if not entries:
@@ -269,7 +272,7 @@ def _apart(patient: Patient) -> list[str]:
 def _backups(patient: Patient) -> list[str]:
     if patient.args.backups is None:
         return ["no --backups: where are they kept?"]
-    folder = Path(patient.args.backups)
+    folder = given_path(patient.args.backups)
     newest: tuple[float, Path] | None = None
     try:
         for path in folder.iterdir():

@@ -18,6 +18,7 @@ from secure_store.commands.terminal import (
     add_node,
     data_dir_of,
     failed,
+    given_path,
     node_files,
     say,
     steady,
@@ -118,7 +119,7 @@ def _add_key(commands: Any) -> None:
 def _cert(args: argparse.Namespace) -> int:
     if not 1 <= args.days <= 3650:
         raise ConfigError("--days: expected 1 to 3650")
-    cert, key = Path(args.cert), Path(args.key)
+    cert, key = given_path(args.cert), given_path(args.key)
     for path in (cert, key):
         if path.exists():
             raise ConfigError(f"{path} exists already; it is not overwritten")
@@ -131,7 +132,7 @@ def _cert(args: argparse.Namespace) -> int:
 
 
 def _make_key(args: argparse.Namespace) -> int:
-    path = Path(args.file)
+    path = given_path(args.file)
     if path.exists():
         raise ConfigError(f"{path} exists already; it is not overwritten")
     try:
@@ -181,7 +182,7 @@ def _rotate_stopped(args: argparse.Namespace) -> int:
     if not (data_dir / "store.db").exists():
         raise ConfigError(f"{data_dir / 'store.db'} does not exist")
     lock = open_data_dir(data_dir, identity)  # refused while a node runs on it
-    master_path = Path(args.master_key_file or data_dir / "master.key")
+    master_path = given_path(args.master_key_file or data_dir / "master.key")
     done = "nothing has changed"
     try:
         keyring = open_keyring(data_dir / "keyring.json", master_path, finish=True)
@@ -234,7 +235,7 @@ def _make_backup(args: argparse.Namespace) -> Manifest | BackupError:
     identity = stored_identity(data_dir)
     try:
         return create(
-            data_dir, keyring, Path(args.out), node=identity.node_id if identity else "",
+            data_dir, keyring, given_path(args.out), node=identity.node_id if identity else "",
             made_at=datetime.now(UTC).isoformat(timespec="seconds"),
         )  # fmt: skip
     except BackupError as e:
@@ -246,9 +247,9 @@ def _verify_backup(args: argparse.Namespace) -> int:
 
     if args.master_key_file is None:
         raise ConfigError("--master_key_file is needed: the one of the backup's time")
-    master = read_master_key(Path(args.master_key_file))
+    master = read_master_key(given_path(args.master_key_file))
     with tempfile.TemporaryDirectory(prefix="secure-store-") as folder:
-        found, _ = verify(Path(args.verify), master, Path(folder))
+        found, _ = verify(given_path(args.verify), master, Path(folder))
     say(f"ok: {found.keys} keys of {found.node}, made {found.made_at}, cluster {found.cluster_id}, "
         f"epoch {found.epoch}, record {found.seq}")  # fmt: skip
     return 0
@@ -260,11 +261,12 @@ def _restore(args: argparse.Namespace) -> int:
     node, data_dir = valid_name(args.id, "--id"), data_dir_of(args)
     if args.master_key_file is None:
         raise ConfigError("--master_key_file is needed: the one of the backup's time")
-    master = read_master_key(Path(args.master_key_file))
+    master = read_master_key(given_path(args.master_key_file))
     try:
         made = restore(
-            Path(args.source), master, data_dir, node=node, fresh_cluster_id=secrets.token_hex(16),
-            keep_tokens=not args.without_tokens, now_ms=time.time_ns() // 1_000_000,
+            given_path(args.source), master, data_dir, node=node,
+            fresh_cluster_id=secrets.token_hex(16), keep_tokens=not args.without_tokens,
+            now_ms=time.time_ns() // 1_000_000,
         )  # fmt: skip
     except (BackupError, OSError) as e:
         failed(f"{e}")

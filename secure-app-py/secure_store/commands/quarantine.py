@@ -5,12 +5,11 @@ from __future__ import annotations
 import argparse
 import sqlite3
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from secure_store.commands.terminal import add_node, failed, node_files, say, warn
+from secure_store.commands.terminal import add_node, failed, given_path, node_files, say, warn
 from secure_store.config import ConfigError
 from secure_store.core.changes import (
     Change,
@@ -45,7 +44,7 @@ def add(commands: Any) -> None:
 
 def _quarantine(args: argparse.Namespace) -> int:
     data_dir, keyring = node_files(args)
-    files = [Path(f) for f in args.file] or sorted(data_dir.glob("quarantine-*.db"))
+    files = [given_path(f) for f in args.file] or sorted(data_dir.glob("quarantine-*.db"))
     for path in files:
         if not path.is_file():
             raise ConfigError(f"{path} does not exist")

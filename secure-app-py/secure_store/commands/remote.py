@@ -11,11 +11,10 @@ import asyncio
 import os
 import sys
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import TypeVar
 
 from secure_store.client import SecureClient, SecureError
-from secure_store.commands.terminal import TOKEN_VARIABLE, warn
+from secure_store.commands.terminal import TOKEN_VARIABLE, given_path, warn
 from secure_store.config import DEFAULT_CERT, ConfigError, https_url
 from secure_store.nodekit import process, text
 from secure_store.trust import Trust, TrustError
@@ -53,7 +52,7 @@ def read_token(path: str | None) -> str:
         missing = f"a token is needed: --token_file, or the variable {TOKEN_VARIABLE}"
     else:
         try:
-            token = _from_stdin() if path == "-" else text.read_word(Path(path))
+            token = _from_stdin() if path == "-" else text.read_word(given_path(path))
         except (OSError, ValueError) as e:
             raise ConfigError(
                 f"--token_file: {path}: {getattr(e, 'strerror', None) or e}"
@@ -77,7 +76,8 @@ def _from_stdin() -> str:
 def trust_of(args: argparse.Namespace) -> Trust:
     certificates = args.cert or ([] if args.ca or args.pin else [DEFAULT_CERT])
     try:
-        return Trust(ca=args.ca, cert=certificates, pin=args.pin)
+        ca = args.ca and given_path(args.ca)
+        return Trust(ca=ca, cert=[given_path(each) for each in certificates], pin=args.pin)
     except TrustError as e:
         raise ConfigError(f"--cert/--ca/--pin: {e}") from None
 

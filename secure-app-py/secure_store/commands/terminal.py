@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import difflib
+import os
+import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
@@ -14,10 +18,12 @@ from secure_store.storage.keyring import Keyring, open_keyring
 
 T = TypeVar("T")
 TOKEN_VARIABLE = "SECURE_STORE_TOKEN"  # noqa: S105 - the variable's name
+_FLAG = re.compile(r"[-\u2010-\u2015\u2212]{1,2}([A-Za-z][\w-]+)(=.*)?", re.DOTALL)
 
 
 class Parser(argparse.ArgumentParser):
-    """argparse with one-line errors, no abbreviations, and examples below the help."""
+    """argparse with one-line errors, no abbreviations, and examples below the help. Flags are
+    spelled as freely as a node's."""
 
     def __init__(self, **settings: Any) -> None:
         examples = settings.pop("examples", ())
@@ -27,8 +33,40 @@ class Parser(argparse.ArgumentParser):
         settings.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
         super().__init__(**settings, allow_abbrev=False)
 
+    @cached_property
+    def _flags(self) -> dict[str, str]:
+        """(The usage is the one public place that has those of argument groups too.)"""
+        names = ["--help", *re.findall(r"--[\w-]+", self.format_usage())]
+        return {_squashed(name): name for name in names}
+
+    def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
+        words = list(args or ())
+        end = words.index("--") if "--" in words else len(words)
+        words[:end] = map(self._spelled, words[:end])
+        found, unknown = super().parse_known_args(words, namespace)
+        if unknown and (flag := _FLAG.fullmatch(unknown[0])):
+            near = difflib.get_close_matches(_squashed(flag[1]), self._flags, n=1)
+            hint = f" (did you mean {self._flags[near[0]]}?)" if near else ""
+            self.error(f"unrecognized arguments: {' '.join(unknown)}{hint}")
+        return found, unknown
+
+    def _spelled(self, word: str) -> str:
+        flag = _FLAG.fullmatch(word)
+        if flag is None or _squashed(flag[1]) not in self._flags:
+            return word
+        return self._flags[_squashed(flag[1])] + (flag[2] or "")
+
     def error(self, message: str) -> NoReturn:
         raise ConfigError(message)
+
+
+def _squashed(name: str) -> str:
+    return name.replace("-", "").replace("_", "").lower()
+
+
+def given_path(given: str | Path) -> Path:
+    """`~` is the home directory, also where no shell has replaced it (`--out=~/a`)."""
+    return Path(os.path.expanduser(given))
 
 
 def say(text: str) -> None:
@@ -52,7 +90,7 @@ def add_node(p: argparse.ArgumentParser) -> None:
 
 def data_dir_of(args: argparse.Namespace) -> Path:
     if args.data_dir is not None:
-        return Path(args.data_dir)
+        return given_path(args.data_dir)
     if args.id is None:
         raise ConfigError("--id or --data_dir is needed")
     return Path("data") / valid_name(args.id, "--id")
@@ -75,5 +113,5 @@ def node_files(args: argparse.Namespace) -> tuple[Path, Keyring]:
     keyring_path = data_dir / "keyring.json"
     if not keyring_path.exists():
         raise ConfigError(f"{data_dir} is not a node's data directory (no keyring.json)")
-    master_path = Path(args.master_key_file or data_dir / "master.key")
+    master_path = given_path(args.master_key_file or data_dir / "master.key")
     return data_dir, open_keyring(keyring_path, master_path, finish=False)

@@ -114,3 +114,15 @@ def test_a_secret_may_be_its_groups_if_root_owns_it(tmp_path: Path) -> None:
             read_master_key(master)
         with pytest.raises(ConfigError, match="readable by others"):
             load_tokens(found)
+
+
+def test_commands_read_flags_and_paths_as_a_node_does(tmp_path: Path, monkeypatch, capsys) -> None:
+    for variable in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(variable, str(tmp_path))
+    assert cli.main(["cert", "\N{EN DASH}cert=~/a.crt", "--KEY", "~/a.key"]) == 0
+    assert {"a.crt", "a.key"} <= {path.name for path in tmp_path.iterdir()}
+    for flag in ("--dataDir", "--data-dir"):
+        assert cli.parser().parse_args(["audit", "verify", flag, "d"]).data_dir == "d"
+    assert cli.parser().parse_args(["token", "list", "--token-file=t"]).token_file == "t"
+    assert cli.main(["audit", "verify", "--data_dri=d"]) == 2
+    assert "did you mean --data_dir?" in capsys.readouterr().err
