@@ -43,6 +43,7 @@ from secure_store.storage.audit_files import read_entries, search_entries
 from secure_store.storage.audit_log import AuditLog, AuditUnavailable
 from secure_store.storage.keyring import Keyring, replace_master
 from secure_store.storage.reseal import Reseal
+from secure_store.storage.space import DISK_FULL, Space
 from secure_store.storage.view import View
 from secure_store.sweeping import Sweeper
 
@@ -97,6 +98,7 @@ class Node:
         self.on_fatal = on_fatal
         self._engine: Engine | None = None
         self.heads = PeerHeads(config, audit, keyring)
+        self._space = Space(config.data_dir)
         self._resealing = False
         self._rotating: asyncio.Task[int] | None = None
         self._sweeper: Sweeper | None = None
@@ -286,10 +288,21 @@ class Node:
 
     # --- writes -------------------------------------------------------------------------------
 
+    def _is_full(self) -> bool:
+        return self._space.is_full(time.monotonic()) and self.is_primary_here()
+
+    def _refuse_unless_repeated(self, write: plan.Write) -> None:
+        """The repetition of a write that was done must not be told that it was not."""
+        again = write.idempotency
+        if again is None or self._view.head_remembered(again.scope_hash) is None:
+            raise plan.Rejected(DISK_FULL, not_primary=False)
+
     async def write(self, write: plan.Write) -> plan.Written:
         metrics = self.metrics
         metrics.writes += 1
         try:
+            if self._is_full() and any(isinstance(op, plan.SetOp) for op in write.ops):
+                self._refuse_unless_repeated(write)
             written = await self.engine.write(write)
         except plan.Rejected:
             metrics.writes_rejected += 1
@@ -490,7 +503,8 @@ class Node:
     # --- state --------------------------------------------------------------------------------
 
     def not_ready_because(self) -> str | None:
-        return report.not_ready_because(self.engine.state, self.audit.unavailable())
+        reason = report.not_ready_because(self.engine.state, self.audit.unavailable())
+        return reason or (DISK_FULL if self._is_full() else None)
 
     def is_degraded(self) -> bool:
         return self.engine.state.degraded
