@@ -2,7 +2,7 @@
 product has no such switch.
 
 python parts_node.py audit|encryption|authorisation|tally|cache|replication FLAGS…
-                     front|gathering|loop FLAGS…   (what makes it quicker)
+                     front|batching|loop FLAGS…   (what makes it quicker)
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from secure_store import server
-from secure_store.gathering import Gathering
+from secure_store.batching import Batching
 from secure_store.node import Node
 from secure_store.nodekit import front
 from secure_store.storage.audit_log import AuditLog
@@ -61,8 +61,8 @@ def switch_off(part: str) -> None:
         case "front":  # everything is aiohttp's to read
             target = front
             target.read_head = nothing
-        case "gathering":
-            target = Gathering
+        case "batching":
+            target = Batching
             target.begin = lambda self: self._loop.call_soon(self._go)
         case "loop":
             target = Writer

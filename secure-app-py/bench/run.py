@@ -3,7 +3,7 @@
     python bench/run.py                 the table (about two minutes and a half)
     python bench/run.py --quick         one short round of it
     python bench/run.py --parts         what audit, encryption, replication … cost, each apart,
-                                        and what front, gathering and loop commits save
+                                        and what front, batching and loop commits save
 
 Every contender is measured in turn, in each of several rounds; the table shows the medians. `cpu`
 is the processor time of all of a contender's processes per operation, which a busy machine distorts
@@ -54,7 +54,7 @@ WORK: dict[str, Work] = {
 }
 PARTS = (
     "", "audit", "encryption", "authorisation", "tally", "cache", "replication",
-    "front", "gathering", "loop",
+    "front", "batching", "loop",
 )  # fmt: skip
 
 

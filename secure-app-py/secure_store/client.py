@@ -49,8 +49,8 @@ from secure_store.outcomes import NotFound as NotFound
 from secure_store.outcomes import Refused as Refused
 from secure_store.outcomes import SecureError as SecureError
 from secure_store.outcomes import Unauthenticated as Unauthenticated
+from secure_store.primary_search import Search
 from secure_store.trust import NodeContext, Trust
-from secure_store.whereabouts import Search
 
 BACKOFF_S = (0.02, 0.5)
 CONNECT_TIMEOUT_S = 2.0

@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from pathlib import Path
 
 from secure_store.apart import Apart
+from secure_store.batching import Batching
 from secure_store.core import machine, plan
 from secure_store.core.audit import Told
 from secure_store.core.changes import Change, decode_changes, encode_changes
@@ -45,13 +46,12 @@ from secure_store.core.messages import (
 )
 from secure_store.core.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.records import Position, Record
-from secure_store.gathering import Gathering
 from secure_store.nodekit.lecture import SlowMotion
 from secure_store.storage.database import Database
 from secure_store.storage.fold import Decided
 from secure_store.storage.view import View
 from secure_store.storage.writer import Writer
-from secure_store.transport.link import AuditHead, Links
+from secure_store.transport.link import AuditCheckpoint, Links
 from secure_store.waiting import Waiting
 
 log = logging.getLogger(__name__)
@@ -85,8 +85,8 @@ class Engine:
         on_told: Callable[[], None],
         on_reset: Callable[[int], None],
         on_note: Callable[[str, str], None],
-        on_head: Callable[[AuditHead], None],
-        next_head: Callable[[int], AuditHead | None],
+        on_checkpoint: Callable[[AuditCheckpoint], None],
+        next_checkpoint: Callable[[int], AuditCheckpoint | None],
         next_told: Callable[[], tuple[Told, int]],
         on_failed: Callable[[str], None],
         on_sent: Callable[[Message], None] | None = None,
@@ -105,8 +105,8 @@ class Engine:
         self._on_told = on_told
         self._on_reset = on_reset
         self._on_note = on_note
-        self._on_head = on_head
-        self._next_head = next_head
+        self._on_checkpoint = on_checkpoint
+        self._next_checkpoint = next_checkpoint
         self._next_told = next_told
         self._on_failed = on_failed
         self.apart = Apart(on_note)
@@ -121,8 +121,8 @@ class Engine:
         self._viewed_seq = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
-        self._gathering = Gathering(self._loop, lambda: len(self._arriving), self._arrive)
-        self.last_head_s = 0.0
+        self._batching = Batching(self._loop, lambda: len(self._arriving), self._arrive)
+        self.last_checkpoint_s = 0.0
 
     def start(self, writer: Writer, links: Links, recovered: Iterable[Record], fx: Effects) -> None:
         """Go on where the disk left off: `recovered` is the log beyond what is applied."""
@@ -147,7 +147,7 @@ class Engine:
         Full."""
         request, future = self.waiting.write(write)
         if not self._arriving:  # those that gather are planned and appended together
-            self._gathering.begin()
+            self._batching.begin()
         self._arriving.append(request)
         return await future
 
@@ -180,16 +180,16 @@ class Engine:
 
     # --- the links' and the writer's side -----------------------------------------------------
 
-    def on_frame(self, link: int, messages: Sequence[Message | AuditHead]) -> None:
+    def on_frame(self, link: int, messages: Sequence[Message | AuditCheckpoint]) -> None:
         if self._slow_motion is None:
             self._take(link, messages)
         else:
             self._slow_motion.later(lambda: self._take(link, messages))
 
-    def _take(self, link: int, messages: Sequence[Message | AuditHead]) -> None:
+    def _take(self, link: int, messages: Sequence[Message | AuditCheckpoint]) -> None:
         for message in messages:
-            if isinstance(message, AuditHead):
-                self._on_head(message)
+            if isinstance(message, AuditCheckpoint):
+                self._on_checkpoint(message)
             else:
                 self._events.append(Received(link, message, clock_ms()))
         self._drain()
@@ -225,8 +225,8 @@ class Engine:
             session = self.state.session
             is_linked = session is not None and session.phase not in (Phase.GREETING, Phase.LOOKING)
             self.apart.look(is_linked=is_linked, now_s=time.monotonic())
-            if session is not None and time.monotonic() - self.last_head_s >= 1.0:
-                self._send_head(session.link)
+            if session is not None and time.monotonic() - self.last_checkpoint_s >= 1.0:
+                self._send_checkpoint(session.link)
 
     # --- the machine --------------------------------------------------------------------------
 
@@ -310,15 +310,15 @@ class Engine:
             self.links.send(link, message)
             if self._on_sent is not None:
                 self._on_sent(message)
-        self._send_head(messages[-1][0])
+        self._send_checkpoint(messages[-1][0])
 
-    def _send_head(self, link: int) -> None:
+    def _send_checkpoint(self, link: int) -> None:
         """The end of our audit chain goes with every message to the other node."""
         session = self.state.session
         if session is None or session.link != link or self.links is None:
             return
-        head = self._next_head(link)
-        self.last_head_s = time.monotonic()
+        head = self._next_checkpoint(link)
+        self.last_checkpoint_s = time.monotonic()
         if head is not None:
             self.links.send(link, head)
 

@@ -16,6 +16,8 @@ from secure_store import report, words
 from secure_store.api.events import EventHub, Subscriber
 from secure_store.api.service import Listing, PromotionRefused, RotationRefused, VersionInfo
 from secure_store.api.watch import WatchHub, event_id, parse_event_id
+from secure_store.audit_checkpoints import AuditCheckpoints
+from secure_store.audit_outbox import AuditOutbox
 from secure_store.config import Config, ConfigError, typed
 from secure_store.core import plan
 from secure_store.core.agreed_time import AgreedTime
@@ -34,8 +36,6 @@ from secure_store.core.records import Position
 from secure_store.core.tokens import Principal, plain_hash, token_hash
 from secure_store.cursor import open_cursor, seal_cursor
 from secure_store.engine import Engine, clock_ms, wall_ms
-from secure_store.heads import PeerHeads
-from secure_store.ledger import Ledger
 from secure_store.metrics import Metrics
 from secure_store.nodekit.lecture import Lecture
 from secure_store.showing import Showing
@@ -97,13 +97,13 @@ class Node:
         self._static = static_tokens
         self.on_fatal = on_fatal
         self._engine: Engine | None = None
-        self.heads = PeerHeads(config, audit, keyring)
+        self.checkpoints = AuditCheckpoints(config, audit, keyring)
         self._space = Space(config.data_dir)
         self._resealing = False
         self._rotating: asyncio.Task[int] | None = None
         self._sweeper: Sweeper | None = None
         self._hmac_keys = config.audit_keys == "hmac"
-        self.ledger = Ledger(config.node_id, audit)
+        self.outbox = AuditOutbox(config.node_id, audit)
         self._showing = Showing(self, events)
         self._other = other(lambda: self.engine.state.wished.peer_url or config.replica or "")
         # Names of keys are for those who may read the log, not for all who may listen to /events.
@@ -420,7 +420,7 @@ class Node:
         )  # fmt: skip
 
     def anchors_path(self) -> Path | None:
-        return self.heads.anchors_path()
+        return self.checkpoints.anchors_path()
 
     async def audit_entries(self, after_seq: int, limit: int) -> list[bytes]:
         """Lines of the audit log after `after_seq`, as they stand in the file."""
@@ -472,7 +472,7 @@ class Node:
 
     def on_reset(self, seq: int) -> None:
         """A snapshot has replaced everything; it ends at record `seq`."""
-        self.ledger.replaced(seq)
+        self.outbox.replaced(seq)
         self.watches.lost()
         self._recheck()
 
@@ -487,7 +487,7 @@ class Node:
             state = self.engine.state
             alone = state.is_primary and (state.degraded or not state.wants_replica)
             self.lecture.step(words.decided(position.seq, changes, self.audit_key, alone=alone))
-        line = self.ledger.shown(changes, position.seq, position.epoch)
+        line = self.outbox.shown(changes, position.seq, position.epoch)
         self.watches.publish(changes, position)
         self._showing.changed(changes)
         if any(isinstance(change, RevokeToken) for change in changes):
@@ -513,7 +513,7 @@ class Node:
         return report.replication(self.engine.state, self._config, self.engine.apart.reason)
 
     def status(self) -> dict[str, object]:
-        anchored = self.heads.anchored
+        anchored = self.checkpoints.anchored
         return {
             "id": self._config.node_id,
             "url": self._config.url,
@@ -563,7 +563,7 @@ class Node:
         await self.engine.stop()
         if self._sweeper is not None:
             await self._sweeper.stop()
-        await self.heads.stop()
+        await self.checkpoints.stop()
         await self._other.stop()
         await asyncio.to_thread(self.audit.stop)
 

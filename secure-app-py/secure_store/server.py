@@ -20,6 +20,7 @@ from secure_store.api.app import SecureApi
 from secure_store.api.events import EventHub
 from secure_store.api.openapi import Route
 from secure_store.api.watch import WatchHub
+from secure_store.audit_checkpoints import log_id_of
 from secure_store.config import Config, ConfigError, typed
 from secure_store.core import machine
 from secure_store.core.agreed_time import AgreedTime
@@ -31,7 +32,6 @@ from secure_store.core.policy import Rule
 from secure_store.core.records import Record
 from secure_store.core.tokens import Principal
 from secure_store.engine import Engine, clock_ms, wall_ms
-from secure_store.heads import log_id_of
 from secure_store.metrics import Metrics
 from secure_store.node import Node
 from secure_store.nodekit import logs, process
@@ -202,9 +202,9 @@ async def serve(
         on_told=audit.write_out,
         on_reset=node.on_reset,
         on_note=node.system_note,
-        on_head=node.heads.on_head,
-        next_head=node.heads.next_head,
-        next_told=lambda: (node.ledger.settled(), node.ledger.installs),
+        on_checkpoint=node.checkpoints.on_checkpoint,
+        next_checkpoint=node.checkpoints.next_checkpoint,
+        next_told=lambda: (node.outbox.settled(), node.outbox.installs),
         on_failed=on_fatal,
         on_sent=node.tell_sent if node.lecture.on else None,
         slow_motion=config.classroom,
@@ -273,7 +273,7 @@ def recover_lines(node: Node, database: Database, shown_seq: int) -> int:
     first, _, _ = database.log_size()
     after = max(told.record, first - 1)
     kept = database.read_log(after, 1 << 62, 1 << 62) or ()
-    return node.ledger.recover(told, kept, shown_seq)
+    return node.outbox.recover(told, kept, shown_seq)
 
 
 def announce(

@@ -20,8 +20,8 @@ from secure_store.commands.terminal import (
     warn,
 )
 from secure_store.config import ConfigError, https_url
-from secure_store.core.audit import Code, Head, verify
-from secure_store.storage.anchors import AnchorError, Pin, check_heads, read_anchors
+from secure_store.core.audit import Checkpoint, Code, verify
+from secure_store.storage.anchors import AnchorError, Pin, check_checkpoints, read_anchors
 from secure_store.storage.audit_archive import archive, read_begin
 from secure_store.storage.audit_files import raw_lines, segments
 from secure_store.storage.database import Database
@@ -125,10 +125,10 @@ def _archive(args: argparse.Namespace) -> int:
     return 0
 
 
-def _heads(args: argparse.Namespace, keyring: Keyring) -> list[Head]:
+def _heads(args: argparse.Namespace, keyring: Keyring) -> list[Checkpoint]:
     """Every head that is offered, each signed by this log's own node."""
     public = keyring.signer.public_key().public_bytes_raw().hex()
-    heads: list[Head] = []
+    heads: list[Checkpoint] = []
     try:
         for path in args.anchors:
             pin, found = read_anchors(given_path(path))
@@ -136,7 +136,7 @@ def _heads(args: argparse.Namespace, keyring: Keyring) -> list[Head]:
         if args.peer is not None:
             lines = _ask(https_url(args.peer, "--peer"), args.peer_cert).split(b"\n")
             pin = msgspec.json.decode(lines[0], type=Pin)
-            heads += _own(check_heads(pin, lines[1:-1]), pin, public, args.peer)
+            heads += _own(check_checkpoints(pin, lines[1:-1]), pin, public, args.peer)
     except (OSError, ValueError) as e:
         raise ConfigError(f"anchors: {e}") from None
     except AnchorError as e:
@@ -144,7 +144,7 @@ def _heads(args: argparse.Namespace, keyring: Keyring) -> list[Head]:
     return heads
 
 
-def _own(heads: list[Head], pin: Pin, public: str, source: str) -> list[Head]:
+def _own(heads: list[Checkpoint], pin: Pin, public: str, source: str) -> list[Checkpoint]:
     if pin.public_key != public:
         raise AnchorError(f"{source} holds heads of {pin.node}, whose key is not this log's")
     return heads

@@ -50,7 +50,7 @@ class Line(Entry, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_
     mac: str
 
 
-class Head(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Checkpoint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The end of a chain at some moment, signed by the node that wrote it."""
 
     log_id: str
@@ -82,8 +82,8 @@ class Begin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Told(msgspec.Struct, frozen=True, array_like=True):
-    """How far the writes' lines are (ledger.py): all decided records up to `record` have a durable
-    line, and the lines of later ones come after line `line`."""
+    """How far the writes' lines are (audit_outbox.py): all decided records up to `record` have a
+    durable line, and the lines of later ones come after line `line`."""
 
     record: int = 0
     line: int = 0
@@ -165,7 +165,10 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 def verify(
-    raw_lines: Iterable[bytes], key: bytes, heads: Iterable[Head] = (), begin: Begin | None = None
+    raw_lines: Iterable[bytes],
+    key: bytes,
+    heads: Iterable[Checkpoint] = (),
+    begin: Begin | None = None,
 ) -> Verdict:
     """Judge a whole log: its lines (newlines included, oldest segment first) against key and heads.
     `begin`: what says that its older part was moved away.
@@ -186,7 +189,7 @@ def verify(
             if next(lines, None) is not None:
                 return _bad(Code.EDIT, count + 1, "A line is torn, and others follow it", count)
             torn = Verdict(Code.TORN, count + 1, "The last line is torn", count, 0)
-            return _against_heads(count, rewritten, anchors, torn)
+            return _against_checkpoints(count, rewritten, anchors, torn)
         expected = count + 1
         parsed = read_line(raw)
         if parsed is None:
@@ -205,7 +208,7 @@ def verify(
         count = expected
         if rewritten is None and count in anchors and mac.hex() not in anchors[count]:
             rewritten = count
-    verdict = _against_heads(count, rewritten, anchors, None)
+    verdict = _against_checkpoints(count, rewritten, anchors, None)
     return msgspec.structs.replace(verdict, first=first, is_text=is_text)
 
 
@@ -230,7 +233,7 @@ def _misplaced(found: int, expected: int, rest: Iterable[bytes], count: int) -> 
     return _bad(Code.DELETE, expected, f"Missing; entry {found} follows", count)
 
 
-def _against_heads(
+def _against_checkpoints(
     count: int, rewritten: int | None, anchors: dict[int, set[str]], torn: Verdict | None
 ) -> Verdict:
     last = max(anchors, default=0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import assert_never
 
-from secure_store.core import admission, feeding, greeting, handover, primary, replica
+from secure_store.core import admission, handover, handshake, log_shipping, primary, replica
 from secure_store.core.effects import (
     Append,
     Arrive,
@@ -137,16 +137,16 @@ def step(state: PairState, event: Event) -> Effects:
         case Fetched(link, after_seq, records, now_ms):
             if _is_current(state, link):
                 if state.wished.role is Role.PRIMARY:
-                    feeding.on_fetched(state, fx, after_seq, records, now_ms)
+                    log_shipping.on_fetched(state, fx, after_seq, records, now_ms)
                 else:
                     replica.send_tail(state, fx, records, now_ms)
         case LookedUp(link, _, position, now_ms):
             session = state.session
             if session and session.link == link and session.phase is Phase.LOOKING:
-                greeting.compare(state, fx, position, now_ms)
+                handshake.compare(state, fx, position, now_ms)
         case SnapshotSent(link, position, now_ms):
             if _is_current(state, link):
-                feeding.on_snapshot_sent(state, fx, position, now_ms)
+                log_shipping.on_snapshot_sent(state, fx, position, now_ms)
         case Promote(request, force, now_ms):
             replica.promote(state, fx, request, force, now_ms)
         case Leave(request, now_ms):
@@ -192,7 +192,7 @@ def _persisted(state: PairState, fx: Effects, number: int, now_ms: int) -> None:
         if message is not None:
             send(state, fx, message, now_ms)
         elif state.session is not None and state.session.dialed:
-            greeting.greet(state, fx, now_ms)
+            handshake.greet(state, fx, now_ms)
         else:
             replica.welcome(state, fx, now_ms)
 
@@ -209,7 +209,7 @@ def _link_up(state: PairState, fx: Effects, link: int, dialed: bool, now_ms: int
     if state.in_flight:
         state.after_persist.append((state.numbers, link, None))
     else:
-        greeting.greet(state, fx, now_ms)
+        handshake.greet(state, fx, now_ms)
 
 
 def _link_down(state: PairState, fx: Effects, link: int, now_ms: int) -> None:
@@ -261,17 +261,17 @@ def _received(state: PairState, fx: Effects, link: int, message: Message, now_ms
 def _primary_received(state: PairState, fx: Effects, message: Message, now_ms: int) -> None:
     match message:
         case Welcome():
-            greeting.on_welcome(state, fx, message, now_ms)
+            handshake.on_welcome(state, fx, message, now_ms)
         case Refuse(reason, epoch):
             if epoch > state.wished.epoch:
                 demote(state, fx, epoch)
                 end_session(state, fx, "replaced")
             else:
-                greeting.refuse(state, fx, reason)
+                handshake.refuse(state, fx, reason)
         case Ack():
-            feeding.on_ack(state, fx, message, now_ms)
+            log_shipping.on_ack(state, fx, message, now_ms)
         case Tail(records):
-            greeting.on_tail(state, fx, records, now_ms)
+            handshake.on_tail(state, fx, records, now_ms)
         case SealRequest():
             handover.on_seal_request(state, fx, now_ms)
         case SealNoted():

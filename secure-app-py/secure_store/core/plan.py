@@ -212,7 +212,7 @@ class Stored(Protocol):
     def expires_ms(self) -> int: ...
 
 
-class Heads(Protocol):
+class HeadView(Protocol):
     """The state after everything appended."""
 
     def head_state(self, key: str) -> KeyState | None: ...
@@ -221,17 +221,17 @@ class Heads(Protocol):
     def head_tokens(self) -> TokenSet: ...
 
 
-def plan(write: Write, heads: Heads, now_ms: int) -> Planned:
+def plan(write: Write, view: HeadView, now_ms: int) -> Planned:
     """Raises OpFailed, ConditionFailed, KeyReused, Full."""
     again = write.idempotency
     if again is not None:
-        stored = heads.head_remembered(again.scope_hash)
+        stored = view.head_remembered(again.scope_hash)
         if stored is not None and now_ms < stored.expires_ms:
             if stored.request_hash != again.request_hash:
                 raise KeyReused
             return Planned((), stored.body, stored.version, replayed=True)
     for condition in write.conditions:
-        state = heads.head_state(condition.key)
+        state = view.head_state(condition.key)
         current = state.current(now_ms) if state is not None else 0
         if not condition.holds(current):
             raise ConditionFailed(current)
@@ -240,7 +240,7 @@ def plan(write: Write, heads: Heads, now_ms: int) -> Planned:
     versions: list[int] = []
     for index, op in enumerate(write.ops):
         try:
-            change, version = _plan_op(op, own, heads, now_ms, is_expected=bool(write.conditions))
+            change, version = _plan_op(op, own, view, now_ms, is_expected=bool(write.conditions))
         except (kv.Conflict, kv.Missing) as e:
             if not (write.is_lenient and isinstance(e, kv.Missing)):
                 raise OpFailed(index, e) from None
@@ -260,25 +260,25 @@ def plan(write: Write, heads: Heads, now_ms: int) -> Planned:
 
 
 def _plan_op(
-    op: Op, own: dict[str, KeyState | None], heads: Heads, now_ms: int, *, is_expected: bool
+    op: Op, own: dict[str, KeyState | None], view: HeadView, now_ms: int, *, is_expected: bool
 ) -> tuple[Change | None, int]:
     match op:
         case RevokeOp(accessor):
-            if accessor not in heads.head_tokens:
+            if accessor not in view.head_tokens:
                 raise kv.Missing
             return RevokeToken(accessor), 0
         case SpendOp(accessor):
-            token = heads.head_tokens.by_accessor.get(accessor)
+            token = view.head_tokens.by_accessor.get(accessor)
             if token is None or token.uses_left <= 0:
                 raise kv.Missing
             return UseToken(accessor, token.uses_left - 1), 0
         case AddOp(PutToken() as token):
-            return _plan_token(token, heads.head_tokens), 0
+            return _plan_token(token, view.head_tokens), 0
         case AddOp(change):
             return change, 0
         case _:
             pass
-    state = own[op.key] if op.key in own else heads.head_state(op.key)
+    state = own[op.key] if op.key in own else view.head_state(op.key)
     match op:
         case CheckOp(_, expected):
             kv.check_version(state, expected, now_ms)

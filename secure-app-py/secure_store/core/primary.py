@@ -1,8 +1,8 @@
 """The primary's part: it founds the cluster, appends admitted writes, and gives up a replica that
 does not answer.
 
-Its other parts: admission.py (which writes may begin), greeting.py (a new link), feeding.py (the
-log to the replica), decision.py (when a write is decided), handover.py (leaving in order).
+Its other parts: admission.py (which writes may begin), handshake.py (a new link), log_shipping.py
+(the log to the replica), decision.py (when a write is decided), handover.py (leaving in order).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from itertools import takewhile
 from secure_store.core.admission import drain_held
 from secure_store.core.decision import decide
 from secure_store.core.effects import Effects
-from secure_store.core.feeding import come_closer, pump
+from secure_store.core.log_shipping import come_closer, pump
 from secure_store.core.messages import Durable, Mode, Role
 from secure_store.core.pair import (
     WAIT_MS,

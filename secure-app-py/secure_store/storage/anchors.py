@@ -1,7 +1,7 @@
-"""Heads of the *other* node's audit chain, kept here, where its owner cannot reach them.
+"""Checkpoints of the *other* node's audit chain, kept here, where its owner cannot reach them.
 
 One file per peer: the first line pins the peer's public key (first contact, over mutually
-authenticated TLS), each further line is a head it signed. Heads that arrive close together are
+authenticated TLS), each further line is a head it signed. HeadView that arrive close together are
 written as one; the newest is always written. A head with a bad signature is not kept.
 """
 
@@ -14,7 +14,7 @@ import msgspec
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from secure_store.core.audit import Head
+from secure_store.core.audit import Checkpoint
 from secure_store.nodekit.files import sync, sync_directory
 
 MAX_FILE_BYTES = 16 << 20
@@ -31,7 +31,7 @@ class AnchorError(Exception):
     """An anchors file, or a head, that cannot be trusted; the text says why."""
 
 
-def check_head(public_key: bytes, head: Head) -> bool:
+def check_checkpoint(public_key: bytes, head: Checkpoint) -> bool:
     """Whether the head was signed by the owner of the key."""
     try:
         key = Ed25519PublicKey.from_public_bytes(public_key)
@@ -56,11 +56,11 @@ class Anchors:
             directory.mkdir(parents=True, exist_ok=True)
             self._append(msgspec.json.encode(Pin(peer_id, public_key.hex())) + b"\n")
             sync_directory(directory)
-        self.last: Head | None = None
+        self.last: Checkpoint | None = None
 
-    def keep(self, head: Head) -> None:
+    def keep(self, head: Checkpoint) -> None:
         """Make a head durable; raises AnchorError for a bad signature, OSError for a bad disk."""
-        if not check_head(self.public_key, head):
+        if not check_checkpoint(self.public_key, head):
             raise AnchorError("a head is not signed by its node")
         self._append(msgspec.json.encode(head) + b"\n")
         self.last = head
@@ -97,26 +97,26 @@ def read_pin(path: Path) -> Pin:
             raise AnchorError(f"{path} does not begin with a public key") from None
 
 
-def read_anchors(path: Path) -> tuple[Pin, list[Head]]:
+def read_anchors(path: Path) -> tuple[Pin, list[Checkpoint]]:
     """An anchors file; raises AnchorError if a line is not a head signed by the pinned key.
 
     (A torn last line is what a crash leaves, and is passed over.)
     """
     pin = read_pin(path)
     lines = path.read_bytes().split(b"\n")
-    return pin, check_heads(pin, lines[1:-1])
+    return pin, check_checkpoints(pin, lines[1:-1])
 
 
-def check_heads(pin: Pin, lines: Iterable[bytes]) -> list[Head]:
-    """Heads from JSON lines, each signature checked; raises AnchorError."""
+def check_checkpoints(pin: Pin, lines: Iterable[bytes]) -> list[Checkpoint]:
+    """HeadView from JSON lines, each signature checked; raises AnchorError."""
     key = bytes.fromhex(pin.public_key)
     heads = []
     for number, line in enumerate(lines, 2):
         try:
-            head = msgspec.json.decode(line, type=Head)
+            head = msgspec.json.decode(line, type=Checkpoint)
         except (msgspec.MsgspecError, UnicodeDecodeError):
             raise AnchorError(f"line {number} is not a head") from None
-        if not check_head(key, head):
+        if not check_checkpoint(key, head):
             raise AnchorError(f"line {number} is not signed by {pin.node}")
         heads.append(head)
     return heads

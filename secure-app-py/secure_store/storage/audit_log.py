@@ -29,7 +29,7 @@ from pathlib import Path
 import msgspec
 
 from secure_store.config import ConfigError
-from secure_store.core.audit import Chainer, Entry, Head
+from secure_store.core.audit import Chainer, Checkpoint, Entry
 from secure_store.storage.audit_files import (
     Sink,
     entries_after,
@@ -44,7 +44,7 @@ MAX_WAITING = 50_000
 MAX_BACKLOG_BYTES = 16 << 20
 HUNG_AFTER = 7  # looks without any progress
 COPY_LINES = 10_000
-UNSEEN_LINES = 100_000  # more than can come between two saved marks (ledger.py)
+UNSEEN_LINES = 100_000  # more than can come between two saved marks (audit_outbox.py)
 
 
 class AuditUnavailable(Exception):
@@ -91,7 +91,7 @@ class AuditLog:
         self._failure: str | None = None
         self._refused = 0
         self._watching: asyncio.TimerHandle | None = None
-        self._signed = Head(log_id, "", node_id, -1)
+        self._signed = Checkpoint(log_id, "", node_id, -1)
         self._second: tuple[int, str] = (-1, "")
 
     def _recover(self, sinks: list[Sink], known_seq: int) -> End:
@@ -210,7 +210,7 @@ class AuditLog:
         line, mac = self._chainer.line(self._last[1], entry)
         self._last = end = (seq, mac)
         self._look_after()
-        haste = Haste.SYNCED if urgent else Haste.GATHERED
+        haste = Haste.SYNCED if urgent else Haste.BATCHED
         for worker in self._workers:
             worker.put(line, end, haste)
         return self._wait(self._for_disk, seq) if urgent else None
@@ -240,7 +240,7 @@ class AuditLog:
         self._last = end = (seq, mac)
         self._look_after()
         for worker in self._workers:
-            worker.put(b"".join(lines), end, Haste.GATHERED)
+            worker.put(b"".join(lines), end, Haste.BATCHED)
 
     def _look_after(self) -> None:
         if self._watching is None and self._loop is not None:
@@ -286,11 +286,11 @@ class AuditLog:
             self._second = (second, text)
         return f"{self._second[1]}.{ms % 1000:03d}Z"
 
-    def signed_head(self) -> Head:
+    def signed_checkpoint(self) -> Checkpoint:
         """The end of the durable chain, signed; the same object while it has not moved."""
         seq, mac = self._end
         if self._signed.seq != seq:
-            head = Head(self._log_id, mac.hex(), self._node_id, seq)
+            head = Checkpoint(self._log_id, mac.hex(), self._node_id, seq)
             signature = self._signer.sign(head.signed_text()).hex()
             self._signed = msgspec.structs.replace(head, signature=signature)
         return self._signed

@@ -9,7 +9,7 @@ from enum import IntEnum
 
 from secure_store.storage.audit_files import Sink
 
-GATHER_S = 0.1
+BATCH_S = 0.1
 RETRY_S = 0.2
 PATIENCE_S = 0.005  # a write that took the loop longer was the last for a while
 THREAD_DOES = 100
@@ -18,7 +18,7 @@ THREAD_DOES = 100
 class Haste(IntEnum):
     """How soon a line is wanted on the disk."""
 
-    GATHERED = 0
+    BATCHED = 0
     WRITTEN = 1
     SYNCED = 2
 
@@ -41,7 +41,7 @@ class Worker:
         self._lines: list[bytes] = []
         self._bytes = 0
         self._last = end
-        self._haste = Haste.GATHERED
+        self._haste = Haste.BATCHED
         self._due: float | None = None  # monotonic: by then what was put is to be durable
         self._stopping = False
         self._slow_for = 0  # writes that the thread shall do
@@ -54,7 +54,7 @@ class Worker:
             self._bytes += len(line)
             self._last = end
             if self._due is None:
-                self._due = time.monotonic() + GATHER_S
+                self._due = time.monotonic() + BATCH_S
                 self._lock.notify()
             if haste > self._haste:
                 self._haste = haste
@@ -145,13 +145,13 @@ class Worker:
                 return None
             overdue = self._due is not None and self._due <= time.monotonic()
             sync = self._haste is Haste.SYNCED or overdue or self._stopping
-            self._haste = Haste.GATHERED
+            self._haste = Haste.BATCHED
             return sync
 
     def _settled(self) -> None:
         with self._lock:
             behind = self._last != self.durable
-            self._due = time.monotonic() + GATHER_S if behind else None
+            self._due = time.monotonic() + BATCH_S if behind else None
 
     def _report(self, failure: str | None) -> None:
         self.failure = failure

@@ -51,7 +51,7 @@ class Database(Fold):
         self.put_meta("told", encode(told))
 
     def load_told(self) -> Told:
-        """Which decided records have their audit line (see ledger.py)."""
+        """Which decided records have their audit line (see audit_outbox.py)."""
         raw = self.get_meta("told")
         return Told() if raw is None else _decode_told(raw)
 

@@ -218,7 +218,7 @@ class Fold(Connection):
             case Genesis(token_key):
                 self.put_meta("token_key", token_key)
             case Audited():
-                pass  # told by the log, see ledger.py
+                pass  # told by the log, see audit_outbox.py
 
     def _key_row(self, key: str) -> tuple[KeyState | None, bytes]:
         """A key's state, and its row as it stands there (empty: none)."""

@@ -29,7 +29,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from secure_store.apart import Apart
-from secure_store.core.audit import Head
+from secure_store.core.audit import Checkpoint
 from secure_store.core.messages import Hello, Message, Welcome
 from secure_store.nodekit.addresses import Address, read_address
 from secure_store.nodekit.errors import ApiError
@@ -52,15 +52,15 @@ _CERTIFICATE = (aiohttp.ClientConnectorCertificateError, ssl.SSLCertVerification
 _BROKEN = (aiohttp.ClientError, OSError, RuntimeError)  # the last: closed already
 
 
-class AuditHead(msgspec.Struct, frozen=True, tag="audit_head"):
+class AuditCheckpoint(msgspec.Struct, frozen=True, tag="audit_head"):
     """The end of the sender's audit chain, for safe keeping; `public_key` is pinned at first
     sight."""
 
-    head: Head
+    head: Checkpoint
     public_key: str
 
 
-Wire = Message | AuditHead
+Wire = Message | AuditCheckpoint
 
 
 class _Refusal(msgspec.Struct, omit_defaults=True):

@@ -11,8 +11,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from secure_store.core.audit import Chainer, Entry, Head, read_line
-from secure_store.heads import log_id_of
+from secure_store.audit_checkpoints import log_id_of
+from secure_store.core.audit import Chainer, Checkpoint, Entry, read_line
 from secure_store.storage.keyring import open_keyring
 from testkit.cluster import CAN_LIMIT, Cluster, NodeView, Reply, limit_file_size
 from testkit.sim.loading import load
@@ -275,8 +275,8 @@ async def test_audit_verify_names_what_was_done_to_the_log(tmp_path: Path) -> No
         assert asked.returncode == 0, asked.stderr
         assert "after the last anchor" in asked.stdout
         await cluster.terminate_all()
-    kept_heads = tmp_path / "data" / "nodeB" / "audit" / "anchors-nodeA.jsonl"
-    anchors = str(kept_heads)
+    kept_checkpoints = tmp_path / "data" / "nodeB" / "audit" / "anchors-nodeA.jsonl"
+    anchors = str(kept_checkpoints)
     at = next(i for i, line in enumerate(lines) if i > 3 and b'"status":200' in line)
     tampered = {
         10: [*lines[:at], lines[at].replace(b"200", b"403"), *lines[at + 1 :]],
@@ -301,8 +301,8 @@ async def test_audit_verify_names_what_was_done_to_the_log(tmp_path: Path) -> No
         assert number == named.get(code, number)
     # A fork: two heads of one entry, both signed by the node.
     path.write_bytes(b"".join(lines))
-    pin, *_ = kept_heads.read_bytes().splitlines(keepends=True)
-    head = Head(log_id_of(keyring), "0" * 64, "nodeA", 3)
+    pin, *_ = kept_checkpoints.read_bytes().splitlines(keepends=True)
+    head = Checkpoint(log_id_of(keyring), "0" * 64, "nodeA", 3)
     signature = keyring.signer.sign(head.signed_text()).hex()
     forked = tmp_path / "forked.jsonl"
     forked.write_bytes(pin + msgspec.json.encode(replace(head, signature=signature)) + b"\n")

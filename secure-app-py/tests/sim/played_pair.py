@@ -27,7 +27,7 @@ NOWHERE = ["https://10.9.9.9:8000", "https://0.0.0.0:8000", "https://10.0.0.2:1"
 
 
 class Decided:
-    """What the pair has decided (`plan.Heads`), and who is its primary."""
+    """What the pair has decided (`plan.HeadView`), and who is its primary."""
 
     def __init__(self) -> None:
         self.primary = 0

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from secure_store.core.audit import (
     FIRST_MAC,
     Chainer,
+    Checkpoint,
     Code,
     Entry,
-    Head,
     Verdict,
     mac_of,
     read_line,
@@ -39,13 +39,13 @@ def chain(count: int, key: bytes = KEY, who: str = "demo:admin") -> list[bytes]:
     return lines
 
 
-def head(lines: list[bytes], seq: int) -> Head:
+def head(lines: list[bytes], seq: int) -> Checkpoint:
     parsed = read_line(lines[seq - 1])
     assert parsed is not None
-    return Head("log", parsed[0].mac, "nodeA", seq)
+    return Checkpoint("log", parsed[0].mac, "nodeA", seq)
 
 
-def judge(lines: list[bytes], *heads: Head) -> Verdict:
+def judge(lines: list[bytes], *heads: Checkpoint) -> Verdict:
     return verify(lines, KEY, heads)
 
 

@@ -158,7 +158,7 @@ async def test_signed_heads_kept_elsewhere_expose_a_cut(keyring, tmp_path) -> No
     await asyncio.gather(*(note(log, "x") for _ in range(5)))
     public = keyring.signer.public_key().public_bytes_raw()
     anchors = Anchors(tmp_path / "elsewhere", "nodeA", public)
-    anchors.keep(log.signed_head())
+    anchors.keep(log.signed_checkpoint())
     log.stop()
     _, heads = read_anchors(anchors.path)
     assert verdict(keyring, path, *heads) is Code.OK

@@ -24,8 +24,8 @@ def nothing(*_: object) -> Any:
 def engine_of(state: Any, view: View, database: Database) -> Engine:
     return Engine(
         state, view=view, reader=database, open_reader=nothing, replica_flag=None,
-        on_shown=nothing, on_told=nothing, on_reset=nothing, on_note=nothing, on_head=nothing,
-        next_head=nothing, next_told=nothing, on_failed=nothing,
+        on_shown=nothing, on_told=nothing, on_reset=nothing, on_note=nothing, on_checkpoint=nothing,
+        next_checkpoint=nothing, next_told=nothing, on_failed=nothing,
     )  # fmt: skip
 
 

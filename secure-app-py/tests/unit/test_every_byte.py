@@ -18,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 from stored import contents, filled
 
 from secure_store.config import ConfigError
-from secure_store.core.audit import FIRST_MAC, Chainer, Code, Entry, Head, verify
+from secure_store.core.audit import FIRST_MAC, Chainer, Checkpoint, Code, Entry, verify
 from secure_store.core.kv import Damaged
 from secure_store.storage.anchors import AnchorError, Anchors, read_anchors
 from secure_store.storage.audit_files import raw_lines
@@ -30,7 +30,7 @@ BROKEN = (Damaged, ConfigError, sqlite3.Error, UnicodeDecodeError)  # (a name SQ
 STRIDE = 1 if os.environ.get("SOAK") else 11
 
 
-def chain(count: int) -> tuple[list[bytes], list[Head]]:
+def chain(count: int) -> tuple[list[bytes], list[Checkpoint]]:
     mac, lines, heads = FIRST_MAC, [], []
     for seq in range(1, count + 1):
         entry = Entry(action="set_value", addr="127.0.0.1", key=f"k{seq}", node="n", record=seq,
@@ -38,11 +38,11 @@ def chain(count: int) -> tuple[list[bytes], list[Head]]:
                       ts="2026-01-01T00:00:00.000Z", who="demo:admin")  # fmt: skip
         line, mac = Chainer(KEY).line(mac, entry)
         lines.append(line)
-        heads.append(Head("log", mac.hex(), "n", seq))
+        heads.append(Checkpoint("log", mac.hex(), "n", seq))
     return lines, heads
 
 
-def judge(older: bytes | None, newer: bytes, *heads: Head) -> Code:
+def judge(older: bytes | None, newer: bytes, *heads: Checkpoint) -> Code:
     """What is found in these two segments (their bytes; None: the file is gone), read as
     `raw_lines` reads files."""
     return verify([*io.BytesIO(older or b""), *io.BytesIO(newer)], KEY, heads).code
@@ -86,7 +86,7 @@ def test_every_flipped_byte_of_the_anchors_is_refused_or_takes_nothing_away(tmp_
     anchors = Anchors(tmp_path, "n", keyring.signer.public_key().public_bytes_raw())
     for head in chain(3)[1]:
         signature = keyring.signer.sign(head.signed_text()).hex()
-        anchors.keep(Head(head.log_id, head.mac, head.node, head.seq, signature))
+        anchors.keep(Checkpoint(head.log_id, head.mac, head.node, head.seq, signature))
     raw = anchors.path.read_bytes()
     _, known = read_anchors(anchors.path)
     for at in range(0, len(raw) - 1, 3):  # (the last line end: a torn line, passed over)

@@ -31,7 +31,7 @@ from secure_store.core.plan import (
 from secure_store.core.tokens import TokenSet
 
 
-class Heads:
+class HeadView:
     """A store in a dict, as the planner sees it."""
 
     def __init__(self) -> None:
@@ -65,72 +65,72 @@ class Heads:
 
 
 def test_versions_grow_and_twenty_are_kept() -> None:
-    heads = Heads()
+    view = HeadView()
     for i in range(1, 31):
-        assert heads.do(SetOp("k", b"1")).version == i
-    numbers = [v.number for v in heads.states["k"].versions]
+        assert view.do(SetOp("k", b"1")).version == i
+    numbers = [v.number for v in view.states["k"].versions]
     assert numbers == list(range(11, 31))
 
 
 def test_expected_version_is_what_a_read_gives_and_zero_is_nothing() -> None:
-    heads = Heads()
-    heads.do(SetOp("k", b"1", expected=0))
+    view = HeadView()
+    view.do(SetOp("k", b"1", expected=0))
     with pytest.raises(OpFailed) as failed:
-        heads.do(SetOp("k", b"2", expected=0))
+        view.do(SetOp("k", b"2", expected=0))
     assert isinstance(failed.value.cause, Conflict)
     assert failed.value.cause.current == 1
-    heads.do(SetOp("k", b"2", expected=1))
-    heads.do(DeleteOp("k"))
-    heads.do(SetOp("k", b"3", expected=0))
-    assert heads.current("k") == 3, "a number is never used twice"
+    view.do(SetOp("k", b"2", expected=1))
+    view.do(DeleteOp("k"))
+    view.do(SetOp("k", b"3", expected=0))
+    assert view.current("k") == 3, "a number is never used twice"
 
 
 def test_a_deleted_version_comes_back_and_a_destroyed_one_does_not() -> None:
-    heads = Heads()
-    heads.do(SetOp("k", b"1"))
-    heads.do(DeleteOp("k"))
-    assert heads.current("k") == 0
+    view = HeadView()
+    view.do(SetOp("k", b"1"))
+    view.do(DeleteOp("k"))
+    assert view.current("k") == 0
     with pytest.raises(OpFailed):
-        heads.do(DeleteOp("k"))
-    heads.do(UndeleteOp("k", None))
-    assert heads.current("k") == 1
-    heads.do(DestroyOp("k", 1))
-    assert heads.current("k") == 0
+        view.do(DeleteOp("k"))
+    view.do(UndeleteOp("k", None))
+    assert view.current("k") == 1
+    view.do(DestroyOp("k", 1))
+    assert view.current("k") == 0
     with pytest.raises(OpFailed):
-        heads.do(UndeleteOp("k", 1))
-    heads.do(DestroyOp("k", None))
-    assert heads.states["k"] is None
+        view.do(UndeleteOp("k", 1))
+    view.do(DestroyOp("k", None))
+    assert view.states["k"] is None
 
 
 def test_a_value_expires_by_the_time_that_is_passed_in() -> None:
-    heads = Heads()
-    heads.do(SetOp("k", b"1", ttl_ms=500), now_ms=1000)
-    assert heads.current("k", 1499) == 1
-    assert heads.current("k", 1500) == 0
-    assert heads.do(SetOp("k", b"2", expected=0), now_ms=1500).version == 2
+    view = HeadView()
+    view.do(SetOp("k", b"1", ttl_ms=500), now_ms=1000)
+    assert view.current("k", 1499) == 1
+    assert view.current("k", 1500) == 0
+    assert view.do(SetOp("k", b"2", expected=0), now_ms=1500).version == 2
 
 
 def test_a_transaction_sees_its_own_changes_and_fails_whole() -> None:
-    heads = Heads()
-    planned = heads.do(SetOp("a", b"1"), SetOp("a", b"2", expected=1), CheckOp("a", 2))
+    view = HeadView()
+    planned = view.do(SetOp("a", b"1"), SetOp("a", b"2", expected=1), CheckOp("a", 2))
     assert planned.body == b"[1, 2, 2]"
     with pytest.raises(OpFailed) as failed:
-        heads.do(SetOp("b", b"1"), CheckOp("a", 9))
+        view.do(SetOp("b", b"1"), CheckOp("a", 9))
     assert failed.value.index == 1
-    assert "b" not in heads.states
+    assert "b" not in view.states
 
 
 def test_a_repeated_request_gets_its_first_answer_and_another_one_is_refused() -> None:
-    heads = Heads()
+    view = HeadView()
     again = Idempotency(b"scope", b"request", 5000)
-    first = heads.do(SetOp("k", b"1"), again=again)
-    second = heads.do(SetOp("k", b"1"), again=again)
+    first = view.do(SetOp("k", b"1"), again=again)
+    second = view.do(SetOp("k", b"1"), again=again)
     assert second.replayed
     assert second.body == first.body
     assert second.changes == ()
     with pytest.raises(KeyReused):
-        heads.do(SetOp("k", b"2"), again=Idempotency(b"scope", b"other", 5000))
-    assert not heads.do(SetOp("k", b"1"), now_ms=5000, again=again).replayed, "it has expired"
+        view.do(SetOp("k", b"2"), again=Idempotency(b"scope", b"other", 5000))
+    assert not view.do(SetOp("k", b"1"), now_ms=5000, again=again).replayed, "it has expired"
 
 
 def token(accessor: str, parent: str = "", uses: int = -1, expires_ms: int = 0) -> PutToken:
@@ -139,60 +139,60 @@ def token(accessor: str, parent: str = "", uses: int = -1, expires_ms: int = 0) 
 
 
 def test_revoking_a_token_revokes_what_was_made_with_it() -> None:
-    heads = Heads()
+    view = HeadView()
     for made in (token("a"), token("b", "a"), token("c", "b"), token("d")):
-        heads.do(AddOp(made))
-    heads.do(RevokeOp("a"))
-    assert list(heads.head_tokens.by_accessor) == ["d"]
+        view.do(AddOp(made))
+    view.do(RevokeOp("a"))
+    assert list(view.head_tokens.by_accessor) == ["d"]
     for accessor in ("a", "b", "c"):
-        assert heads.head_tokens.find(accessor.encode() * 4, 0) is None
+        assert view.head_tokens.find(accessor.encode() * 4, 0) is None
     with pytest.raises(OpFailed):
-        heads.do(RevokeOp("a"))
+        view.do(RevokeOp("a"))
 
 
 def test_uses_are_counted_and_a_spent_or_expired_token_is_nobody() -> None:
-    heads = Heads()
-    heads.do(AddOp(token("a", uses=2)))
-    heads.do(AddOp(token("e", expires_ms=100)))
-    heads.do(SpendOp("a"))
-    heads.do(SpendOp("a"))
+    view = HeadView()
+    view.do(AddOp(token("a", uses=2)))
+    view.do(AddOp(token("e", expires_ms=100)))
+    view.do(SpendOp("a"))
+    view.do(SpendOp("a"))
     with pytest.raises(OpFailed):
-        heads.do(SpendOp("a"))
-    assert heads.head_tokens.find(b"aaaa", 0) is None
-    assert heads.head_tokens.find(b"eeee", 99) is not None
-    assert heads.head_tokens.find(b"eeee", 100) is None
+        view.do(SpendOp("a"))
+    assert view.head_tokens.find(b"aaaa", 0) is None
+    assert view.head_tokens.find(b"eeee", 99) is not None
+    assert view.head_tokens.find(b"eeee", 100) is None
 
 
 def test_a_child_lives_no_longer_than_its_parent_and_needs_it_alive() -> None:
-    heads = Heads()
-    heads.do(AddOp(token("p", "file:ops", expires_ms=100)))
+    view = HeadView()
+    view.do(AddOp(token("p", "file:ops", expires_ms=100)))
     for asked, given_ms in ((0, 100), (500, 100), (60, 60)):
-        heads.do(AddOp(token("c", "p", expires_ms=asked)))
-        assert heads.head_tokens.by_accessor["c"].expires_ms == given_ms
-        heads.do(RevokeOp("c"))
-    heads.do(RevokeOp("p"))
+        view.do(AddOp(token("c", "p", expires_ms=asked)))
+        assert view.head_tokens.by_accessor["c"].expires_ms == given_ms
+        view.do(RevokeOp("c"))
+    view.do(RevokeOp("p"))
     with pytest.raises(OpFailed):
-        heads.do(AddOp(token("orphan", "p")))
+        view.do(AddOp(token("orphan", "p")))
 
 
 def test_expired_tokens_are_found_by_their_time_and_once_revoked_no_more() -> None:
-    heads = Heads()
+    view = HeadView()
     for name, expires_ms in (("b", 20), ("a", 10), ("c", 0), ("d", 30)):
-        heads.do(AddOp(token(name, expires_ms=expires_ms)))
-    assert heads.head_tokens.expired(25, 10) == ["a", "b"]
-    assert heads.head_tokens.expired(25, 1) == ["a"]
-    heads.do(RevokeOp("a"))
-    assert heads.head_tokens.expired(25, 10) == ["b"]
+        view.do(AddOp(token(name, expires_ms=expires_ms)))
+    assert view.head_tokens.expired(25, 10) == ["a", "b"]
+    assert view.head_tokens.expired(25, 1) == ["a"]
+    view.do(RevokeOp("a"))
+    assert view.head_tokens.expired(25, 10) == ["b"]
 
 
 def test_all_tokens_made_with_a_static_one_can_be_revoked_by_its_name() -> None:
-    heads = Heads()
+    view = HeadView()
     for each in (token("a", "file:ops"), token("b", "a"), token("c", "file:other")):
-        heads.do(AddOp(each))
-    heads.do(RevokeOp("file:ops"))
-    assert list(heads.head_tokens.by_accessor) == ["c"]
+        view.do(AddOp(each))
+    view.do(RevokeOp("file:ops"))
+    assert list(view.head_tokens.by_accessor) == ["c"]
     with pytest.raises(OpFailed):
-        heads.do(RevokeOp("file:ops"))
+        view.do(RevokeOp("file:ops"))
 
 
 ops = st.one_of(
@@ -206,12 +206,12 @@ ops = st.one_of(
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(ops, max_size=30))
 def test_numbers_only_grow_and_a_plan_is_checked_against_what_a_read_gives(some) -> None:
-    heads = Heads()
+    view = HeadView()
     highest: dict[str, int] = {}
     for op in some:
-        before = heads.current(op.key)
+        before = view.current(op.key)
         try:
-            planned = heads.do(op)
+            planned = view.do(op)
         except OpFailed as e:
             refused = e.cause
         else:
@@ -225,7 +225,7 @@ def test_numbers_only_grow_and_a_plan_is_checked_against_what_a_read_gives(some)
             assert op.expected in (None, before)
             assert planned.version > highest.get(op.key, 0)
             highest[op.key] = planned.version
-        state = heads.states.get(op.key)
+        state = view.states.get(op.key)
         if state is None:
             highest.pop(op.key, None)  # destroyed whole: numbering starts anew
         else:
@@ -241,29 +241,29 @@ def test_a_version_says_whether_it_is_readable() -> None:
 
 
 def test_settings_hold_for_every_version_and_come_before_the_first() -> None:
-    heads = Heads()
+    view = HeadView()
     made = Settings(max_versions=2, must_expect=True, ttl_ms=500, notes={"a": "b"})
-    heads.do(SettingsOp("k", lambda _: made))
-    assert heads.current("k") == 0
+    view.do(SettingsOp("k", lambda _: made))
+    assert view.current("k") == 0
     with pytest.raises(OpFailed):
-        heads.do(SetOp("k", b"1"))
-    assert heads.do(SetOp("k", b"1", newest=0)).version == 1
-    assert (heads.current("k", 1499), heads.current("k", 1500)) == (1, 0)
+        view.do(SetOp("k", b"1"))
+    assert view.do(SetOp("k", b"1", newest=0)).version == 1
+    assert (view.current("k", 1499), view.current("k", 1500)) == (1, 0)
     for n in (1, 2):
-        heads.do(SetOp("k", b"1", expected=n))
-    heads.do(DestroyOp("k", 2))
-    state = heads.states["k"]
+        view.do(SetOp("k", b"1", expected=n))
+    view.do(DestroyOp("k", 2))
+    state = view.states["k"]
     assert ([v.number for v in state.versions], state.settings) == ([2, 3], made)
 
 
 def test_the_newest_version_counts_also_when_it_cannot_be_read() -> None:
-    heads = Heads()
-    heads.do(SetOp("k", b"1"))
-    heads.do(DeleteOp("k"))
+    view = HeadView()
+    view.do(SetOp("k", b"1"))
+    view.do(DeleteOp("k"))
     for wrong in (-1, 0, 2):
         with pytest.raises(OpFailed):
-            heads.do(SetOp("k", b"2", newest=wrong))
-    assert heads.do(SetOp("k", b"2", newest=1)).version == 2
+            view.do(SetOp("k", b"2", newest=wrong))
+    assert view.do(SetOp("k", b"2", newest=1)).version == 2
 
 
 def test_a_node_of_the_release_before_reads_settings_as_nothing() -> None:
@@ -277,7 +277,7 @@ def test_a_node_of_the_release_before_reads_settings_as_nothing() -> None:
     class State(msgspec.Struct, array_like=True):
         versions: tuple[Version, ...]
 
-    change = Heads().do(SettingsOp("k", lambda _: Settings(notes={"a": "b"}))).changes[0]
+    change = HeadView().do(SettingsOp("k", lambda _: Settings(notes={"a": "b"}))).changes[0]
     read = msgspec.msgpack.decode(encode_changes((change,)), type=tuple[MarkDeleted])
     assert read[0] == MarkDeleted("k", 0, 1000)
     raw = msgspec.msgpack.encode(kv.apply(None, change))  # type: ignore[arg-type]  # of a key

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from secure_store.audit_outbox import AuditOutbox
 from secure_store.core.audit import Told
 from secure_store.core.changes import Audited, PutValue, encode_changes
 from secure_store.core.effects import Durable
 from secure_store.core.records import ORIGIN, Position, extend
-from secure_store.ledger import Ledger
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
@@ -33,8 +33,8 @@ class Node:
         database = Database(self.path, self.keyring, writable=True)
         audit = AuditLog("nodeA", "log", self.keyring, (self.log,), on_state=lambda _: None)
         audit.start()
-        ledger = Ledger("nodeA", audit)
-        ledger.recover(database.load_told(), (), self.last.seq)
+        outbox = AuditOutbox("nodeA", audit)
+        outbox.recover(database.load_told(), (), self.last.seq)
         for _ in range(count):
             number = self.last.seq + 1
             changes = (
@@ -44,7 +44,7 @@ class Node:
             record = extend("c", self.last, self.epoch, encode_changes(changes))
             with database.transaction():
                 database.append((record,))
-            ledger.shown(changes, record.seq, record.epoch)
+            outbox.shown(changes, record.seq, record.epoch)
             self.last = record.position
         audit.stop()
         if told:

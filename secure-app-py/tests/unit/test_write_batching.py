@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from secure_store.gathering import TURNS, Gathering
+from secure_store.batching import TURNS, Batching
 
 
 async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() -> None:
@@ -16,13 +16,13 @@ async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() 
         left.append(len(waiting))
         waiting.clear()
 
-    gathering = Gathering(loop, lambda: len(waiting), go)
+    batching = Batching(loop, lambda: len(waiting), go)
 
     async def turns(arrivals: list[int]) -> None:
         for count in arrivals:
             for _ in range(count):
                 if not waiting:
-                    gathering.begin()
+                    batching.begin()
                 waiting.append(1)
             await asyncio.sleep(0)
         for _ in range(TURNS + 2):

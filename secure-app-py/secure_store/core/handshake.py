@@ -5,7 +5,7 @@ settles how the replica is brought to its own state, or that this pair cannot wo
 from __future__ import annotations
 
 from secure_store.core.effects import Effects, LookUp
-from secure_store.core.feeding import start_catchup, start_snapshot
+from secure_store.core.log_shipping import start_catchup, start_snapshot
 from secure_store.core.messages import Hello, Mode, TailRequest, Welcome
 from secure_store.core.pair import (
     PairState,

@@ -18,7 +18,7 @@ from secure_store.storage.audit_log import AuditLog
 MARK_LINES = 10_000  # a start looks at so many lines, however many reads there were
 
 
-class Ledger:
+class AuditOutbox:
     """Used on the event loop."""
 
     def __init__(self, node_id: str, audit: AuditLog) -> None:

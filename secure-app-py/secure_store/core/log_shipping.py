@@ -1,4 +1,4 @@
-"""The primary feeds its replica the log, bounded by what is under way, and takes it into step once
+"""The primary ships its replica the log, bounded by what is under way, and takes it into step once
 it is near.
 """
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 TURNS = 6
 
 
-class Gathering:
+class Batching:
     """`waiting()` says how many writes wait; `go()` is called, on the loop, when they shall leave:
     at the end of this turn of the loop, or some turns later."""
 

@@ -11,38 +11,38 @@ from pathlib import Path
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from secure_store.config import Config, ConfigError, valid_name
-from secure_store.core.audit import Head
+from secure_store.core.audit import Checkpoint
 from secure_store.storage.anchors import AnchorError, Anchors
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring
-from secure_store.transport.link import AuditHead
+from secure_store.transport.link import AuditCheckpoint
 
 log = logging.getLogger(__name__)
 
 
-class PeerHeads:
+class AuditCheckpoints:
     """Used on the event loop."""
 
     def __init__(self, config: Config, audit: AuditLog, keyring: Keyring) -> None:
         self._config = config
         self.audit = audit
-        self._heads_sent: dict[int, int] = {}  # link -> seq of the last head sent on it
+        self._sent: dict[int, int] = {}  # link -> seq of the last head sent on it
         self._anchors: Anchors | None = None
-        self._head_waiting: AuditHead | None = None
+        self._waiting: AuditCheckpoint | None = None
         self._keeping: asyncio.Task[None] | None = None
         self._anchor_complaint = ""
         self._public_key = keyring.signer.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
 
-    def next_head(self, link: int) -> AuditHead | None:
+    def next_checkpoint(self, link: int) -> AuditCheckpoint | None:
         """Our chain's signed end for the other node, if it has moved since the last one there."""
         seq = self.audit.seq
-        if self._heads_sent.get(link) == seq:
+        if self._sent.get(link) == seq:
             return None
-        self._heads_sent = {link: seq}
-        head = self.audit.signed_head()
-        return AuditHead(head, self._public_key.hex())
+        self._sent = {link: seq}
+        head = self.audit.signed_checkpoint()
+        return AuditCheckpoint(head, self._public_key.hex())
 
-    def on_head(self, message: AuditHead) -> None:
+    def on_checkpoint(self, message: AuditCheckpoint) -> None:
         """The other node's chain: keep the newest head, as fast as the disk takes them."""
         name = message.head.node
         try:
@@ -53,15 +53,15 @@ class PeerHeads:
         if name == self._config.node_id:
             log.error("the other node has this node's --id %r", name)
             return
-        self._head_waiting = message
+        self._waiting = message
         if self._keeping is None or self._keeping.done():
-            self._keeping = asyncio.create_task(self._keep_heads(), name="anchors")
+            self._keeping = asyncio.create_task(self._keep_checkpoints(), name="anchors")
 
-    async def _keep_heads(self) -> None:
-        while (message := self._head_waiting) is not None:
-            self._head_waiting = None
+    async def _keep_checkpoints(self) -> None:
+        while (message := self._waiting) is not None:
+            self._waiting = None
             try:
-                await asyncio.to_thread(self._keep_head, message)
+                await asyncio.to_thread(self._keep_checkpoint, message)
             except (AnchorError, OSError, ValueError) as e:
                 if str(e) != self._anchor_complaint:
                     self._anchor_complaint = str(e)
@@ -69,7 +69,7 @@ class PeerHeads:
                 return
             await asyncio.sleep(0.1)
 
-    def _keep_head(self, message: AuditHead) -> None:
+    def _keep_checkpoint(self, message: AuditCheckpoint) -> None:
         if self._anchors is None or self._anchors.peer_id != message.head.node:
             self._anchors = Anchors(
                 self._config.data_dir / "audit",
@@ -85,7 +85,7 @@ class PeerHeads:
         return self._anchors.path if self._anchors is not None else None
 
     @property
-    def anchored(self) -> Head | None:
+    def anchored(self) -> Checkpoint | None:
         return self._anchors.last if self._anchors is not None else None
 
     async def stop(self) -> None:
