@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable
-from functools import partial
 
 import msgspec
 
@@ -21,6 +19,7 @@ from secure_store.api.schemas import (
     RevokeBody,
     RotateBody,
     TokenBody,
+    checked,
     checked_key,
     read_json,
     read_query,
@@ -30,7 +29,6 @@ from secure_store.core.changes import PutPolicy, PutToken
 from secure_store.core.plan import AddOp, OpFailed, RevokeOp
 from secure_store.core.policy import (
     Effect,
-    PolicyError,
     check_role_name,
     check_rules,
     decide,
@@ -86,7 +84,7 @@ def list_tokens(asked: Asked) -> Answer:
 async def create_token(asked: Asked) -> Answer:
     body = read_json(asked, _token, decides_rights=True)
     for role in body.roles:
-        _checked(partial(check_role_name, role), "roles")
+        checked(role, check_role_name, "roles")
     if not body.name.isprintable():
         raise ApiError(400, "Invalid field", field="name", detail="must be printable")
     access.require(asked, "admin", "tokens")
@@ -184,7 +182,7 @@ def get_policy(asked: Asked) -> Answer:
 async def put_policy(asked: Asked) -> Answer:
     role = _role(asked)
     body = read_json(asked, _policy, decides_rights=True)
-    _checked(partial(check_rules, body.rules), "rules")
+    checked(body.rules, check_rules, "rules")
     access.require(asked, "admin", "policies")
     service, principal = asked.service, asked.principal
     if role in principal.roles:
@@ -198,7 +196,7 @@ async def put_policy(asked: Asked) -> Answer:
 
 def _role(asked: Asked) -> str:
     role: str = asked.names["role"]
-    _checked(partial(check_role_name, role), "role")
+    checked(role, check_role_name, "role")
     asked.key = f"policy {role}"
     return role
 
@@ -262,10 +260,3 @@ async def rotate(asked: Asked) -> Answer:
             "master": body.master,
         }
     )
-
-
-def _checked(check: Callable[[], None], field: str) -> None:
-    try:
-        check()
-    except PolicyError as e:
-        raise ApiError(400, "Invalid field", field=field, detail=str(e)) from None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
+from collections.abc import Callable
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -200,23 +201,23 @@ def read_query(asked: Asked, struct: type[T]) -> T:
         raise bodies.bad_field(e, struct) from None
 
 
-def checked_key(key: str, field: str = "key") -> str:
-    """A clean key (see core.policy.check_path); raises ApiError 400."""
+def checked(given: T, check: Callable[[T], object], field: str) -> T:
+    """`given`, if this check of core.policy lets it pass; raises ApiError 400."""
     try:
-        check_key(key)
+        check(given)
     except PolicyError as e:
         raise ApiError(400, "Invalid field", field=field, detail=str(e)) from None
-    return key
+    return given
+
+
+def checked_key(key: str, field: str = "key") -> str:
+    """A clean key (see core.policy.check_path); raises ApiError 400."""
+    return checked(key, check_key, field)
 
 
 def checked_prefix(prefix: str, field: str) -> str:
     """Empty, or the beginning of a clean key; raises ApiError 400."""
-    if prefix:
-        try:
-            check_path(prefix, field)
-        except PolicyError as e:
-            raise ApiError(400, "Invalid field", field=field, detail=str(e)) from None
-    return prefix
+    return prefix and checked(prefix, lambda path: check_path(path, field), field)
 
 
 def compact(raw: msgspec.Raw, field: str = "value") -> bytes:

@@ -18,12 +18,11 @@ import msgspec
 from secure_store.api import access
 from secure_store.api.asked import Answer, Asked
 from secure_store.api.operations import decide, not_found
-from secure_store.api.schemas import checked_key, checked_prefix, compact, read_json
+from secure_store.api.schemas import checked_key, checked_prefix, compact, read_json, read_query
 from secure_store.core.changes import Settings
 from secure_store.core.kv import KEPT_VERSIONS, PLAIN, KeyState, Version
 from secure_store.core.plan import DeleteOp, DestroyOp, Op, OpFailed, SetOp, SettingsOp, UndeleteOp
 from secure_store.core.policy import Verb
-from secure_store.nodekit.bodies import bad_field
 from secure_store.nodekit.errors import ApiError
 from secure_store.vault.dialect import (
     NO_CONTENT,
@@ -104,13 +103,6 @@ def plain_only(asked: Asked) -> None:
             raise ApiError(400, f"this store has no {what}: {name} cannot be heeded")
 
 
-def _query(asked: Asked) -> _Query:
-    try:
-        return msgspec.convert(asked.query(), _Query, strict=False)
-    except msgspec.ValidationError as e:
-        raise bad_field(e) from None
-
-
 async def _state(asked: Asked, key: str) -> KeyState:
     """What there is of a key. Raises ApiError 404."""
     access.check_read_from(asked)
@@ -139,7 +131,7 @@ async def subkeys(asked: Asked) -> Answer:
 
 async def _read(asked: Asked, form: bytes, show: Callable[[bytes, int], bytes]) -> Answer:
     key = _begin(asked, "read")
-    query = _query(asked)
+    query = read_query(asked, _Query)
     state = await _state(asked, key)
     asked.service.metrics.gets += 1
     version = state.find(query.version) if query.version else state.newest
@@ -180,7 +172,7 @@ def _names(value: dict[str, Any], depth: int) -> dict[str, Any]:
 
 
 async def read_metadata(asked: Asked) -> Answer:
-    if _query(asked).list.lower() in ("true", "t", "1"):
+    if read_query(asked, _Query).list.lower() in ("true", "t", "1"):
         asked.action = "vault/list"
         return await list_secrets(asked)
     state = await _state(asked, _begin(asked, "read"))
