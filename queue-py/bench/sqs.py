@@ -32,7 +32,7 @@ from systems import Ours, Session, System, cpu_s, listening
 CLIENTS = 32
 BODY = "x" * 256
 STOCK = 2000
-MOTO_STOCK = 100  # it looks through the whole queue at every request
+MOTO_STOCK = 50  # it looks through the whole queue at every request
 # As boto3 1.45 sends it; `%(n)x` changes from request to request, where it does.
 HEAD = """\
 POST / HTTP/1.1\r
