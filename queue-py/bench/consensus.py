@@ -111,7 +111,7 @@ class Raft:
         }
         self.machines = {n: RecordSet() for n in self.nodes}
         self.decoder = msgspec.msgpack.Decoder(tuple[raft.Message, ...])
-        self.records = msgspec.msgpack.Decoder(tuple[m.Entry, ...])
+        self.records = msgspec.msgpack.Decoder(tuple[m.LogEntry, ...])
         self.seq = 0
         self.nodes[1].campaign(self.now_ms)
         self.flush(1)

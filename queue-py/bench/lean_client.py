@@ -1,6 +1,6 @@
 """A lean HTTP/1.1 client for load: one connection, requests answered in order.
 
-A full client library costs more than the server it measures (see ../DESIGN.md), so this one only
+A full client library costs more than the server it measures, so this one only
 knows what the queue's answers look like: Content-Length, no chunks.
 """
 

@@ -1,6 +1,6 @@
 """What the replication core says to peers, and what it asks the log to keep.
 
-Two tagged unions of frozen structs. ``PeerMessage`` travels between nodes in frames (``Frame``),
+Two tagged unions of frozen structs. ``PeerMessage`` travels between nodes in batches,
 with datagram semantics: it may be lost, doubled, delayed or overtaken. ``LogRecord`` is what
 storage makes durable; replaying the records in order rebuilds the state
 (``replication.state.PartitionState``).
@@ -383,7 +383,7 @@ PeerMessage = (
 
 
 class Frame(Struct, frozen=True, array_like=True):
-    """What one write to a peer link carries: all that gathered since the last one."""
+    """A batch of messages with what a link knows of its sender: for simulated networks."""
 
     sender: Position
     incarnation: Count  # the sender's boot; what an earlier life of it sent is void

@@ -66,7 +66,7 @@ OWN_WRITE_BYTES = 256 * 1024
 PATIENCE_S = 0.0007
 THREAD_DOES = 100
 """The loop writes and syncs by itself what is small while that takes no longer than this on
-average: to wake a thread and be woken by it costs more (DESIGN.md, Speed). A disk that is slower
+average: to wake a thread and be woken by it costs more (DESIGN.md). A disk that is slower
 gets the thread for the next so many batches."""
 _WEIGHT = 1 / 16
 MAX_BATCH_BYTES = 8 * 1024 * 1024

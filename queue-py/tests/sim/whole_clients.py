@@ -194,6 +194,8 @@ class Whole:
             if messages and rng.random() < 0.1:
                 await self.nack(me, queue, messages[-1])
                 kept = [m for m in kept if m is not messages[-1]]
+            if kept and rng.random() < 0.03:  # its work outlasts the lease
+                await self.cluster.sleep(1.5 * VISIBILITY_MS / 1000)
             if kept and rng.random() < 0.9:
                 await self.ack(me, queue, kept, receipt)
             await self.cluster.sleep(rng.uniform(0, 0.03))

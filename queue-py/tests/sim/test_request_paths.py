@@ -1,0 +1,74 @@
+"""DESIGN.md shows the way of a produce, a consume and an ack. It is the way that they go."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+
+import message_queue
+
+sys.path.insert(0, str(Path(__file__).parent))
+from client_world import World, play
+
+pytestmark = pytest.mark.sim
+PACKAGE = Path(message_queue.__file__).parent
+DESIGN = (PACKAGE.parent / "DESIGN.md").read_text(encoding="utf-8")
+SIMULATED = {"transport/links.py", "clocks.py"}
+Calls = list[tuple[str, str]]
+"""(file, function), in the order in which they were entered."""
+
+
+@pytest.fixture(scope="module")
+def calls(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Calls]]:
+    """Of three nodes during each request, made several times through any of them."""
+    found: dict[str, list[Calls]] = {}
+    own = {str(path): path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py")}
+
+    async def what(world: World) -> None:
+        async def traced(title: str, method: str, path: str, body: object = None) -> Any:
+            def note(frame: FrameType, event: str, _: object) -> None:
+                if event == "call" and (file := own.get(frame.f_code.co_filename)):
+                    found[title][-1].append((file, frame.f_code.co_qualname))
+
+            found.setdefault(title, []).append([])
+            before = sys.getprofile()
+            sys.setprofile(note)
+            try:
+                return await world.ask(method, path, body)
+            finally:
+                sys.setprofile(before)
+
+        await world.ask("PUT", "/queues/q", {})
+        await world.sleep(4)  # until partitions are where they stay
+        for _ in range(12):
+            await traced("A produce", "POST", "/produce", {"queue": "q", "body": 1})
+            message = await traced("A consume", "GET", "/consume?queue=q")
+            await traced("An ack", "POST", "/ack", {"message_id": message["id"]})
+
+    play(1, tmp_path_factory.mktemp("paths"), what, founders=3)
+    return found
+
+
+@pytest.mark.parametrize("title", ["A produce", "A consume", "An ack"])
+def test_the_functions_of_a_table_are_called_in_its_order(
+    calls: dict[str, list[Calls]], title: str
+) -> None:
+    section = DESIGN.partition(f"### {title}\n")[2].partition("\n#")[0]
+    shown = re.findall(r"^\| `(\S+)` \| `(\S+)` \|", section, re.MULTILINE)
+    assert len(shown) == section.count("\n|") - 2 > 0
+    for request in calls[title]:
+        rest = iter(request)
+        assert [step for step in shown if step not in rest] == []
+
+
+def test_a_produce_enters_no_more_files_than_is_said(calls: dict[str, list[Calls]]) -> None:
+    # What only some of them meet is a forward, a heartbeat or a tick.
+    always = set.intersection(*({file for file, _ in its} for its in calls["A produce"]))
+    files = sorted(file for file in always | SIMULATED if not file.startswith("nodekit/"))
+    [said] = re.findall(r"a produce enters (\d+) files", DESIGN)
+    assert len(files) <= int(said), " ".join(files)
