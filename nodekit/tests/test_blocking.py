@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
+from pathlib import Path
 from typing import Any, Self
 
 import pytest
@@ -212,3 +215,22 @@ def test_a_process_that_is_forked_inside_a_block_leaves_it_to_its_parent(
 def test_the_loop_runs_in_a_thread_that_keeps_no_process_alive(client: BlockingClient) -> None:
     names = {thread.name: thread.daemon for thread in threading.enumerate()}
     assert names["blocking clients"]
+
+
+def test_a_process_that_leaves_a_client_open_ends_without_a_word() -> None:
+    program = """
+import asyncio, contextlib
+from nodekit.blocking import Blocking
+
+@contextlib.asynccontextmanager
+async def serving():
+    task = asyncio.create_task(asyncio.sleep(1000))
+    yield
+
+client = Blocking(serving)
+client.closes_at_exit = False
+client.inner()
+"""
+    top = Path(__file__).parents[2]
+    ended = subprocess.run([sys.executable, "-c", program], cwd=top, capture_output=True)
+    assert (ended.returncode, ended.stderr) == (0, b"")

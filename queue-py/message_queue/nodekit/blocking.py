@@ -75,6 +75,18 @@ class _Background:
         self.loop.call_soon_threadsafe(self.loop.stop)
         self.thread.join(CLOSE_WITHIN_S)
 
+    def freeze(self) -> None:
+        """For the end of a process that leaves a client open. The tasks of a loop that is stopped
+        are destroyed, each with a traceback; these stay as they are, as if it were killed."""
+        frozen = threading.Event()
+
+        def for_ever(tasks: object) -> None:
+            frozen.set()
+            threading.Event().wait()
+
+        self.loop.call_soon_threadsafe(lambda: for_ever(asyncio.all_tasks()))
+        frozen.wait(CLOSE_WITHIN_S)
+
     def let_go(self) -> None:
         """In a forked process: close the copies of its connections, else the other side would not
         see that the parent died. Their numbers stay taken: closing one later harms nobody."""
@@ -144,8 +156,12 @@ def _at_exit() -> None:
             log.warning("%r was not closed in order: %s", client, str(e) or type(e).__name__)
     with _starting:
         _ended = True
-        if _background is not None:
+        if _background is None:
+            return
+        if all(client.closes_at_exit for client in _clients):
             _background.stop()
+        else:
+            _background.freeze()
 
 
 atexit.register(_at_exit)
