@@ -1,7 +1,7 @@
 """What must be true of a cluster at every instant, executable. A sentence above each.
 
 State checks look at one machine (`check_machine`) or at all machines at the same instant
-(`check_cluster`); step checks compare with what was true before (`Ledger`). The simulation and the
+(`check_cluster`); step checks compare with what held before (`Versions`). The simulation and the
 model checker run all of them after every step.
 """
 
@@ -129,7 +129,7 @@ def _check_covered(home: Machine, home_ms: float, machine: Machine, line: Line) 
         assert line.record.version == entry.record.version, f"{name}: not what its home has"
 
 
-class Ledger:
+class Versions:
     """Step checks: what was once logged or acknowledged stays."""
 
     def __init__(self) -> None:

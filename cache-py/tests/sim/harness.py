@@ -15,7 +15,7 @@ from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.cache.table import TABLE as LINE_TABLE
 from mesi_cache.core.directory import controller as directory_controller
 from mesi_cache.core.directory.table import TABLE as ENTRY_TABLE
-from mesi_cache.core.invariants import Ledger, check_cluster, check_machine
+from mesi_cache.core.invariants import Versions, check_cluster, check_machine
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members, founding
 from mesi_cache.core.messages import Hello, Message, One, Page, TakeOne, TakePage
@@ -98,7 +98,7 @@ class SimNode:
                 retries.append((once.name, once.print, logged.once_until_ms, logged.outcome))
         disk.truncate(sum(1 for line in disk.log() if not isinstance(line, Damaged)))
         mine = Placement(list(members.names))
-        self.harness.ledger.recovered(
+        self.harness.versions.recovered(
             (key, r) for key, r in self._memory.items() if mine.home(key) == self.host.name
         )
         wait_ms = LEASE_MS if epoch > 1 else 0
@@ -203,7 +203,7 @@ class SimNode:
             self.host.disk.append(logged)
             if logged.record is not None:
                 self._memory[logged.key] = logged.record
-                self.harness.ledger.logged(logged.key, logged.record)
+                self.harness.versions.logged(logged.key, logged.record)
         if not self.harness.always:
             if step.log:
                 self.host.disk.flush()
@@ -332,7 +332,7 @@ class CacheHarness(Harness[SimNode]):
         super().__init__(world)
         self.capacity = 1 + world.seed % 2
         self.policy: Policy = "s3fifo" if world.seed % 5 == 0 else "lru"
-        self.ledger = Ledger()
+        self.versions = Versions()
         self.lines = RecordingTable("line", LINE_TABLE)
         self.entries = RecordingTable("entry", ENTRY_TABLE)
         requester.TABLE = self.lines
@@ -456,7 +456,7 @@ class CacheHarness(Harness[SimNode]):
         match answer:
             case Found(value, version):
                 versions[key] = version
-                self.ledger.acknowledged(key, version)
+                self.versions.acknowledged(key, version)
                 history.ok(call, {"value": int(value), "version": version})
             case Missing():
                 versions[key] = 0
@@ -464,7 +464,7 @@ class CacheHarness(Harness[SimNode]):
             case Changed(outcome):
                 versions[key] = outcome.version
                 if outcome.version:
-                    self.ledger.acknowledged(key, outcome.version)
+                    self.versions.acknowledged(key, outcome.version)
                 match operation:
                     case Write():
                         history.ok(call, outcome.version)

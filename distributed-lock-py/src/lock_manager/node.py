@@ -119,7 +119,7 @@ class Node:
         self._stopping = False
         self._full = False  # the disk
         self._may_yield_s = 0.0
-        self._yielding: asyncio.Task[None] | None = None
+        self._transfer: asyncio.Task[None] | None = None
         self.book = PeerBook(self.me, store.peers, store.bind_peer)
         self._directory = Directory(config, self.book)
         self._reporter = Reporter(config, metrics, events, self._directory)
@@ -203,9 +203,9 @@ class Node:
         now_s = self._loop.time()
         if self._leads and now_s >= self._may_yield_s and len(self._core.configuration.voters) > 1:
             self._may_yield_s = now_s + YIELD_EVERY_S  # if all are full, they need not take turns
-            self._yielding = self._loop.create_task(self._yield_leadership())
+            self._transfer = self._loop.create_task(self._transfer_leadership())
 
-    async def _yield_leadership(self) -> None:
+    async def _transfer_leadership(self) -> None:
         try:
             log.info("leadership handed over to %s", await self.operators.transfer(None))
         except (ApiError, NotLeader) as error:
@@ -557,7 +557,7 @@ class Node:
     async def stop(self) -> None:
         """Hand leadership over, then answer whoever still waits. The store's owner closes it."""
         if self._leads and len(self._core.configuration.voters) > 1:
-            await self._yield_leadership()
+            await self._transfer_leadership()
         self._take_leave()
         if self._timer is not None:
             self._timer.cancel()
