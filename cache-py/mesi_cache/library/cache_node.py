@@ -59,7 +59,6 @@ from mesi_cache.core.records import (
 from mesi_cache.core.step import Changed, Found, Missing, Unavailable
 from mesi_cache.library.embedded import EmbeddedMember
 from mesi_cache.memoize import Memoized, Shared, memoize
-from mesi_cache.node import Node
 from mesi_cache.values import to_json
 
 log = logging.getLogger(__name__)
@@ -387,18 +386,6 @@ class CacheNode:
         except TimeoutError:
             pass
         return None
-
-    @property
-    def _config(self) -> Config:
-        return self._member.config
-
-    @property
-    def _node(self) -> Node | None:
-        return self._member.node
-
-    @property
-    def _lines(self) -> Mapping[str, Line]:
-        return self._hit[0]
 
     # --- small parts --------------------------------------------------------------------------
 

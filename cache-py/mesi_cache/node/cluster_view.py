@@ -89,7 +89,6 @@ class ClusterView:
     ) -> None:
         self._id = node_id
         self._machine = machine
-        self._counters = counters
         self._events = events
         self._members = members
         self._peers: Peers | None = None

@@ -134,7 +134,7 @@ class Node:
             on_settled=self._settled,
             on_loaded=self._loaded,
             applied_rows=lambda: list(self.machine.directory.applied.rows()),
-            failed=lambda _: self._halt(),
+            failed=lambda _: self.halt(),
         )
         self.membership.start(peers)
         self._cluster_view.start(peers)
@@ -172,9 +172,9 @@ class Node:
         if reason:
             listener.set_result(Unavailable(True, reason))
             return
-        step = self._step()
+        step = self.step()
         self._calls[self._cache.submit(step, key, operation)] = listener
-        self._carry_out(step)
+        self.carry_out(step)
 
     async def read(self, key: str) -> Found | Missing | Unavailable:
         began = now_ms()
@@ -239,7 +239,7 @@ class Node:
         reason = self._refusal(len(asked))
         if reason is not None:
             return [Unavailable(True, reason)] * len(asked)
-        step, futures = self._step(), list[asyncio.Future[Answer]]()
+        step, futures = self.step(), list[asyncio.Future[Answer]]()
         loop = asyncio.get_running_loop()
         for key, operation in asked:
             future: asyncio.Future[Answer] = loop.create_future()
@@ -248,7 +248,7 @@ class Node:
             else:
                 self._calls[self._cache.submit(step, key, operation, once)] = future
             futures.append(future)
-        self._carry_out(step)
+        self.carry_out(step)
         return [await future for future in futures]
 
     def watch(self, key: str) -> asyncio.Future[None]:
@@ -347,7 +347,7 @@ class Node:
 
     def on_batch(self, hello: Hello, messages: Sequence[Wire]) -> None:
         self._ids[hello.name] = hello.node_id
-        step, unmet = self._step(), self.membership.may_know_more(hello.name)
+        step, unmet = self.step(), self.membership.may_know_more(hello.name)
         for message in messages:
             match message:
                 case Anew(incarnation):
@@ -377,7 +377,7 @@ class Node:
                     self.machine.receive(step, hello.name, hello.incarnation, message)
                 case _:
                     self.machine.receive(step, hello.name, hello.incarnation, message)
-        self._carry_out(step)
+        self.carry_out(step)
 
     def _refuse(self, step: Step, source: str, asked: GetM | Backup, why: str) -> None:
         """There is no room for what it would change. (A backup is as if lost.)"""
@@ -388,19 +388,19 @@ class Node:
         self._ids[hello.name] = hello.node_id
         self.differ.clear()
         self._events.publish("peer_up", url=hello.at, id=hello.node_id)
-        step = self._step()
+        step = self.step()
         self._cache.home_in_reach(hello.name)
         self.membership.on_up(hello)
         self.machine.receive(step, hello.name, hello.incarnation, CoreHello())
-        self._carry_out(step)
+        self.carry_out(step)
 
     def on_down(self, name: str) -> None:
         self._events.publish("peer_down", url=self._link().places.get(name, name))
 
     def on_out_of_reach(self, url: str, why: str) -> None:
-        step = self._step()
+        step = self.step()
         self._cache.home_out_of_reach(step, url, why)
-        self._carry_out(step)
+        self.carry_out(step)
 
     def on_in_reach(self, name: str) -> None:
         self._cache.home_in_reach(name)
@@ -428,9 +428,9 @@ class Node:
             self._release(step)
 
     def _loaded(self, records: Iterable[tuple[str, Loaded]]) -> None:
-        step = self._step()
+        step = self.step()
         self._take_in(step, records)
-        self._carry_out(step)
+        self.carry_out(step)
 
     def _take_in(self, step: Step, records: Iterable[tuple[str, Loaded]]) -> None:
         for key, record in records:
@@ -449,21 +449,21 @@ class Node:
     def _check_done(self, task: asyncio.Future[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
             log.error("cannot write to the data directory: %s", task.exception())
-            self._halt()
+            self.halt()
 
     # --- carrying out what the core decided -----------------------------------------------------
 
-    def _step(self) -> Step:
+    def step(self) -> Step:
         return Step(now_ms(), time.time() * 1000)
 
-    def _carry_out(self, step: Step) -> None:
+    def carry_out(self, step: Step) -> None:
         """Log; then, once the log holds it as the flags demand, everything else, in order."""
         if step.log:
             try:
                 position = self._memory.append(step.log)
             except OSError:
                 log.exception("cannot write the log: nothing may be told any more")
-                self._halt()
+                self.halt()
                 return
         else:
             position = self._commit_queue.last  # it may tell of what is not durable yet
@@ -532,12 +532,6 @@ class Node:
 
     # --- what `membership` needs ------------------------------------------------------------------
 
-    def step(self) -> Step:
-        return self._step()
-
-    def carry_out(self, step: Step) -> None:
-        self._carry_out(step)
-
     def load_here(self, keys: Sequence[str]) -> None:
         self._ready_records.extend(self._memory.load(keys))
         self._run_own()
@@ -547,9 +541,6 @@ class Node:
         self._own.clear()
         self._ready_records.clear()
 
-    def halt(self) -> None:
-        self._halt()
-
     def _run_own(self) -> None:
         """What this member tells itself comes back in, after it was logged like everything else."""
         if self._running_own:
@@ -557,7 +548,7 @@ class Node:
         self._running_own = True
         try:
             while self._own or self._ready_records:
-                step = self._step()
+                step = self.step()
                 own, self._own = self._own, []
                 for message in own:
                     if isinstance(message, GetM | Backup) and (why := self._memory.no_room):
@@ -566,7 +557,7 @@ class Node:
                     self.machine.receive(step, self._me, self.machine.epoch, message)
                 records, self._ready_records = self._ready_records, []
                 self._take_in(step, records)
-                self._carry_out(step)
+                self.carry_out(step)
         finally:
             self._running_own = False
         self._arm()
@@ -583,11 +574,11 @@ class Node:
 
     def _tick(self) -> None:
         self._timer, self._timer_at_ms = None, float("inf")
-        step = self._step()
+        step = self.step()
         self.machine.tick(step)
-        self._carry_out(step)
+        self.carry_out(step)
 
-    def _halt(self) -> None:
+    def halt(self) -> None:
         """A promise cannot be kept: stop at once, as after a crash."""
         self._stopping = True
         self._halted()
@@ -601,9 +592,9 @@ class Node:
         if self._calls:
             self._drained = asyncio.get_running_loop().create_future()
             await asyncio.wait((self._drained,), timeout=1.0)
-        step = self._step()
+        step = self.step()
         self.machine.leave(step, HAND_OVER)
-        self._carry_out(step)
+        self.carry_out(step)
         stopping = Unavailable(False, "This node is stopping")
         self._answer([(token, stopping) for token in self._calls])
         for timer in (self._timer, self._hurry):

@@ -60,7 +60,7 @@ async def until_it(condition: Callable[[], Awaitable[bool]], what: str) -> None:
 
 def key_at(nodes: list[CacheNode], home: int, prefix: str = "k") -> str:
     """A key whose home is node `home`."""
-    node = nodes[0]._node
+    node = nodes[0]._member.node
     assert node is not None
     placement = node.machine.placement
     names = (f"{prefix}{number}" for number in range(10_000))

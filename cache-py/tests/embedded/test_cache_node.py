@@ -102,7 +102,9 @@ async def test_a_change_with_a_name_counts_once_whichever_node_is_asked_again(
         with pytest.raises(ValueError, match="once"):
             await a.incr("n", once="")
         assert await a.get("n") == 5
-        assert [key for key in a._lines if key.startswith("\x00")] == []  # a claim holds no slot
+        assert [
+            key for key in a._member.running().machine.cache.lines if key.startswith("\x00")
+        ] == []  # a claim holds no slot
 
 
 async def test_a_deadline_is_kept_on_every_node(tmp_path: Path) -> None:
@@ -265,7 +267,7 @@ def test_a_flag_that_may_be_repeated_takes_a_list() -> None:
     peers = ["http://127.0.0.1:9001", "http://127.0.0.1:9002"]
     dial = [f"{peer}=http://127.0.0.1:{9100 + number}" for number, peer in enumerate(peers)]
     cache = CacheNode(addr="127.0.0.1:9000", peers=peers, dial=dial)
-    assert cache._config.dial[peers[1]] == "http://127.0.0.1:9101"
+    assert cache._member.config.dial[peers[1]] == "http://127.0.0.1:9101"
 
 
 @pytest.mark.parametrize(

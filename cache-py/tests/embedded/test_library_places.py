@@ -151,7 +151,7 @@ def test_the_list_of_addresses_may_grow_and_shrink(workers: Workers, tmp_path: P
                     number += 1
                     await visit_all(each, number)
                 await asyncio.sleep(8)  # who has to leave does
-            members = running[0].cache._node.members()["members"]
+            members = running[0].cache._member.node.members()["members"]
             assert len(members) == count
             for each in running:
                 await each.do(each.cache.stop())

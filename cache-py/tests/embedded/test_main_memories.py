@@ -143,9 +143,9 @@ async def test_what_the_log_holds_is_not_lost_when_the_policy_becomes_unsafe(
     tmp_path: Path,
 ) -> None:
     async with nodes(1, tmp_path / "n", lease_ms=200) as (a,):
-        config = a._config
-        assert a._node is not None
-        monkey = a._node._memory._store
+        config = a._member.config
+        assert a._member.node is not None
+        monkey = a._member.node._memory._store
         monkey.save = _never  # type: ignore[method-assign]  # so that only the log has it
         await a.set("k", "logged")
     unsafe = CacheNode(

@@ -154,12 +154,12 @@ def test_a_caller_without_a_place_yet_is_served(
         f = Timed(three.cache)
         assert await three.do(f.waits(range(50))) < PATIENCE_S + 0.5
         await one.do(one.cache.stop())
-        await until(lambda: three.cache._node is not None, "it has a place")
+        await until(lambda: three.cache._member.node is not None, "it has a place")
         await asyncio.sleep(5)
         await three.do(f.waits(range(50)))
         f.calls = 0
         assert await three.do(f.waits(range(50))) < 1
         assert f.calls == 0
-        assert two.cache._node is not None
+        assert two.cache._member.node is not None
 
     workers.run(main, seed=4)

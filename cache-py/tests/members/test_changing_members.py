@@ -69,8 +69,8 @@ async def settled(*nodes: Worker) -> None:
 
 
 def _members(of: Worker) -> tuple[int, int, tuple[str, ...]]:
-    assert of.cache._node is not None
-    members = of.cache._node.machine.membership.members
+    assert of.cache._member.node is not None
+    members = of.cache._member.node.machine.membership.members
     return members.version, len(members.names), members.before
 
 
@@ -122,7 +122,7 @@ def test_a_copy_of_a_members_data_is_not_that_member(workers: Workers, tmp_path:
         await b.do(b.cache.set("k0", "newer"))
         shutil.copytree(tmp_path / "b", tmp_path / "copy" / "b")
         copy = await workers.start(node(tmp_path / "copy", "b", 9, 1), "copy")
-        twin = copy.cache._node
+        twin = copy.cache._member.node
         assert twin is not None
         await until(lambda: "a copy of its data" in str(twin.not_ready_because()), "it is told")
         mine = next(key for key in KEYS if _home(copy, key) == b.cache.url)
@@ -139,8 +139,8 @@ def test_a_member_that_is_gone_is_given_up_and_another_takes_its_place(
 ) -> None:
     async def main(loop: StreamLoop) -> None:
         a, b, c = await begin(workers, tmp_path)
-        assert c.cache._node is not None
-        home = c.cache._node.machine.placement.home
+        assert c.cache._member.node is not None
+        home = c.cache._member.node.machine.placement.home
         gone = {key for key in KEYS if home(key) == c.cache.url}
         workers.kill(c)
         await until(lambda: len(_status(a)["peers_connected"]) == 1, "its death is known")
@@ -183,8 +183,8 @@ async def no_version_comes_again(by: Worker) -> None:
 
 
 def _not_ready(of: Worker) -> str:
-    assert of.cache._node is not None
-    return of.cache._node.not_ready_because() or ""
+    assert of.cache._member.node is not None
+    return of.cache._member.node.not_ready_because() or ""
 
 
 @pytest.mark.parametrize("emptied", ["b", "bc"])
@@ -364,8 +364,8 @@ def test_keys_that_come_back_to_an_old_home_are_not_what_they_were_there(
 
 
 def _home(by: Worker, key: str) -> str:
-    assert by.cache._node is not None
-    return by.cache._node.machine.placement.home(key)
+    assert by.cache._member.node is not None
+    return by.cache._member.node.machine.placement.home(key)
 
 
 def test_after_an_orderly_stop_that_leaves_no_copy_the_next_start_waits_for_no_lease(
@@ -392,8 +392,8 @@ def test_the_keeper_of_the_list_can_leave_and_the_last_member_cannot(
         nodes = {each.cache.url: each for each in await begin(workers, tmp_path)}
         while len(nodes) > 1:
             some = next(iter(nodes.values()))
-            assert some.cache._node is not None
-            keeper = some.cache._node.machine.membership.members.keeper
+            assert some.cache._member.node is not None
+            keeper = some.cache._member.node.machine.membership.members.keeper
             port = int(keeper.rpartition(":")[2])
             status, body = await ask(some, port, "/admin/leave", addr=keeper)
             assert (status, body["status"]) == (202, "leaving")

@@ -362,7 +362,6 @@ class RaftCore:
                 state=progress.state,
                 match_index=progress.match_index,
                 next_index=progress.next_index,
-                inflight_messages=len(progress.inflight),
                 silent_ms=max(0, self.state.now_ms - progress.heard_ms),
             )
             for peer, progress in leading.peers.items()

@@ -32,7 +32,6 @@ class PeerProgress(msgspec.Struct, frozen=True, kw_only=True):
     state: PeerState
     match_index: int
     next_index: int
-    inflight_messages: int
     silent_ms: int  # since it was last heard
 
 
