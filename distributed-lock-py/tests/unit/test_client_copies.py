@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from lock_manager import blocking
-from lock_manager.client import DeadlockDetected, LockClient, LockHeld, Refused, Unavailable
+from lock_manager.client import DeadlockDetected, Held, LockClient, LockHeld, Refused, Unavailable
 
 URL = "http://127.0.0.1:1"
 
@@ -61,3 +61,8 @@ def test_what_is_no_url_is_refused_at_once(urls: list[str]) -> None:
 def test_an_error_comes_back_whole_from_a_process_pool(error: Exception) -> None:
     back = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own
     assert (type(back), str(back), vars(back)) == (type(error), str(error), vars(error))
+
+
+def test_a_programs_own_tests_can_make_a_hold() -> None:
+    held = Held(("jobs",), token=7, ttl_ms=None)
+    assert (held.names, held.fencing_token, held.lost) == (("jobs",), 7, False)

@@ -22,22 +22,23 @@ from lock_manager.client.session import RELEASE_PERSIST_S, Claim, Lease, Session
 class Held:
     """A lock (or several) that this client holds; see `LockClient.lock`."""
 
-    def __init__(self, claim: Claim, lease: Lease) -> None:
-        self.names = claim.names
-        self.fencing_token = lease.token
-        self.ttl_ms = claim.ttl_ms
-        self._lease = lease
-        self._told = claim.lost
+    def __init__(self, names: tuple[str, ...], token: int, ttl_ms: int | None) -> None:
+        self.names = names
+        self.fencing_token = token
+        self.ttl_ms = ttl_ms
+        # The client's; one that a program's test has made has none, and is never lost.
+        self._lease: Lease | None = None
+        self._told: asyncio.Future[None] | None = None
 
     @property
     def lost(self) -> bool:
         """Whether somebody else may have it by now. True to the moment, also in code that never
         lets the event loop run."""
-        return self._lease.lost
+        return self._lease is not None and self._lease.lost
 
     async def wait_lost(self) -> None:
         """Return when it is lost (for whoever prefers a signal to a cancelled body)."""
-        await asyncio.wait((self._told,))
+        await asyncio.wait((self._told or asyncio.Future(),))
 
 
 class _Body:
@@ -215,7 +216,8 @@ class LockClient:
                 claim.granted.exception()  # nobody asks for it any more
             await self._leave(session, claim)
             raise
-        held, body = Held(claim, lease), _Body(session, claim)
+        held, body = Held(names, lease.token, ttl_ms), _Body(session, claim)
+        held._lease, held._told = lease, claim.lost
         _around.set((*around, body))
         lost = True
         try:
