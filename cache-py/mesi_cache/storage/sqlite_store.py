@@ -430,8 +430,11 @@ class SqliteFile:
         except BaseException as e:
             if self._writer.in_transaction:  # a full disk has ended it
                 self._writer.execute("ROLLBACK")
-            if getattr(e, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
+            code = getattr(e, "sqlite_errorcode", None)
+            if code == sqlite3.SQLITE_FULL:
                 raise StoreUnavailable("the disk is full", late=False) from e
+            if code == sqlite3.SQLITE_IOERR_WRITE:  # unlike a failed sync, it leaves no doubt
+                raise StoreUnavailable("the disk refuses writes (a quota?)", late=False) from e
             raise
 
     def _select(self, query: str, values: Sequence[object]) -> Iterator[Any]:

@@ -431,3 +431,20 @@ async def test_what_is_forgotten_of_versions_is_bounded_and_never_comes_again(
         assert isinstance(record, Record)
         assert record.version > 5
     await asyncio.sleep(0)
+
+
+def test_a_quota_fails_the_save_and_not_the_node(tmp_path: Path) -> None:
+    resource = pytest.importorskip("resource")
+    file = SqliteFile(tmp_path / "memory.db", "me", "sqlite")
+    record = Record(b"1" * 2_000_000, 1)
+    saving = Saving([("k", record)], [], [], NOW_MS)
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1_000_000, before[1]))
+    try:
+        with pytest.raises(StoreUnavailable):
+            file.save(saving, tidy_all=True)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+    file.save(saving, tidy_all=True)
+    assert file.load(["k"]) == [record]
+    file.close()
