@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from html import escape
 from typing import Any, Final
 from urllib.parse import parse_qsl
-from xml.sax.saxutils import escape
 
 import msgspec
 
@@ -16,7 +16,6 @@ from message_queue.sqs.errors import SqsError, invalid
 MAX_FIELDS: Final = 2000
 _XML: Final = "text/xml"
 _SPACE: Final = "http://queue.amazonaws.com/doc/2012-11-05/"
-_RETURN: Final = {"\r": "&#xD;"}  # else a parser makes a line feed of it
 _NO_XML: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 # Of a request: `TagKey.1=…` is a list, `Attribute.1.Name=…&Attribute.1.Value=…` a map.
 _LISTS: Final[Mapping[str, str]] = {
@@ -150,4 +149,5 @@ def _element(name: str, value: Any) -> str:
 
 def _text(text: str) -> str:
     """What XML cannot say becomes U+FFFD: else no parser would read the rest of the answer."""
-    return escape(_NO_XML.sub("\ufffd", text), _RETURN)
+    escaped = escape(_NO_XML.sub("\ufffd", text), quote=False)
+    return escaped.replace("\r", "&#xD;")  # else a parser makes a line feed of it
