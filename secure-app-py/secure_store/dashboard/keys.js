@@ -20,11 +20,18 @@ export class Keys {
 
   async load() {
     const asked = ++this.#asked;
-    const found = await this.#live.ask(`list?limit=${FIRST}&prefix=${encodeURIComponent(this.#prefix)}`);
-    if (asked !== this.#asked) return; // somebody has typed on
-    this.#names = found.keys;
-    this.#hasMore = found.next !== null;
-    if (this.#opened && !found.keys.includes(this.#opened.key)) this.#opened = null;
+    const names = [];
+    let after = "";
+    // A page ends early in a long stretch of deleted or other people's keys.
+    while (after !== null && names.length < FIRST) {
+      const page = await this.#live.ask(`list?${new URLSearchParams({ limit: FIRST - names.length, prefix: this.#prefix, after })}`);
+      if (asked !== this.#asked) return; // somebody has typed on
+      names.push(...page.keys);
+      after = page.next;
+    }
+    this.#names = names;
+    this.#hasMore = after !== null;
+    if (this.#opened && !names.includes(this.#opened.key)) this.#opened = null;
     redraw();
   }
 
