@@ -12,7 +12,7 @@ from pathlib import Path
 from mesi_cache.nodekit.files import unlink
 
 FULL = "the disk is full"
-NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
+NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 class Reserve:

@@ -8,6 +8,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Sequence
+from itertools import cycle
 from pathlib import Path
 
 import msgspec
@@ -335,12 +336,13 @@ class SmallDisk:
         assert memory._log is not None
         self._reserve, self._file = memory._log.reserve, memory._log._file
         self.room, self._more = room, more
+        self._errors = cycle((errno.ENOSPC, errno.EFBIG, errno.EDQUOT))
         memory._log._file = self  # type: ignore[assignment]
 
     def write(self, data: memoryview) -> int:
         room = self.room + (0 if self._reserve.is_there else self._more)
         if room <= 0:
-            raise OSError(errno.ENOSPC, "No space left on device")
+            raise OSError(next(self._errors), "no room")
         written = self._file.write(data[:room])
         self.room -= written
         return written
