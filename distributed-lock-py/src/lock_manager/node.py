@@ -72,7 +72,7 @@ BATCHES_UNDER_WAY = 4
 # An idle leader of a cluster that waits for anything logs the time this often (guarantee 8).
 STAMP_EVERY_MS = 1_000
 CATCH_UP_S = 0.005  # of a turn of the loop, for applying and for reading a snapshot
-YIELD_EVERY_S = 60.0  # because of a full disk
+TRANSFER_EVERY_S = 60.0  # because of a full disk
 CROWDED = 500  # holders and waiters of a lock
 KEEP_ONE_IN = 10  # of the entries before a snapshot: for followers that are a little late
 
@@ -202,7 +202,9 @@ class Node:
         """Leadership is for a node with room."""
         now_s = self._loop.time()
         if self._leads and now_s >= self._may_yield_s and len(self._core.configuration.voters) > 1:
-            self._may_yield_s = now_s + YIELD_EVERY_S  # if all are full, they need not take turns
+            self._may_yield_s = (
+                now_s + TRANSFER_EVERY_S
+            )  # if all are full, they need not take turns
             self._transfer = self._loop.create_task(self._transfer_leadership())
 
     async def _transfer_leadership(self) -> None:
