@@ -198,3 +198,12 @@ def test_acks_of_many_clients_are_one_record_and_each_is_answered_when_it_is_sto
     machine.committed(6, 0)
     assert machine.finished == [(2, ONE_ACKED), (5, ONE_ACKED), (1, ONE_ACKED)]
     assert machine.queues.length("q") == 2
+
+
+def test_messages_that_are_alike_but_for_their_queue_each_get_into_their_own() -> None:
+    machine = PartitionMachine(1, 1, lambda _: False)
+    for queue in "qrq":
+        assert machine.produce(0, Produce(queue, (NewMessage(b"1"),)), 100, 5_100) is None
+    machine.proposed(machine.gather(1 << 20)[1], 1, 100)
+    machine.committed(3, 100)
+    assert (machine.queues.length("q"), machine.queues.length("r")) == (2, 1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from message_queue.core.delivery.intake import repeats
 from message_queue.core.delivery.machine import PartitionMachine
+from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
 from message_queue.core.ids import pack_dot
 from message_queue.core.operations import Answer, Configure, NewMessage, Produce
 from message_queue.core.replication import AckDraft, RunDraft
@@ -111,3 +112,14 @@ def test_a_purge_leaves_the_dedupe_id_of_a_message_that_it_did_not_reach() -> No
         bench.produce(token, name)
     answers = bench.store()
     assert [status(answers[token]) for token in (5, 6, 7)] == [200, 200, 201]
+
+
+def test_a_jump_of_cluster_time_takes_nothing_from_the_window() -> None:
+    bench = Bench()
+    bench.produce(1, "k")
+    bench.store()
+    jump_ms = 10 * DEDUPE_WINDOW_MS
+    bench.machine.postpone(jump_ms)
+    again = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
+    assert repeats(again, bench.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS - 1)
+    assert not repeats(again, bench.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS)
