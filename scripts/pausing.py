@@ -17,45 +17,11 @@ if sys.platform == "win32":
     from ctypes import wintypes
 
     _SUSPEND_RESUME = 0x0800
-    _SNAP_PROCESSES = 0x2
     _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
-    _kernel.OpenProcess.restype = _kernel.CreateToolhelp32Snapshot.restype = wintypes.HANDLE
-
-    class _Entry(ctypes.Structure):
-        """PROCESSENTRY32W."""
-
-        _fields_ = (
-            ("size", wintypes.DWORD),
-            ("usage", wintypes.DWORD),
-            ("pid", wintypes.DWORD),
-            ("heap", ctypes.c_size_t),
-            ("module", wintypes.DWORD),
-            ("threads", wintypes.DWORD),
-            ("parent", wintypes.DWORD),
-            ("priority", wintypes.LONG),
-            ("flags", wintypes.DWORD),
-            ("program", wintypes.WCHAR * wintypes.MAX_PATH),
-        )
-
-    def _family(pid: int) -> list[int]:
-        """A virtual environment's python.exe only waits: the node is its child."""
-        born = processes.started_at(pid)
-        if born is None:
-            return []
-        children = []
-        entry = _Entry(size=ctypes.sizeof(_Entry))
-        snapshot = wintypes.HANDLE(_kernel.CreateToolhelp32Snapshot(_SNAP_PROCESSES, 0))
-        more = _kernel.Process32FirstW(snapshot, ctypes.byref(entry))
-        while more:
-            if entry.parent == pid and entry.program.lower().startswith("python"):
-                children.append(entry.pid)
-            more = _kernel.Process32NextW(snapshot, ctypes.byref(entry))
-        _kernel.CloseHandle(snapshot)
-        # What is older than its parent is the child of an earlier process with that id.
-        return [pid, *(each for each in children if (processes.started_at(each) or "") >= born)]
+    _kernel.OpenProcess.restype = wintypes.HANDLE
 
     def _call(function: str, pid: int) -> None:
-        for member in _family(pid):
+        for member in processes.family(pid):
             handle = wintypes.HANDLE(_kernel.OpenProcess(_SUSPEND_RESUME, False, member))
             if not handle:
                 raise ctypes.WinError(ctypes.get_last_error())

@@ -19,6 +19,7 @@ import time
 from pathlib import Path
 
 _PROC = Path("/proc")
+_DYING_S = 5.0
 _CTRL_C = Path(__file__).with_name("ctrl_c.py")
 if sys.platform == "win32":
     # A console of its own without a window. (A process group of its own would be deaf to Ctrl-C.)
@@ -65,6 +66,7 @@ if sys.platform == "win32":
 
     _STILL_ACTIVE = 259
     _QUERY_LIMITED = 0x1000
+    _SNAP_PROCESSES = 0x2
 
     def started_at(pid: int) -> str | None:
         """When the live process `pid` started; None when there is no such process."""
@@ -88,7 +90,46 @@ if sys.platform == "win32":
         finally:
             kernel.CloseHandle(handle)
 
+    class _Entry(ctypes.Structure):
+        """PROCESSENTRY32W."""
+
+        _fields_ = (
+            ("size", wintypes.DWORD),
+            ("usage", wintypes.DWORD),
+            ("pid", wintypes.DWORD),
+            ("heap", ctypes.c_size_t),
+            ("module", wintypes.DWORD),
+            ("threads", wintypes.DWORD),
+            ("parent", wintypes.DWORD),
+            ("priority", wintypes.LONG),
+            ("flags", wintypes.DWORD),
+            ("program", wintypes.WCHAR * wintypes.MAX_PATH),
+        )
+
+    def family(pid: int) -> list[int]:
+        """A virtual environment's python.exe only waits: the node is its child."""
+        born = started_at(pid)
+        if born is None:
+            return []
+        kernel = ctypes.WinDLL("kernel32", use_last_error=True)
+        kernel.CreateToolhelp32Snapshot.restype = wintypes.HANDLE
+        children = []
+        entry = _Entry(size=ctypes.sizeof(_Entry))
+        snapshot = wintypes.HANDLE(kernel.CreateToolhelp32Snapshot(_SNAP_PROCESSES, 0))
+        more = kernel.Process32FirstW(snapshot, ctypes.byref(entry))
+        while more:
+            if entry.parent == pid and entry.program.lower().startswith("python"):
+                children.append(entry.pid)
+            more = kernel.Process32NextW(snapshot, ctypes.byref(entry))
+        kernel.CloseHandle(snapshot)
+        # What is older than its parent is the child of an earlier process with that id.
+        return [pid, *(each for each in children if (started_at(each) or "") >= born)]
+
 else:
+
+    def family(pid: int) -> list[int]:
+        """The processes that make up a node: here only one."""
+        return [pid]
 
     def started_at(pid: int) -> str | None:
         """When the live process `pid` started; None when there is no such process.
@@ -125,9 +166,13 @@ def terminate(pids: list[int]) -> None:
 
 
 def kill(pid: int) -> None:
-    """End `pid` at once."""
-    with contextlib.suppress(OSError):
-        os.kill(pid, _KILL)
+    """End `pid` at once; on Windows its child first, which would hold the ports a moment longer."""
+    for member in reversed(family(pid)):
+        started = started_at(member)
+        with contextlib.suppress(OSError):
+            os.kill(member, _KILL)
+        if member != pid and started:
+            wait_gone({member: started}, _DYING_S)
 
 
 def wait_gone(identities: dict[int, str], wait_s: float) -> dict[int, str]:

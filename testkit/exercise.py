@@ -84,7 +84,14 @@ def plant(number: int, exercise: Exercise, called: str = MAKE) -> None:
     for table in folder.glob("tests/teeth*.toml"):
         table.unlink()
     (place / "testkit" / TABLE.name).unlink()
-    teeth.apply(exercise.planted(), folder)
+    bug = exercise.planted()
+    right = (folder / bug.file).read_text(encoding="utf-8")  # not Windows' code page
+    if right.count(bug.old) != 1:
+        shutil.rmtree(place)
+        raise SystemExit(
+            f"exercise {number} does not fit: the code in {exercise.folder} was changed"
+        )
+    (folder / bug.file).write_text(right.replace(bug.old, bug.new), encoding="utf-8")
     python = os.path.relpath(sys.executable, place) if sys.prefix != sys.base_prefix else "python"
     # Spelled out: PowerShell on Windows expands no pattern.
     found = sorted((folder / "tests").glob(exercise.where))

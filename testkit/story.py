@@ -32,8 +32,9 @@ def main(argv: list[str] | None = None) -> int:
     options.add(parser)
     given = parser.parse_args(argv)
     if not (given.name or given.html):
-        for name, (_, scenario) in known.items():
-            print(f"{name:<22} {scenario['title']}")
+        sys.stdout.write(
+            "".join(f"{name:<22} {one['title']}\n" for name, (_, one) in known.items())
+        )
         return 0
     chosen = [known[given.name]] if given.name in known else known.values()
     return options.present(given, [scenarios.record(*story, given) for story in chosen])
