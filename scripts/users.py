@@ -57,7 +57,7 @@ class Person:
         self._at = self.chance.randrange(len(self.urls))
 
     def ask(
-        self, method: str, path: str, body: Body | None = None, token: str = ""
+        self, method: str, path: str, body: Body | None = None, token: str | None = None
     ) -> tuple[int, Any]:
         """Status and JSON of the answer, from whichever node has it."""
         url = self.urls[self._at]
