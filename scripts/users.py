@@ -73,7 +73,7 @@ class Person:
         return status, answer
 
     def _once(
-        self, url: str, method: str, path: str, body: Body | None, token: str
+        self, url: str, method: str, path: str, body: Body | None, token: str | None
     ) -> tuple[int, Any]:
         if url not in self._connections:
             parts = urlsplit(url)
