@@ -67,6 +67,8 @@ CORPUS = {
     "signed by somebody else": post(b"{}", *SDK, b"X-Amz-Date: \xc3\xa9"),
     "empty post": post(b""),
     "ids": get(b"/read?key=a", b"X-Request-Id: a", b"X-Request-Id: b"),
+    "an id that is none": get(b"/read?key=a", b"X-Request-Id: a b"),
+    "ids in capitals": get(b"/read?key=a", b"X-REQUEST-ID: a", b"X-REQUEST-ID: b"),
     "charset": post(b'"\xe9"', b"Content-Type: text/plain; charset=latin-1"),
     "chunked": b"POST /echo HTTP/1.1\r\n" + HOST + b"Transfer-Encoding: chunked\r\n\r\n"
     b"3\r\nabc\r\n0\r\n\r\n",

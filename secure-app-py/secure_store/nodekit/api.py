@@ -169,8 +169,9 @@ class Api:
         try:
             answer = await answered
         except asyncio.CancelledError:
-            call.hang_up()
-            if answered.done():
+            if call.is_open:
+                call.hang_up()
+            else:
                 unheard(call)
             raise
         if request.transport is None or request.transport.is_closing():

@@ -1,10 +1,10 @@
 """Reads the heads of requests that say nothing unusual.
 
 The header lines are parsed by llhttp, the parser that aiohttp has as well, once for all requests
-that bring the same lines: a client's are the same all day long, but for those with which Amazon's
-SDKs sign and number each request: these few are cut out before. What is not certain to mean nothing
-(any header that is not named here, a target with characters beyond RFC 3986, broken HTTP) is None,
-and somebody else's.
+that bring the same lines: a client's are the same all day long, but for those that name, trace or
+sign each request: these few are cut out before. What is not certain to mean nothing (any header
+that is not named here, a target with characters beyond RFC 3986, broken HTTP) is None, and somebody
+else's.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from .calls import NO_HEADERS
 from .errors import PROBLEM, REQUEST_ID
 
-MAX_LINES_BYTES = 2048  # of which 4096 are remembered
+MAX_LINES_BYTES = 2048
+MAX_KNOWN = 4096
 _FIRST = re.compile(
     rb"(GET|POST|PUT|DELETE) (/[A-Za-z0-9._~:/?@!$&'()*+,;=%-]*) HTTP/1\.1\r\n", re.ASCII
 )
@@ -37,13 +38,14 @@ _PLAIN: dict[bytes, Callable[[str], object]] = {
     b"x-request-id": REQUEST_ID.fullmatch,
     **dict.fromkeys(
         b"user-agent accept-encoding accept-language cache-control pragma via forwarded x-real-ip "
-        b"traceparent tracestate baggage sentry-trace "
-        b"x-forwarded-for x-forwarded-host x-forwarded-proto".split(),
+        b"baggage sentry-trace sec-fetch-mode x-forwarded-for x-forwarded-host x-forwarded-port "
+        b"x-forwarded-proto x-forwarded-server".split(),
         lambda _: True,
     ),
     # Handlers look at these, and must find the same text whichever way they came.
     **dict.fromkeys(
         b"idempotency-key x-read-from x-vault-token x-vault-request x-vault-namespace "
+        b"traceparent tracestate "
         # What Amazon's SDKs bring beside their signature.
         b"x-amz-target x-amz-date x-amz-content-sha256 x-amz-security-token x-amz-user-agent "
         b"x-amzn-query-mode x-amzn-trace-id amz-sdk-invocation-id amz-sdk-request".split(),
@@ -54,6 +56,7 @@ _PLAIN: dict[bytes, Callable[[str], object]] = {
 # Whole lines, with nothing in them that a parser could see in another way.
 _CHANGING = re.compile(
     rb"\r\n(X-Amz-Date|x-amz-date|amz-sdk-invocation-id|amz-sdk-request|traceparent|"
+    rb"Idempotency-Key|idempotency-key|X-Request-Id|X-Request-ID|x-request-id|"
     rb"(?:A|a)uthorization(?=: AWS4-)): ([!-~][ -~]*)(?=\r\n[^ \t])"
 )
 
@@ -70,23 +73,21 @@ class Fields(msgspec.Struct, frozen=True, gc=False):
 class Joined(Mapping[str, str]):
     """The headers of a request that are its own, beside those that it shares with others."""
 
-    __slots__ = ("_names", "_shared", "_values")
+    __slots__ = ("_parts", "_places", "_shared")
 
     def __init__(
-        self, names: Sequence[bytes], values: Sequence[bytes], shared: Mapping[str, str]
+        self, places: Mapping[str, int], parts: Sequence[bytes], shared: Mapping[str, str]
     ) -> None:
-        self._names = names
-        self._values = values
+        """`places`: where in `parts` the value of each name (in small letters) stands."""
+        self._places = places
+        self._parts = parts
         self._shared = shared
 
     def get(self, name: str, default: Any = None) -> Any:
-        found = self._shared.get(name)
-        if found is None:
-            wanted = name.lower().encode()
-            for own, value in zip(self._names, self._values, strict=True):
-                if own.lower() == wanted:
-                    return value.decode().rstrip()
-        return default if found is None else found
+        place = self._places.get(name.lower())
+        if place is None:
+            return self._shared.get(name, default)
+        return self._parts[place].decode().rstrip()
 
     def __getitem__(self, name: str) -> str:
         found: str | None = self.get(name)
@@ -95,11 +96,11 @@ class Joined(Mapping[str, str]):
         return found
 
     def __iter__(self) -> Iterator[str]:
-        yield from (name.decode() for name in self._names)
+        yield from self._places
         yield from self._shared
 
     def __len__(self) -> int:
-        return len(self._names) + len(self._shared)
+        return len(self._places) + len(self._shared)
 
 
 class _Lines:
@@ -116,11 +117,8 @@ class _Lines:
         self.is_whole = True
 
 
-@lru_cache(maxsize=4096)
-def read_fields(lines: bytes) -> Fields | None:
+def _parse(lines: bytes) -> Fields | None:
     """`lines`: from behind the request line up to and with the empty line. None: not plain."""
-    if len(lines) > MAX_LINES_BYTES:
-        return None
     parsed = _Lines()
     try:
         httptools.HttpRequestParser(parsed).feed_data(b"POST / HTTP/1.1\r\n" + lines)
@@ -146,26 +144,39 @@ def without_list(data: bytes) -> bytes:
     return b"GET %s%slist=true%s%s" % (target, b"&" if b"?" in target else b"?", space, rest)
 
 
-def _read_signed(lines: bytes) -> Fields | None:
-    """`read_fields` of lines among which some are of this request alone. (Its `authorization` is no
-    token: there is none.)"""
+_known: dict[bytes, Fields] = {}  # lines that will come again
+
+
+def _read_new(lines: bytes) -> Fields | None:
+    """The fields of lines that are not known. (A signature is no token: its request has none.)"""
+    if len(lines) > MAX_LINES_BYTES:
+        return None
     parts = _CHANGING.split(lines)  # text, name, value, text, …
-    names = tuple(parts[1::3])
-    fields = _read_shared(b"".join(parts[::3]), names)
+    fields, places = _read_shared(b"".join(parts[::3]), *parts[1::3])
     if fields is None:
         return None
-    headers = Joined(names, parts[2::3], fields.headers)
-    return Fields(fields.length, fields.request_id, fields.authorization, headers)
+    if not places:
+        if len(_known) >= MAX_KNOWN:
+            _known.clear()
+        _known[lines] = fields
+        return fields
+    request_id = fields.request_id
+    if "x-request-id" in places:
+        request_id = parts[places["x-request-id"]].decode()
+        if not REQUEST_ID.fullmatch(request_id):
+            return None
+    headers = Joined(places, parts, fields.headers)
+    return Fields(fields.length, request_id, fields.authorization, headers)
 
 
-@lru_cache(maxsize=1024)
-def _read_shared(lines: bytes, names: tuple[bytes, ...]) -> Fields | None:
-    """`read_fields` of a request that has other headers as well. None also if one comes twice."""
-    fields = read_fields(lines)
-    own = {name.decode().lower() for name in names}
-    if fields is None or len(own) < len(names) or any(name in fields.headers for name in own):
-        return None
-    return fields
+@lru_cache(maxsize=MAX_KNOWN)
+def _read_shared(lines: bytes, *cut_out: bytes) -> tuple[Fields | None, Mapping[str, int]]:
+    """The fields of `lines` (None also if a header comes twice), and the places for `Joined`."""
+    fields = _parse(lines)
+    places = {name.decode().lower(): 3 * nth + 2 for nth, name in enumerate(cut_out)}
+    if fields is None or len(places) < len(cut_out) or any(n in fields.headers for n in places):
+        return None, places
+    return fields, places
 
 
 def read_head(data: bytes, end: int) -> tuple[str, str, Fields] | None:
@@ -174,7 +185,7 @@ def read_head(data: bytes, end: int) -> tuple[str, str, Fields] | None:
     if first is None:
         return None
     lines = data[first.end() : end]
-    fields = read_fields(lines) if b"\r\namz-sdk-" not in lines else _read_signed(lines)
+    fields = _known.get(lines) or _read_new(lines)
     if fields is None:
         return None
     method, target = first.groups()
