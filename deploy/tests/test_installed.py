@@ -66,7 +66,7 @@ def test_a_lock_is_held_while_a_command_runs(
 def test_messages_are_worked_on_until_they_are_done(
     installed: Installed, running: Mapping[str, str]
 ) -> None:
-    installed.run("message-queue", "send", "jobs", "--lines", text="a\nb", env=running)
+    installed.run("message-queue", "send", "jobs", "--lines", text="a\r\n\r\nb", env=running)
     work = 'echo "$(cat) $MESSAGE_ATTEMPT"; test $MESSAGE_ATTEMPT = 2'
     said = installed.run(
         "message-queue", "work", "jobs", "--retry=0.01", "--idle=0.5", "--", "sh", "-c", work,
@@ -95,6 +95,8 @@ def test_a_secret_reaches_a_command_and_its_token_does_not(
     environment = json.loads(said)
     assert environment["DB_PASSWORD"] == environment["PGPASSWORD"] == "s3cret"
     assert "SECURE_STORE_TOKEN" not in environment
+    installed.run("secure-store", "set", "app/db/password", "another", env=running)
+    installed.run("secure-store", "run", "--prefix=app/", "--", "true", code=2, env=running)
 
 
 def test_a_package_runs_as_a_module_and_serves_by_the_flags_of_main_py(

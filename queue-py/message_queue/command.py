@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -69,7 +69,7 @@ def _ask(work: Coroutine[Any, Any, int]) -> int:
 @command.urls(main)
 @command.token(main)
 @command.as_json
-@click.option("--lines", is_flag=True, help="Each line of the standard input is a message.")
+@click.option("--lines", is_flag=True, help="A message of each input line that is not empty.")
 @click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Many times.")
 @click.option(
     "--delay",
@@ -103,6 +103,8 @@ def send(
     message-queue send jobs 'resize cat.png'
     message-queue send jobs --json '{"resize": "cat.png"}'
     find . -name '*.png' | message-queue send jobs --lines"""
+    if not all("=" in header for header in headers):
+        raise click.UsageError("--header takes NAME=VALUE")
     named = dict(header.partition("=")[::2] for header in headers)
     how: dict[str, Any] = {
         "headers": named,
@@ -114,18 +116,20 @@ def send(
     if lines and (body is not None or dedupe_id is not None):
         raise click.UsageError("--lines takes the bodies from the standard input, without ids")
     text = command.given(body, "BODY")
-    bodies = [command.value(each, as_json) for each in (text.split("\n") if lines else [text])]
+    texts = filter(None, text.replace("\r\n", "\n").split("\n")) if lines else [text]
+    bodies = [command.value(each, as_json) for each in texts]
+
+    def tell(ids: Iterable[str]) -> None:
+        for message_id in map(str, ids):
+            terminal.put({"id": message_id} if as_json else message_id, always_json=as_json)
 
     async def produce() -> int:
-        ids: list[str] = []
         async with QueueClient(url, token=token) as q:
             if not lines:
-                ids.append(await q.produce(queue, bodies[0], dedupe_id=dedupe_id, **how))
-            else:
+                tell([await q.produce(queue, bodies[0], dedupe_id=dedupe_id, **how)])
+            else:  # told batch by batch: after a refusal the ids show how far it came
                 for at in range(0, len(bodies), MOST_AT_ONCE):
-                    ids += await q.produce_many(queue, bodies[at : at + MOST_AT_ONCE], **how)
-            for message_id in map(str, ids):
-                terminal.put({"id": message_id} if as_json else message_id, always_json=as_json)
+                    tell(await q.produce_many(queue, bodies[at : at + MOST_AT_ONCE], **how))
         return 0
 
     sys.exit(_ask(produce()))
@@ -290,7 +294,7 @@ class _Worker:
 @command.as_json
 def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """What each queue holds."""
-    found = command.answer(asking.ask(url, "GET", "/queues", token=token))["queues"]
+    found = command.answer(asking.listed(url, "queues", token))
     terminal.table(
         ("queue", "ready", "in_flight", "delayed", "dead", "owner"), found, always_json=as_json
     )

@@ -161,12 +161,18 @@ def run(
     async def read(store: SecureClient) -> dict[str, str]:
         found = {}
         for prefix in prefixes:
+            keys: dict[str, str] = {}
             async for key in store.list(prefix):
+                name = _variable(key.removeprefix(prefix))
+                if not name:
+                    raise ConfigError(f"{key} gives no name of a variable: use --env NAME=KEY")
+                if keys.setdefault(name, key) != key:
+                    raise ConfigError(f"{keys[name]} and {key} would both be {name}")
                 try:
                     value = (await store.get(key)).value
                 except NotFound:
                     continue  # deleted meanwhile
-                found[_variable(key.removeprefix(prefix))] = terminal.as_text(value)
+                found[name] = terminal.as_text(value)
         for name, key in wanted:
             found[name] = terminal.as_text((await store.get(key)).value)
         return found

@@ -14,19 +14,18 @@ This is the only part that needs click: a node that is started by `main.py` does
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import re
 import signal
 import sys
 from collections.abc import Callable, Coroutine, Sequence
-from decimal import Decimal
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 import aiohttp
 import click
+import msgspec
 
 from . import asking, dev, process, terminal, text
 from .addresses import unlinked
@@ -56,14 +55,24 @@ class Program(click.Group):
             help=help,
             epilog=f'Tab completes the words after: eval "$(_{cluster.package.upper()}_COMPLETE='
             f'bash_source {cluster.command})" (or zsh_source, fish_source).',
-            context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+            context_settings={
+                "help_option_names": ["-h", "--help"],
+                "max_content_width": 100,
+                "token_normalize_func": _spelled,
+            },
         )
         self.cluster = cluster
+
+
+def _spelled(word: str) -> str:
+    """Hyphen, underscore and case are one spelling, as in a node's flags."""
+    return word.lower().replace("-", "_")
 
 
 def program(cluster: dev.Cluster, help: str) -> Program:
     """A program with what every service has: `serve`, `dev`, `status`."""
     made = Program(cluster, help)
+    click.version_option(import_module(cluster.package).__version__, prog_name=made.name)(made)
     _add_serve(made)
     _add_dev(made)
     _add_status(made)
@@ -135,18 +144,23 @@ def value(given: str, as_json: bool) -> Any:
     if not as_json:
         return given
     try:
-        return json.loads(given, parse_float=Decimal)
-    except ValueError as e:
+        return asking.decode(given)
+    except (msgspec.DecodeError, UnicodeError) as e:
         raise click.UsageError(f"--json: not JSON: {e}") from None
 
 
 def given(argument: str | None, name: str) -> str:
-    """An argument, or the standard input where it is left out or `-`."""
+    """An argument, or where it is left out or `-` the standard input: as people save text, and
+    without the end of its last line."""
     if argument is not None and argument != "-":
         return argument
     if argument is None and sys.stdin.isatty():
         raise click.UsageError(f"Missing argument '{name}'.")
-    return sys.stdin.buffer.read().decode().removesuffix("\n")
+    try:
+        read = text.decode(sys.stdin.buffer.read())
+    except text.TextError as e:
+        stop(f"the standard input is {e}", 2)
+    return read.removesuffix("\r\n" if read.endswith("\r\n") else "\n")
 
 
 # --- what every service has -----------------------------------------------------------------------

@@ -121,7 +121,7 @@ def run(
 @command.as_json
 def locks(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """Who holds which lock, and who waits."""
-    found = command.answer(asking.ask(url, "GET", "/locks", token=token))["locks"]
+    found = command.answer(asking.listed(url, "locks", token))
     if not as_json:
         for lock in found:
             lock["holders"] = ", ".join(each["client_id"] for each in lock["holders"])

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from typing import Any
+from urllib.parse import urlsplit
 
 import aiohttp
 import msgspec
@@ -12,9 +14,10 @@ import msgspec
 PATIENCE_S = 10.0
 READY_WITHIN_S = 3.0
 MAX_CONNECT_S = 2.0
+MAX_REDIRECTS = 5
 # Numbers stay as they were written: 1.50 is no 1.5.
 _encode = msgspec.json.Encoder(decimal_format="number").encode
-_decode = msgspec.json.Decoder(float_hook=Decimal).decode
+decode = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
 class NoAnswer(Exception):
@@ -25,7 +28,8 @@ class Refused(Exception):
     """The answer is no; `status` and `body` as it came."""
 
     def __init__(self, status: int, body: Mapping[str, Any]) -> None:
-        super().__init__(str(body.get("error", status)))
+        told = (body.get("error", status), body.get("field"), body.get("detail"))
+        super().__init__(": ".join(str(each) for each in told if each))
         self.status = status
         self.body = body
 
@@ -48,23 +52,45 @@ async def ask(
         sent["Authorization"] = f"Bearer {token}"
     timeout = aiohttp.ClientTimeout(total=PATIENCE_S, sock_connect=MAX_CONNECT_S)
     trouble = []
+    left = deque(urls)
+    redirects = 0
     async with aiohttp.ClientSession(timeout=timeout) as session:
-        for url in urls:
+        while left:
+            url = left.popleft()
             try:
                 async with session.request(
-                    method, url + path, params=query, data=data, headers=sent
+                    method, url + path, params=query, data=data, headers=sent, allow_redirects=False
                 ) as answer:
                     said = _decoded(await answer.read())
             except (aiohttp.ClientError, OSError) as e:
                 trouble.append(f"{url}: {_why(e)}")
                 continue
-            if answer.status < 400:
+            if answer.status == 307:  # aiohttp would follow it without the token
+                leader = urlsplit(answer.headers.get("Location", ""))
+                trouble.append(f"{url}: not the leader")
+                redirects += 1
+                if redirects <= MAX_REDIRECTS and leader.scheme in ("https", answer.url.scheme):
+                    left.appendleft(f"{leader.scheme}://{leader.netloc}")
+                continue
+            if answer.status < 300:
                 return said
             fields = said if isinstance(said, dict) else {}
             if answer.status not in (502, 503, 504):
                 raise Refused(answer.status, fields)
             trouble.append(f"{url}: {fields.get('reason') or fields.get('error') or answer.status}")
     raise NoAnswer("; ".join(trouble))
+
+
+async def listed(urls: Sequence[str], name: str, token: str | None) -> list[Any]:
+    """All of the list `GET /name`, page after page. Raises NoAnswer, Refused."""
+    rows: list[Any] = []
+    query: dict[str, str] = {}
+    while True:
+        page = await ask(urls, "GET", f"/{name}", query=query, token=token)
+        rows += page[name]
+        if page.get("next") is None:
+            return rows
+        query = {"after": page["next"]}
 
 
 async def why_not_ready(session: aiohttp.ClientSession, url: str) -> str | None:
@@ -85,7 +111,7 @@ async def why_not_ready(session: aiohttp.ClientSession, url: str) -> str | None:
 
 def _decoded(body: bytes) -> Any:
     try:
-        return _decode(body)
+        return decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None  # a proxy's page: its status says enough
 
