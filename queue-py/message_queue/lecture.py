@@ -15,6 +15,7 @@ IN_CLASS = {
     "patience_ms": 9_000,
     "timeout_ms": 3_000,
     "prefer_ms": 12_000,
+    "slowdown": 25,
 }
 """Of `ReplicationConfig`: a silent leader is replaced after some ten seconds."""
 SILENT_S = 3  # longer than between two heartbeats

@@ -109,7 +109,7 @@ class Node:
         self.incarnation = data_dir.next_incarnation(wall_ms())
         self.leaders: dict[int, PartitionLeader] = {}
         self.turn = Turn()
-        self.router = Router(self)
+        self.router = Router(self, slow_motion=config.classroom)
         self.halted: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.stopping = False
         self.membership = ClusterMembership(self, place, data_dir.path)

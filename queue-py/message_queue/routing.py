@@ -56,6 +56,8 @@ NO_LEADER_S = 1.7
 """How long an operation waits for a leader before 503."""
 ANSWER_S = 1.85
 """How long its answer may take in all, beyond what the client asked to wait."""
+IN_CLASS_S = 8.0
+"""And so much longer in slow motion, where a forward and a commit alone take 1.6 s."""
 RETRY_S = 0.05
 ORDERED_RETRY_S = 0.01
 """A lease may be back at any moment, without anybody's telling, and others stand behind these."""
@@ -139,9 +141,10 @@ class PendingOperation(Struct, eq=False):
 class Router:
     """One per node. `begin`, `ask` and `consume` are those of `api.service.Service`."""
 
-    def __init__(self, node: RoutingNode) -> None:
+    def __init__(self, node: RoutingNode, *, slow_motion: bool = False) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
+        self._slack_s = IN_CLASS_S if slow_motion else 0.0
         self.forwards = Forwards(node.send)
         self.retries: dict[tuple[int, bool], list[PendingOperation]] = {}
         """(partition, ordered) -> who waits for a leader, as a heap."""
@@ -175,7 +178,7 @@ class Router:
         answered: asyncio.Future[Answer] = self._loop.create_future()
         cancel = self.forwards.begin(position, operation, partial(_resolve, answered))
         try:
-            return await asyncio.wait_for(answered, ANSWER_S)
+            return await asyncio.wait_for(answered, ANSWER_S + self._slack_s)
         except TimeoutError:
             return NO_ANSWER
         finally:
@@ -233,7 +236,7 @@ class Router:
 
     def _set_deadline(self, pending: PendingOperation) -> None:
         """A first attempt here needs none: a leader answers in time by itself."""
-        deadline_s = pending.began_s + pending.wait_s + ANSWER_S
+        deadline_s = pending.began_s + pending.wait_s + ANSWER_S + self._slack_s
         pending.timer = pending.timer or self._loop.call_at(deadline_s, pending.expire)
 
     def came_back(self, pending: PendingOperation, position: int, refused: bool) -> None:

@@ -51,6 +51,7 @@ class ReplicationConfig(Struct, frozen=True):
     lease_ms: int = 600  # a replica that renewed a leader votes for nobody else for this long
     patience_ms: int = 900  # a silent leader without a broken connection is replaced after this
     timeout_ms: int = 300  # what is unanswered for so long is sent again
+    slowdown: int = 1  # times the head starts in elections, which must outlast a round trip
     prefer_ms: int = 1_500  # a better leader must be back for this long before it is given its own
     # a new cluster forms when all nodes are there; after this long a majority does, which is safe
     # only if no disk is lost before the others have come

@@ -163,7 +163,7 @@ def on_transfer(replica: Replica, message: TransferLeadership) -> None:
     if message.to == step.me:
         replica.called(message.target)
     else:
-        replica.election_ms = step.now_ms + SUCCESSOR_FIRST_MS
+        replica.election_ms = step.now_ms + SUCCESSOR_FIRST_MS * step.config.slowdown
 
 
 def on_release(replica: Replica, message: Release) -> None:

@@ -121,7 +121,8 @@ class Replica:
         if step.now_ms < self.lease_until_ms:
             # It stepped back without a word: whoever stands next need not wait.
             rank = step.placement.rank(self.state, step.me)
-            self.election_ms = min(self.election_ms, step.now_ms + (rank + 1) * STAGGER_MS)
+            wait_ms = (rank + 1) * STAGGER_MS * step.config.slowdown
+            self.election_ms = min(self.election_ms, step.now_ms + wait_ms)
         self.lease_until_ms = 0
 
     def follow(self) -> None:
@@ -144,7 +145,7 @@ class Replica:
 
     def _stagger(self) -> int:
         rank = self.step.placement.rank(self.state, self.step.me)
-        return rank * STAGGER_MS + self.step.below(STAGGER_MS // 2)
+        return rank * STAGGER_MS * self.step.config.slowdown + self.step.below(STAGGER_MS // 2)
 
     def called(self, target: tuple[int, ...]) -> None:
         """The leader names this node as its successor, with these replicas."""
@@ -323,7 +324,7 @@ class Replica:
         if leadership is None:
             return
         leadership.transfer_to = to
-        leadership.transfer_until_ms = step.now_ms + TRANSFER_TIMEOUT_MS
+        leadership.transfer_until_ms = step.now_ms + TRANSFER_TIMEOUT_MS * step.config.slowdown
         leadership.target = target
         leadership.paused = not step.config.pauses
         step.fx.pausing.append(self.partition)
