@@ -2,8 +2,7 @@
 
 A client that speaks plain HTTP to this port would otherwise see its connection end without a word.
 The byte is peeked at, not taken: the TLS layer finds the stream as it came. Where the event loop
-cannot watch a socket (Windows' own loop), connections are accepted without that look, and plain
-HTTP ends in a closed connection.
+cannot watch a socket (Windows' own loop), a read of no bytes waits for the first one.
 
 The TLS context is asked for at each connection: it changes when the certificate is renewed.
 """
@@ -14,7 +13,7 @@ import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 
 from secure_store.nodekit.front import Factory
 
@@ -59,7 +58,7 @@ class Listener:
         try:
             self._loop.add_reader(self._listening, self._accept)
         except NotImplementedError:
-            self._accepting = self._loop.create_task(self._accept_blindly(), name="accept")
+            self._accepting = self._loop.create_task(self._accept_by_task(), name="accept")
         return self.close
 
     def close(self) -> None:
@@ -99,7 +98,7 @@ class Listener:
         else:
             next(iter(self._greeting)).cancel()
 
-    async def _accept_blindly(self) -> None:
+    async def _accept_by_task(self) -> None:
         while True:
             try:
                 connection, _ = await self._loop.sock_accept(self._listening)
@@ -109,8 +108,27 @@ class Listener:
                 log.error("cannot accept connections: %s", e)
                 await asyncio.sleep(1.0)
             else:
+                connection.setblocking(False)
                 self._make_room()
-                self._hand_over(connection)
+                self._begin(self._look_by_task(connection))
+
+    async def _look_by_task(self, connection: socket.socket) -> None:
+        first = b""
+        try:
+            async with asyncio.timeout(FIRST_BYTE_S):
+                await self._loop.sock_recv(connection, 0)
+            first = connection.recv(1, socket.MSG_PEEK)
+        except BlockingIOError:  # a loop on which that read does not wait: TLS has to judge
+            first = bytes((_TLS_HANDSHAKE,))
+        except OSError as e:
+            log.debug("a client said nothing: %s", e)
+        except asyncio.CancelledError:
+            connection.close()
+            raise
+        if first and first[0] == _TLS_HANDSHAKE:
+            await self._greet(connection)
+        else:
+            self._refuse(connection, first)
 
     def _again(self) -> None:
         self._loop.add_reader(self._listening, self._accept)
@@ -129,8 +147,11 @@ class Listener:
             first = b""
         self._forget(connection)
         if first and first[0] == _TLS_HANDSHAKE:
-            self._hand_over(connection)
-            return
+            self._begin(self._greet(connection))
+        else:
+            self._refuse(connection, first)
+
+    def _refuse(self, connection: socket.socket, first: bytes) -> None:
         try:
             if first:
                 connection.recv(65_536)  # unread bytes would turn the close into a reset
@@ -150,8 +171,8 @@ class Listener:
         self._forget(connection)
         connection.close()
 
-    def _hand_over(self, connection: socket.socket) -> None:
-        task = self._loop.create_task(self._greet(connection))
+    def _begin(self, greeting: Coroutine[None, None, None]) -> None:
+        task = self._loop.create_task(greeting)
         self._greeting[task] = None
         task.add_done_callback(self._greeting.pop)
 
