@@ -99,11 +99,11 @@ def apply(bug: Bug, folder: Path) -> None:
     path = folder / bug.file
     if not path.is_file():
         raise TeethError(f"{bug.id}: there is no {bug.file}")
-    text = path.read_text()
+    text = path.read_text(encoding="utf-8")
     found = text.count(bug.old)
     if found != 1 or bug.old == bug.new:
         raise TeethError(f"{bug.id}: `old` occurs {found} times in {bug.file}, expected once")
-    path.write_text(text.replace(bug.old, bug.new))
+    path.write_text(text.replace(bug.old, bug.new), encoding="utf-8")
 
 
 def copy_service(service: Path, to: Path) -> Path:

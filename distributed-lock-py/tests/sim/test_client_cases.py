@@ -15,7 +15,7 @@ from aiohttp import web
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
-from client_service import Balancer, Service
+from client_service import COMMANDS, Balancer, Service
 from lock_programs import threads_are_processes
 
 from lock_manager.client import (
@@ -140,6 +140,27 @@ def test_a_cancelled_wait_leaves_nothing_behind() -> None:
                             await take(bob, "a", ttl_ms=None)
                     assert service.waiters("a") == []
             assert await take(ann, "a", wait_ms=0)
+
+    play(main)
+
+
+def test_an_acquire_that_arrives_after_it_was_given_up_takes_no_effect(monkeypatch) -> None:
+    late = []
+    read = COMMANDS["/acquire"]
+
+    def held_up(body: bytes):
+        late.append(read(body))
+        raise web.HTTPGatewayTimeout
+
+    monkeypatch.setitem(COMMANDS, "/acquire", held_up)
+
+    async def main(service: Service) -> None:
+        async with LockClient(service.urls) as client:
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0.5):
+                    await take(client, "a", ttl_ms=None)
+            service.apply(service.machine.now_ms, [late[0]])
+            assert service.holders("a") == []
 
     play(main)
 
