@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
-from nodekit import terminal
+from nodekit import progress, terminal
 
 EVIL = "a\x1b[2Jb\u202ec\nd"
 
@@ -33,3 +35,12 @@ def test_a_table_is_columns_for_people_and_lines_of_json_for_scripts(
     assert capfd.readouterr().out == "LOCK NAME  WAITERS\na\\x0ab     2\nc          -\n"
     terminal.table(("lock_name", "waiters"), rows[1:], always_json=True)
     assert capfd.readouterr().out == '{"lock_name":"c","waiters":null}\n'
+
+
+@pytest.mark.parametrize("on_terminal", [True, False])
+def test_progress_is_shown_to_people_only(capsys, monkeypatch, on_terminal):
+    monkeypatch.setattr("sys.stderr.isatty", lambda: on_terminal)
+    assert list(progress.track("Reading", ["a", "bcd"], 4, len)) == ["a", "bcd"]
+    out, err = capsys.readouterr()
+    assert out == ""
+    assert re.findall(r"(\d+)%", err) == (["0", "25", "100"] if on_terminal else [])

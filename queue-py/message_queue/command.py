@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import click
 import msgspec
@@ -19,10 +21,12 @@ from message_queue.client import (
     Refused,
     Unavailable,
 )
-from message_queue.nodekit import asking, children, command, dev, terminal
+from message_queue.nodekit import asking, children, command, dev, progress, terminal
 
 MOST_AT_ONCE = 100
 LONGEST_PAUSE_S = 3_600
+POLL_S = 0.2
+STILL_S = 5.0
 
 
 def _plan(port: int, count: int, folder: Path) -> list[dev.Node]:
@@ -298,3 +302,59 @@ def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     terminal.table(
         ("queue", "ready", "in_flight", "delayed", "dead", "owner"), found, always_json=as_json
     )
+
+
+@main.command(short_help="Send dead letters back to their queue.")
+@command.urls(main)
+@command.token(main)
+@command.as_json
+@click.argument("queue")
+def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) -> None:
+    """Send the dead letters of QUEUE back to it; prints how many remain in its dead letter queue.
+
+    It watches until that is empty or has not shrunk for 5 s: letters of other queues stay there.
+    The cluster goes on without this command."""
+
+    def ask(method: str, name: str, rest: str = "") -> Any:
+        path = f"/queues/{quote(name, safe='')}{rest}"
+        return command.answer(asking.ask(url, method, path, token=token))
+
+    begun = ask("POST", queue, "/redrive")
+    remaining, total = begun["remaining"], begun["remaining"] + begun["messages"]
+    shrunk_s = time.monotonic()
+    with progress.bar("Redriving") as reach:
+        while (
+            begun["status"] == "redriving" and remaining and time.monotonic() < shrunk_s + STILL_S
+        ):
+            reach(total - remaining, total)
+            time.sleep(POLL_S)
+            shown = ask("GET", begun["queue"])
+            before, remaining = remaining, shown["ready"] + shown["in_flight"] + shown["delayed"]
+            if remaining < before:
+                shrunk_s = time.monotonic()
+    row = {"queue": begun["queue"], "remaining": remaining}
+    terminal.table(tuple(row), [row], always_json=as_json)
+
+
+def _add_ring_change(name: str, help: str) -> None:
+    @main.command(name, help=f"{help} Waits until its partitions have moved; prints the members.")
+    @command.urls(main)
+    @command.token(main)
+    @command.as_json
+    @click.argument("addr")
+    def change(url: tuple[str, ...], token: str | None, as_json: bool, addr: str) -> None:
+        asked = asking.ask(url, "POST", f"/admin/{name}", body={"addr": addr}, token=token)
+        begun = command.answer(asked)
+        with progress.bar("Moving partitions") as reach:
+            while True:
+                ring = command.answer(asking.ask(url, "GET", "/ring", token=token))
+                if ring["change"] is not None:
+                    reach(ring["change"]["moved"], ring["change"]["partitions"])
+                elif ring["version"] >= begun.get("version", 0):
+                    break
+                time.sleep(POLL_S)
+        terminal.table(("position", "addr", "owned"), ring["nodes"], always_json=as_json)
+
+
+_add_ring_change("join", "Add the node at ADDR to the ring.")
+_add_ring_change("leave", "Take the node at ADDR out of the ring.")

@@ -21,6 +21,7 @@ from secure_store.commands.terminal import (
 )
 from secure_store.config import ConfigError, https_url
 from secure_store.core.audit import Checkpoint, Code, verify
+from secure_store.nodekit import progress
 from secure_store.storage.anchors import AnchorError, Pin, check_checkpoints, read_anchors
 from secure_store.storage.audit_archive import archive, read_begin
 from secure_store.storage.audit_files import raw_lines, segments
@@ -86,7 +87,13 @@ def _verify(args: argparse.Namespace) -> int:
     if not segments(log_path) and not heads:
         raise ConfigError(f"{log_path} does not exist")
     begin = read_begin(log_path)
-    verdict = verify(raw_lines(log_path), keyring.audit_mac_key, heads, begin)
+    size = sum(segment.stat().st_size for segment in segments(log_path))
+    verdict = verify(
+        progress.track("Verifying", raw_lines(log_path), size, len),
+        keyring.audit_mac_key,
+        heads,
+        begin,
+    )
     if verdict.code is Code.OK:
         anchored = f"{verdict.unanchored} after the last anchor" if heads else "no anchors given"
         count = verdict.entries + 1 - verdict.first if verdict.entries else 0

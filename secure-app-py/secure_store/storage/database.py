@@ -15,6 +15,7 @@ from secure_store.core.audit import Told
 from secure_store.core.effects import Durable
 from secure_store.core.kv import Damaged
 from secure_store.core.records import ORIGIN, Position, Record, follows
+from secure_store.nodekit import progress
 from secure_store.nodekit.files import replace, sync, sync_directory
 from secure_store.storage.connection import (
     HEAD,
@@ -166,7 +167,7 @@ class Database(Fold):
 
     def inspect(self) -> Iterator[str]:
         """Open everything that is stored; yields one sentence per thing that is wrong. Call inside
-        begin_read/end_read."""
+        begin_read/end_read. For commands: a terminal is shown how far it is."""
         cluster_id = ""
         last: Position | None = None
         try:
@@ -188,7 +189,10 @@ class Database(Fold):
             if last is not None and not follows(cluster_id, last, (record,)):
                 yield f"log record {seq}: does not follow the one before"
             last = record.position
-        rows = self.snapshot_rows()
+        (total,) = self.db.execute(
+            "SELECT (SELECT count(*) FROM keys) + (SELECT count(*) FROM vals)"
+        ).fetchone()
+        rows = progress.track("Checking every row", self.snapshot_rows(), total)
         while True:
             try:
                 if next(rows, None) is None:

@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import signal
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from importlib import import_module
@@ -27,7 +26,7 @@ import aiohttp
 import click
 import msgspec
 
-from . import asking, dev, process, terminal, text
+from . import asking, dev, terminal, text
 from .addresses import unlinked
 
 T = TypeVar("T")
@@ -166,20 +165,6 @@ def given(argument: str | None, name: str) -> str:
 # --- what every service has -----------------------------------------------------------------------
 
 
-def serve(package: str, flags: Sequence[str]) -> int:
-    """Run one node, as `main.py` does; returns the exit code."""
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, stop_at_once)
-    process.program = f"{package.replace('_', '-')} serve"
-    code: int = import_module(f"{package}.server").main(flags)
-    return code
-
-
-def stop_at_once(*_: object) -> None:
-    """Nothing was promised yet. (SystemExit could be swallowed inside an import.)"""
-    os._exit(0)
-
-
 def _add_serve(made: Program) -> None:
     @made.command(
         "serve", cls=AsGiven, add_help_option=False,
@@ -187,7 +172,7 @@ def _add_serve(made: Program) -> None:
     )  # fmt: skip
     @click.pass_context
     def _serve(context: click.Context) -> None:
-        sys.exit(serve(made.cluster.package, context.args))
+        sys.exit(dev.serve(made.cluster.package, context.args))
 
 
 def _add_dev(made: Program) -> None:

@@ -19,13 +19,14 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from importlib import import_module
 from pathlib import Path
 
 import aiohttp
 import click
 
 from . import asking
-from .process import stop_requested
+from . import process as this_process
 from .terminal import safe, say
 
 HOST = "127.0.0.1"
@@ -108,7 +109,7 @@ def run(cluster: Cluster, port: int, count: int, data: str, flags: Sequence[str]
 
 
 async def _run(cluster: Cluster, nodes: Sequence[Node], folder: Path, flags: Sequence[str]) -> int:
-    stop = stop_requested()
+    stop = this_process.stop_requested()
     width = max(len(node.name) for node in nodes)
     lives = [
         asyncio.create_task(
@@ -241,10 +242,22 @@ async def _tell_when_ready(cluster: Cluster, nodes: Sequence[Node], folder: Path
 # --- in the node's own process --------------------------------------------------------------------
 
 
+def serve(package: str, flags: Sequence[str]) -> int:
+    """Run one node, as `main.py` does; returns the exit code."""
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, stop_at_once)
+    this_process.program = f"{package.replace('_', '-')} serve"
+    code: int = import_module(f"{package}.server").main(flags)
+    return code
+
+
+def stop_at_once(*_: object) -> None:
+    """Nothing was promised yet. (SystemExit could be swallowed inside an import.)"""
+    os._exit(0)
+
+
 def node() -> None:
     """Serve `sys.argv`: a package and its flags; no longer than the standard input lasts."""
-    from .command import serve, stop_at_once  # which imports this module
-
     signal.signal(signal.SIGINT, stop_at_once)
     threading.Thread(target=_stop_with_input, daemon=True).start()
     sys.exit(serve(sys.argv[1], sys.argv[2:]))
