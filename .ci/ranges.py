@@ -1,0 +1,24 @@
+"""Print the services' dependencies as requirements, at one end of the ranges in their
+pyproject.toml: `python ranges.py oldest|newest`."""
+
+from __future__ import annotations
+
+import sys
+import tomllib
+from pathlib import Path
+
+TOP = Path(__file__).resolve().parents[1]
+SERVICES = ("distributed-lock-py", "queue-py", "cache-py", "secure-app-py")
+
+
+def main(end: str) -> None:
+    ranges: set[str] = set()
+    for service in SERVICES:
+        text = (TOP / service / "pyproject.toml").read_text(encoding="utf-8")
+        ranges.update(tomllib.loads(text)["project"]["dependencies"])
+    for each in sorted(ranges):
+        print(each.replace(">=", {"oldest": "==", "newest": ">="}[end]))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
