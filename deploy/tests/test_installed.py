@@ -18,6 +18,7 @@ import pytest
 import yaml
 
 from deploy.tests.installed import SERVICES, Dev, Installed
+from scripts.tests.reader import commands
 from testkit.cluster import NodeProcess, Reservation, unverified
 
 DEPLOY = Path(__file__).resolve().parents[1]
@@ -97,6 +98,14 @@ def test_a_secret_reaches_a_command_and_its_token_does_not(
     assert "SECURE_STORE_TOKEN" not in environment
     installed.run("secure-store", "set", "app/db/password", "another", env=running)
     installed.run("secure-store", "run", "--prefix=app/", "--", "true", code=2, env=running)
+
+
+def test_the_page_on_commands_works_as_it_stands(
+    installed: Installed, running: Mapping[str, str]
+) -> None:
+    script = "\n".join(command for command, _ in commands("docs/commands.md"))
+    said = installed.run("bash", "-ec", script, env=running).splitlines()
+    assert {"on one machine only", "cat.png", "pictures.dead  0", "s3cret"} <= set(said)
 
 
 def test_a_package_runs_as_a_module_and_serves_by_the_flags_of_main_py(
