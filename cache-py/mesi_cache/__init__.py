@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from mesi_cache.config import ConfigError
     from mesi_cache.library import CacheNode, Entry
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 _PUBLIC = {
     "CacheError": "calls",

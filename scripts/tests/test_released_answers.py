@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from mesi_cache import __version__
 from scripts.tests.copies import ROOT
 from scripts.tests.released_requests import ANSWERS, play, requests, run_cluster
 from scripts.tests.releases import MAIN
@@ -39,6 +40,7 @@ def differs(then: Any, now: Any, name: str = "") -> str:
         case _:
             same = (
                 then == now
+                or (then == "0.1.0" and now == __version__)
                 or then == f"<{type(now).__name__}>"
                 or (type(then) is type(now) and (name in MOVING or name.endswith("_ms")))
                 or (name in ("content-type", "allow") and str(now).startswith(then))

@@ -1,3 +1,3 @@
 """A fault-tolerant lock service: a replicated lock machine on Raft, spoken to over HTTP."""
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
