@@ -20,7 +20,7 @@ class Created(Struct, forbid_unknown_fields=True):
     id: str
     queue: str
     status: Literal["created"]
-    duplicate: Literal[True] = True
+    duplicate: bool = True
 
 
 class CreatedBatch(Struct, forbid_unknown_fields=True):
