@@ -92,7 +92,9 @@ def plant(number: int, exercise: Exercise, called: str = MAKE) -> None:
             f"exercise {number} does not fit: the code in {exercise.folder} was changed"
         )
     (folder / bug.file).write_text(right.replace(bug.old, bug.new), encoding="utf-8")
-    python = os.path.relpath(sys.executable, place) if sys.prefix != sys.base_prefix else "python"
+    python = sys.executable if sys.prefix != sys.base_prefix else "python"
+    if Path(python).anchor == place.anchor:  # no relative path leads to another drive
+        python = os.path.relpath(python, place)
     # Spelled out: PowerShell on Windows expands no pattern.
     found = sorted((folder / "tests").glob(exercise.where))
     tests = " ".join(each.relative_to(place).as_posix() for each in found)

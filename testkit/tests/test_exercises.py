@@ -38,7 +38,7 @@ def test_a_mistake_is_planted_without_its_name_found_mended_and_explained(
     assert exercise.main(["1", "check"]) == 1
     assert "FAILED" in capsys.readouterr().out
     mended = folder / bug.file
-    mended.write_text(mended.read_text().replace(bug.new, bug.old))
+    mended.write_text(mended.read_text("utf-8").replace(bug.new, bug.old), "utf-8")
     assert exercise.main(["1", "--check"]) == 0
     assert exercise.main(["1", "solution"]) == 0
     assert bug.why in capsys.readouterr().out
