@@ -31,7 +31,7 @@ from secure_store.core.effects import Durable
 from secure_store.core.kv import Damaged
 from secure_store.core.messages import Role
 from secure_store.files import write_durably
-from secure_store.nodekit.files import replace, sync, sync_directory
+from secure_store.nodekit.files import make_private, replace, sync, sync_directory
 from secure_store.storage.audit_files import read_end
 from secure_store.storage.data_dir import RESTORING, Identity
 from secure_store.storage.database import Database
@@ -90,6 +90,7 @@ def create(data_dir: Path, keyring_of: Keyring, out: Path, *, node: str, made_at
         manifest, keyring_file = _copy(data_dir, keyring_of, copy, node=node, made_at=made_at)
         fd = os.open(scratch, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(fd, "wb") as f:
+            make_private(scratch)  # Windows knows no modes
             mac = hmac.new(keyring_of.derive(b"backup"), digestmod="sha256")
             text = msgspec.json.encode(manifest)
             for piece in (MAGIC, len(text).to_bytes(4, "big"), text, keyring_file):
@@ -102,7 +103,7 @@ def create(data_dir: Path, keyring_of: Keyring, out: Path, *, node: str, made_at
             f.write(mac.digest())
             f.flush()
             sync(f.fileno())
-        scratch.replace(out)
+        replace(scratch, out)
         sync_directory(out.parent)
     except OSError as e:
         raise BackupError(f"{e.filename or out.parent}: {e.strerror}") from None
