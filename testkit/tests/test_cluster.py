@@ -316,7 +316,7 @@ def test_a_node_has_its_own_words_folder_and_environment(tmp_path: Path, fork: b
         env = {"MINE": value}
         with NodeProcess("n", command, log=log, cwd=tmp_path, env=env, fork=fork) as node:
             assert asyncio.run(node.wait()) == 1
-        assert node.output().split("\n") == [f"one two {tmp_path} {value}", "and an end", ""]
+        assert node.output().splitlines() == [f"one two {tmp_path} {value}", "and an end"]
 
 
 @pytest.mark.parametrize("fork", [False, True])

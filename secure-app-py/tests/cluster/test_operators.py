@@ -8,6 +8,7 @@ import shutil
 import sqlite3
 import stat
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from testkit.sim.loading import load
 kit = load(str(Path(__file__).with_name("pair.py")))
 pytestmark = pytest.mark.cluster
 TOKEN = "token-admin-123"
+HAS_MODES = sys.platform != "win32"  # its access lists: nodekit/tests/test_files.py
 
 
 async def run(root: Path, *words: str, token: str = TOKEN) -> subprocess.CompletedProcess[str]:
@@ -38,7 +40,7 @@ async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
         made = await run(tmp_path, "token", "create", "--role", "user", "--ttl", "1h", "--name",
                          "ci", "--out", "ci.token", *urls)  # fmt: skip
         assert made.returncode == 0, made.stderr
-        assert stat.S_IMODE((tmp_path / "ci.token").stat().st_mode) == 0o600
+        assert not HAS_MODES or stat.S_IMODE((tmp_path / "ci.token").stat().st_mode) == 0o600
         accessor = made.stdout.split("accessor ")[1].split(";")[0]
         refused = await run(
             tmp_path, "token", "create", "--role", "admin", "--out", "none/x", *urls
@@ -95,7 +97,7 @@ async def test_the_first_admin_token_is_made_offline(tmp_path: Path) -> None:
     text = (tmp_path / "t.json").read_text()
     assert first.stdout.strip() not in text
     assert [row["name"] for row in json.loads(text)] == ["ops", "b"]
-    assert stat.S_IMODE((tmp_path / "t.json").stat().st_mode) == 0o600
+    assert not HAS_MODES or stat.S_IMODE((tmp_path / "t.json").stat().st_mode) == 0o600
     again = await run(tmp_path, "token", "bootstrap", "t.json", "--name", "b")
     assert again.returncode == 2
 
@@ -185,7 +187,7 @@ async def test_the_doctor_goes_through_the_production_checklist(tmp_path: Path) 
         (tmp_path / "server.key").chmod(0o644)
         (tmp_path / "data" / "nodeA" / "quarantine-epoch1-seq1.db").touch()
         done = await run(tmp_path, *asked, "--master_key_file", "moved.key", token=token)
-        assert failing(done) == {"audit", "certificate", "data"}
+        assert failing(done) == {"audit", "data"} | ({"certificate"} if HAS_MODES else set())
 
 
 async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import ssl
+import sys
 from pathlib import Path
 
 import pytest
@@ -43,8 +44,8 @@ async def walk(cluster: Cluster) -> None:
 async def test_the_walkthrough_with_the_certificate_that_the_nodes_make(tmp_path: Path) -> None:
     async with kit.pair(tmp_path) as cluster:
         await walk(cluster)
-        assert (tmp_path / "server.key").stat().st_mode & 0o077 == 0
-        assert (tmp_path / "data" / "nodeA" / "master.key").stat().st_mode & 0o077 == 0
+        for secret in ("server.key", "data/nodeA/master.key"):
+            assert sys.platform == "win32" or (tmp_path / secret).stat().st_mode & 0o077 == 0
         assert await cluster.terminate_all() == [0, 0]
 
 

@@ -224,9 +224,9 @@ async def test_a_crowd_of_waiters_keeps_nobody_out_who_ends_a_wait(
     node = FakeNode()
     async with serving(node, most_waiting=3) as served:
         waiting = [await served.connect() for _ in range(3)]
-        for wire in waiting:
+        for count, wire in enumerate(waiting, 1):  # in turn: connections have no order
             wire.writer.write(post("/acquire", on("wait")))
-        await until(lambda: len(node.waiting) == 3)
+            await until(lambda count=count: len(node.waiting) == count)
         late = await served.connect()
         status, _, body = await late.ask(post("/acquire", on("wait")))
         assert (status, body["error"]) == (503, "Too many clients are waiting")
