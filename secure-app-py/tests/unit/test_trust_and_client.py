@@ -100,6 +100,7 @@ async def test_a_token_is_not_made_twice(tmp_path: Path) -> None:
             with pytest.raises(Unavailable) as unknown:
                 await client.create_token(["user"])
             assert not unknown.value.definite
+            assert len(node.seen) == 1
             node.answers = [json(503, '{"error":"x","definite":true}'),
                             json(200, '{"token":"s3cret","accessor":"a"}')]  # fmt: skip
             made = await client.create_token(["user"])

@@ -1,0 +1,20 @@
+"""The race for a token's last use, which real requests meet only now and then."""
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from secure_store.api import access
+from secure_store.core.kv import Missing
+from secure_store.core.plan import OpFailed
+from secure_store.nodekit.errors import ApiError
+
+
+async def test_a_request_that_finds_the_last_use_taken_is_refused(monkeypatch):
+    monkeypatch.setattr(access, "require_primary", lambda service: None)
+    asked = Mock()
+    asked.service.write = AsyncMock(side_effect=OpFailed(0, Missing()))
+    asked.service.limiter.invalid.return_value = 0
+    with pytest.raises(ApiError) as refused:
+        await access.spend(asked)
+    assert (refused.value.status, asked.principal) == (401, access.NOBODY)
