@@ -234,8 +234,10 @@ async def test_while_an_origin_is_away_nothing_is_read_old_and_what_is_written_i
     assert await one(kept, "k") == Record(b"2", 2)
     assert isinstance(await one(kept, "unread"), StoreUnavailable)
     assert (kept.trouble, kept.owed, origin.values["k"]) == ("away", 1, b"1")
+    await save(kept, ("later", Record(b"3", 1)))  # by now it is known to be away
     origin.away = False
     await save(kept, wall_ms=NOW_MS + 1_000)
+    assert origin.values["later"] == b"3"
     assert (kept.trouble, kept.owed, origin.values["k"]) == ("", 0, b"2")
     assert await one(kept, "k") == Record(b"2", 2)
 
