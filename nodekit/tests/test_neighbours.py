@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 from collections.abc import Callable
 
 from nodekit.api import Api
@@ -11,12 +10,7 @@ from nodekit.calls import Call
 from nodekit.neighbours import Neighbours
 from nodekit.routes import Route
 from nodekit.tests.nodes import Counts, ask, serving
-
-
-def closed_port() -> int:
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))
-        return int(unused.getsockname()[1])
+from testkit.cluster import free_port
 
 
 def other(heard: list[str]) -> Api:
@@ -35,7 +29,7 @@ def other(heard: list[str]) -> Api:
 
 async def test_others_are_asked_for_whoever_asks() -> None:
     heard: list[str] = []
-    away = f"http://127.0.0.1:{closed_port()}"
+    away = f"http://127.0.0.1:{free_port()}"
     async with serving(other(heard)) as (_, there):
         found = {"b": f"http://127.0.0.1:{there}", "c": away}
         neighbours = Neighbours(lambda: found)

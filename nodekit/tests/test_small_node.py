@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -12,6 +11,8 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+
+from testkit.cluster import free_port
 
 TOP = Path(__file__).resolve().parents[2]
 
@@ -42,17 +43,9 @@ def ask(
         time.sleep(0.02)
 
 
-def free_ports(count: int) -> list[int]:
-    taken = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [each.getsockname()[1] for each in taken]
-    for each in taken:
-        each.close()
-    return ports
-
-
 @pytest.mark.skipif(sys.platform == "win32", reason="no SIGTERM there")
 def test_two_nodes_find_each_other_and_stop_when_asked(tmp_path: Path) -> None:
-    ports = free_ports(2)
+    ports = [free_port(), free_port()]
     urls = [f"http://127.0.0.1:{port}" for port in ports]
     nodes = [start(tmp_path, ports[0], f"--peers={urls[1]}"),
              start(tmp_path, ports[1], f"--peers={urls[0]}")]  # fmt: skip

@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 import environment
+from testkit.cluster.ports import EVEN
 
 SCRIPTS = Path(__file__).resolve().parent.parent
 ROOT = SCRIPTS.parent
@@ -70,7 +71,7 @@ def free_base() -> int:
     chance = random.Random()
     workers = min(int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), 8)
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % workers
-    low, high = (11_000 + (30_000 - 11_000) * n // workers for n in (worker, worker + 1))
+    low, high = (9_000 + (EVEN.start - 9_000) * n // workers for n in (worker, worker + 1))
     for _ in range(200):
         base = chance.randrange(low + 1000, high - 302)
         wanted = [base - 1000 + offset + k for offset in (0, 100) for k in range(3)]

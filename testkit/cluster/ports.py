@@ -9,14 +9,17 @@ away, and both lie below the range from which systems take ports for outgoing co
 
 from __future__ import annotations
 
+import atexit
 import random
 import socket
 import sys
+from collections import deque
 from typing import Final
 
 SHARES: Final = sys.platform == "linux"
 EVEN: Final = range(20_000, 32_000, 2)
 TRIES: Final = 500
+KEPT: Final = 32
 
 
 class Reservation:
@@ -70,8 +73,17 @@ def _bound(port: int) -> socket.socket | None:
     return made
 
 
+_given: Final[deque[Reservation]] = deque()
+
+
 def free_port() -> int:
-    """A port that is free now. Prefer `Reservation`; this one may be taken by somebody else."""
-    reservation = Reservation()
-    reservation.release()
-    return reservation.port
+    """A port for one test. It stays reserved until this process has asked for `KEPT` more."""
+    _release_given(keep=KEPT - 1)
+    _given.append(Reservation())
+    return _given[-1].port
+
+
+@atexit.register
+def _release_given(keep: int = 0) -> None:
+    while len(_given) > keep:
+        _given.popleft().release()

@@ -21,6 +21,8 @@ import threading
 from collections.abc import Coroutine
 from typing import Any, Final, Literal, TypeVar
 
+from testkit.cluster.ports import Reservation
+
 Direction = Literal["forward", "backward", "both"]
 T = TypeVar("T")
 
@@ -98,7 +100,7 @@ class LinkProxy:
         self.connections = 0  # accepted so far
         self._host, _, port = target.rpartition(":")
         self._target_port = int(port)
-        self._port = 0
+        self._reserved = Reservation()  # also while it is cut and nothing listens
         self._cut = False
         self._server: asyncio.Server | None = None
         self._live: set[asyncio.Task[None]] = set()
@@ -110,7 +112,7 @@ class LinkProxy:
     @property
     def address(self) -> str:
         """Where the dialling node is told that the target lives."""
-        return f"127.0.0.1:{self._port}"
+        return self._reserved.address
 
     # -- faults ----------------------------------------------------------------------------------
 
@@ -140,6 +142,7 @@ class LinkProxy:
             self._closed = True
             _shared.call(self._do_cut())
             _shared.leave()
+            self._reserved.release()
 
     # -- inside the proxies' loop ----------------------------------------------------------------
 
@@ -148,11 +151,7 @@ class LinkProxy:
         await self._listen()
 
     async def _listen(self) -> None:
-        listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-        if sys.platform != "win32":
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(("127.0.0.1", self._port))
-        self._port = listener.getsockname()[1]
+        listener = socket.create_server(("127.0.0.1", self._reserved.port))
         self._server = await asyncio.start_server(self._accepted, sock=listener, backlog=256)
 
     def _ways(self, direction: Direction) -> list[_Way]:
@@ -205,6 +204,9 @@ class LinkProxy:
     async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
+        if self._cut:  # accepted in the last moment before
+            _abort(writer)
+            return
         self.connections += 1
         self._live.add(task)
         self._writers.add(writer)
@@ -218,6 +220,10 @@ class LinkProxy:
             async with asyncio.TaskGroup() as pumps:
                 pumps.create_task(_pump(reader, target_writer, self._forward))
                 pumps.create_task(_pump(target_reader, writer, self._backward))
+            # Both have said all. A reset now would take with it what is not sent or not read yet.
+            for each in (writer, target_writer):
+                each.close()
+                await each.wait_closed()
         except* OSError:
             pass  # either side went away, or the target refuses: the finally tells the other side
         except* asyncio.CancelledError:
@@ -260,7 +266,8 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way:
 def _abort(writer: asyncio.StreamWriter) -> None:
     """Close with RST, not FIN: what a dead or firewalled peer's kernel sends."""
     handle = writer.get_extra_info("socket")
-    if handle is not None:
-        with contextlib.suppress(OSError):
-            handle.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ZERO)
+    if handle.fileno() < 0:  # closed already
+        return
+    with contextlib.suppress(OSError):
+        handle.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ZERO)
     writer.transport.abort()

@@ -202,13 +202,24 @@ def test_a_reserved_port_is_given_to_nobody_else(
     held.release()
 
 
+@pytest.mark.skipif(not SHARES, reason="elsewhere the port beside it is held")
+def test_a_free_port_and_that_of_a_cut_link_are_given_to_nobody_else() -> None:
+    given = free_port()
+    link = LinkProxy(f"127.0.0.1:{given}")
+    link.cut()
+    for port in (given, int(link.address.rpartition(":")[2])):
+        with socket.socket() as thief, pytest.raises(OSError, match="in use"):
+            thief.bind(("127.0.0.1", port))
+    link.close()
+
+
 async def echo_server() -> tuple[asyncio.Server, str]:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(65536):
             writer.write(data)
         writer.close()
 
-    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    server = await asyncio.start_server(serve, "127.0.0.1", free_port())
     return server, f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 

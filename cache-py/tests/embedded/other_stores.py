@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -14,6 +13,8 @@ from pathlib import Path
 
 import pytest
 from aiohttp import web
+
+from testkit.cluster import free_port
 
 sys.path.insert(0, str(Path(__file__).parent))
 
@@ -72,8 +73,7 @@ needs_redis = pytest.mark.skipif(
 @asynccontextmanager
 async def redis_server(root: Path) -> AsyncIterator[int]:
     assert REDIS is not None
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     process = subprocess.Popen(  # noqa: ASYNC220 - it takes a millisecond
         [REDIS, "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(root),
          "--appendonly", "no"],
