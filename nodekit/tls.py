@@ -7,8 +7,16 @@ second.)
 
 from __future__ import annotations
 
+import os
 import ssl
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
+from . import text
+from .files import write_private
 from .settings import ConfigError, TlsFiles
 
 
@@ -29,8 +37,8 @@ class Tls:
             return False
         _contexts(self._files)  # on trial
         for context in (self.server, self.client):
-            context.load_cert_chain(self._files.cert, self._files.key)
-        self.client.load_verify_locations(self._files.ca or self._files.cert)
+            load_certificate(context, self._files.cert, self._files.key)
+        load_trusted(self.client, self._files.ca or self._files.cert)
         self._stamp = stamp
         return True
 
@@ -48,19 +56,66 @@ def _contexts(files: TlsFiles) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     client.verify_flags &= ~ssl.VERIFY_X509_STRICT
     try:
-        client.load_verify_locations(files.ca or files.cert)
+        load_trusted(client, files.ca or files.cert)
     except (ssl.SSLError, OSError) as e:
-        raise ConfigError(f"--tls_ca: {_reason(e)}") from None
+        raise ConfigError(f"--tls_ca: {reason(e)}") from None
     for context in (server, client):
         context.minimum_version = ssl.TLSVersion.TLSv1_2  # Windows 10 has no newer one
         try:
-            context.load_cert_chain(files.cert, files.key)
+            load_certificate(context, files.cert, files.key)
         except (ssl.SSLError, OSError) as e:
-            raise ConfigError(f"--tls_cert/--tls_key: {_reason(e)}") from None
+            raise ConfigError(f"--tls_cert/--tls_key: {reason(e)}") from None
     return server, client
 
 
-def _reason(e: OSError) -> str:
+def reason(e: OSError) -> str:
+    """Why a certificate or a key was not loaded, for people."""
     if isinstance(e, ssl.SSLError):
         return (e.reason or "not a certificate and its key").lower().replace("_", " ")
     return str(e.strerror or e)
+
+
+# --- PEM files as people save them ----------------------------------------------------------------
+
+
+def load_certificate(
+    context: ssl.SSLContext, cert: Path, key: Path, password: Callable[[], str] | None = None
+) -> None:
+    """`context.load_cert_chain`, of files in any encoding. Raises OSError (SSLError is one)."""
+    with _for_openssl(cert) as plain_cert, _for_openssl(key) as plain_key:
+        context.load_cert_chain(plain_cert, plain_key, password)
+
+
+def load_trusted(context: ssl.SSLContext, path: Path) -> None:
+    """`context.load_verify_locations`, of a file in any encoding. Raises OSError."""
+    with _for_openssl(path) as plain:
+        context.load_verify_locations(plain)
+
+
+def plain_pem(saved: bytes) -> bytes:
+    """PEM in UTF-8 without byte-order marks (a chain has one for each file that it was made of)."""
+    try:
+        return text.decode(saved).replace("\ufeff", "").encode()
+    except text.TextError:  # OpenSSL skips remarks in any code page, and refuses what is no PEM
+        return saved
+
+
+@contextmanager
+def _for_openssl(path: Path) -> Iterator[Path]:
+    """Python gives OpenSSL a key by a file's name only. So one that it could not read is copied for
+    the moment: on Linux into memory, elsewhere into a file that only its owner can open."""
+    saved = path.read_bytes() if path.is_file() else b""  # a pipe can be read once only
+    plain = plain_pem(saved)
+    if plain == saved:
+        yield path
+    elif sys.platform == "linux" and hasattr(os, "memfd_create"):
+        with os.fdopen(os.memfd_create("pem"), "wb") as file:
+            os.fchmod(file.fileno(), 0o600)
+            file.write(plain)
+            file.flush()
+            yield Path(f"/proc/self/fd/{file.fileno()}")
+    else:
+        with TemporaryDirectory() as folder:
+            copy = Path(folder, "plain.pem")
+            write_private(copy, plain)
+            yield copy

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import os
+import sys
+import tempfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -14,7 +18,7 @@ from cryptography.x509.oid import NameOID
 
 from nodekit.settings import ConfigError, TlsFiles
 from nodekit.tests.nodes import Node, serving
-from nodekit.tls import Tls
+from nodekit.tls import Tls, load_certificate
 
 Made = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
 
@@ -101,3 +105,39 @@ def test_files_that_do_not_fit_are_named(tmp_path: Path) -> None:
     key.write_bytes(b"-----BEGIN PRIVATE" + key.read_bytes())
     with pytest.raises(ConfigError, match="--tls_cert/--tls_key: key values mismatch"):
         Tls(TlsFiles(one, key, None))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+async def test_files_are_read_as_windows_saves_them(tmp_path: Path, encoding: str) -> None:
+    def saved(name: str) -> Path:
+        pem = save(tmp_path, "node", make(name))
+        joined = pem.read_text().replace("-----BEGIN PRIVATE", "\ufeff-----BEGIN PRIVATE")
+        pem.write_text(joined, encoding, newline="\r\n")
+        return pem
+
+    pem = saved("first")
+    tls = Tls(TlsFiles(pem, pem, pem))
+    assert await is_trusted(tls)
+    saved("the second, whose file is longer")
+    assert tls.reload_if_changed()
+    assert await is_trusted(tls)
+
+
+@pytest.mark.parametrize("in_memory", [True, False])
+def test_the_copy_of_a_key_is_private_and_gone_afterwards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_memory: bool
+) -> None:
+    if not in_memory:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    pem = tmp_path / "node.pem"
+    pem.write_text("a key", "utf-16")
+
+    def load(cert: Path, key: Path, password: None) -> None:
+        assert key.read_bytes() == b"a key"
+        assert sys.platform == "win32" or not key.stat().st_mode & 0o077
+        raise OSError("refused")
+
+    with pytest.raises(OSError, match="refused"):
+        load_certificate(Mock(load_cert_chain=load), pem, pem)
+    assert list(tmp_path.iterdir()) == [pem]

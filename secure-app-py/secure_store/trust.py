@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from secure_store.nodekit.text import TextError, read
+from secure_store.nodekit.tls import load_trusted
 
 
 class TrustError(ValueError):
@@ -108,7 +109,7 @@ class Trust:
             elif self._ca is not None:
                 # Also a node's own certificate, as every Python from 3.13 on takes it by default.
                 context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-                context.load_verify_locations(cafile=self._ca)
+                load_trusted(context, Path(self._ca))
             else:
                 context.load_default_certs()
         except (ssl.SSLError, OSError) as e:

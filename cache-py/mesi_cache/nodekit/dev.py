@@ -19,7 +19,6 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from importlib import import_module
 from pathlib import Path
 
 import aiohttp
@@ -242,25 +241,11 @@ async def _tell_when_ready(cluster: Cluster, nodes: Sequence[Node], folder: Path
 # --- in the node's own process --------------------------------------------------------------------
 
 
-def serve(package: str, flags: Sequence[str]) -> int:
-    """Run one node, as `main.py` does; returns the exit code."""
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, stop_at_once)
-    this_process.program = f"{package.replace('_', '-')} serve"
-    code: int = import_module(f"{package}.server").main(flags)
-    return code
-
-
-def stop_at_once(*_: object) -> None:
-    """Nothing was promised yet. (SystemExit could be swallowed inside an import.)"""
-    os._exit(0)
-
-
 def node() -> None:
     """Serve `sys.argv`: a package and its flags; no longer than the standard input lasts."""
-    signal.signal(signal.SIGINT, stop_at_once)
+    signal.signal(signal.SIGINT, this_process.stop_at_once)
     threading.Thread(target=_stop_with_input, daemon=True).start()
-    sys.exit(serve(sys.argv[1], sys.argv[2:]))
+    sys.exit(this_process.serve(sys.argv[1], sys.argv[2:]))
 
 
 def _stop_with_input() -> None:

@@ -26,7 +26,7 @@ import aiohttp
 import click
 import msgspec
 
-from . import asking, dev, terminal, text
+from . import asking, dev, process, terminal, text
 from .addresses import unlinked
 
 T = TypeVar("T")
@@ -172,7 +172,7 @@ def _add_serve(made: Program) -> None:
     )  # fmt: skip
     @click.pass_context
     def _serve(context: click.Context) -> None:
-        sys.exit(dev.serve(made.cluster.package, context.args))
+        sys.exit(process.serve(made.cluster.package, context.args))
 
 
 def _add_dev(made: Program) -> None:

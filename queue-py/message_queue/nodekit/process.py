@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 import errno
 import gc
+import os
 import signal
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from importlib import import_module
 
 from .addresses import Address
@@ -27,6 +28,21 @@ _RESERVED_BY_WINDOWS = 10013
 
 program = "main.py"
 """What people have called; an installed command says so here."""
+
+
+def serve(package: str, flags: Sequence[str]) -> int:
+    """Run one node, as `main.py` does; returns the exit code."""
+    global program
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, stop_at_once)
+    program = f"{package.replace('_', '-')} serve"
+    code: int = import_module(f"{package}.server").main(flags)
+    return code
+
+
+def stop_at_once(*_: object) -> None:
+    """Nothing was promised yet. (SystemExit could be swallowed inside an import.)"""
+    os._exit(0)
 
 
 def exit_code(run: Callable[[], int]) -> int:

@@ -76,7 +76,7 @@ def load(
 ) -> C:
     """The table filled from `argv`, then from the variables `PREFIX_NAME`, then from defaults.
     Raises ConfigError, or HelpAsked with all that there is to set."""
-    fields = {_squashed(_flag(f)): f for f in dataclasses.fields(table) if f.metadata}  # type: ignore[arg-type]
+    fields = {squashed(_flag(f)): f for f in dataclasses.fields(table) if f.metadata}  # type: ignore[arg-type]
     given = _given(fields, argv)
     if HELP in given:
         raise HelpAsked(_usage(table, description, prefix))
@@ -109,7 +109,7 @@ def _given(fields: Mapping[str, Field], argv: Sequence[str]) -> dict[str, list[s
         if match is None:
             raise ConfigError(f"unrecognized arguments: {word}")
         name, value = match.groups()
-        key = _squashed(name)
+        key = squashed(name)
         if key in (HELP, "h"):
             return {HELP: []}
         if key not in fields:
@@ -172,7 +172,7 @@ def _spread(name: str) -> str:
     return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name)
 
 
-def _squashed(name: str) -> str:
+def squashed(name: str) -> str:
     """Hyphens, underscores and case make no difference: dataDir is data_dir is data-dir."""
     return name.replace("-", "").replace("_", "").lower()
 

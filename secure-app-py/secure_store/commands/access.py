@@ -27,8 +27,7 @@ from secure_store.core.policy import (
     check_rules,
     deciding,
 )
-from secure_store.files import write_durably
-from secure_store.nodekit.files import unlink, write_private
+from secure_store.nodekit.files import unlink, write_durably, write_private
 from secure_store.outcomes import NewToken
 from secure_store.storage.static_access import StaticToken, read_tokens_file
 
@@ -171,7 +170,7 @@ def _create_token(args: argparse.Namespace) -> int:
         made = await client.create_token(args.role, ttl_ms=args.ttl, uses=args.uses, name=args.name)
         try:
             if out is not None:
-                write_durably(out, made.token.encode() + b"\n")
+                write_durably(out, made.token.encode() + b"\n", is_secret=True)
             else:
                 say(msgspec.json.encode(made).decode())
                 sys.stdout.flush()
@@ -267,7 +266,7 @@ def _bootstrap(args: argparse.Namespace) -> int:
         if before is None:
             write_private(path, text)
         else:
-            write_durably(path, text)
+            write_durably(path, text, is_secret=True)
     except OSError as e:
         raise ConfigError(f"{path}: {e.strerror or e}") from None
     try:
@@ -277,7 +276,7 @@ def _bootstrap(args: argparse.Namespace) -> int:
         if before is None:
             unlink(path)
         else:
-            write_durably(path, before)
+            write_durably(path, before, is_secret=True)
         raise ConfigError(f"the token cannot be shown, {path} is as it was: {e}") from None
     return 0
 

@@ -22,6 +22,7 @@ from secure_store.commands.terminal import (
 from secure_store.config import ConfigError, https_url
 from secure_store.core.audit import Checkpoint, Code, verify
 from secure_store.nodekit import progress
+from secure_store.nodekit.tls import load_trusted
 from secure_store.storage.anchors import AnchorError, Pin, check_checkpoints, read_anchors
 from secure_store.storage.audit_archive import archive, read_begin
 from secure_store.storage.audit_files import raw_lines, segments
@@ -165,7 +166,7 @@ def _ask(url: str, certificate: str) -> bytes:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False  # the certificate itself is the only trust anchor
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    context.load_verify_locations(certificate)
+    load_trusted(context, given_path(certificate))
     request = urllib.request.Request(  # noqa: S310 - https_url has checked the scheme
         url + "/audit/anchors", headers={"Authorization": f"Bearer {token}"}
     )

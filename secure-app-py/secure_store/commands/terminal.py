@@ -14,6 +14,7 @@ from typing import Any, NoReturn, TypeVar
 
 from secure_store.config import ConfigError, valid_name
 from secure_store.nodekit import process
+from secure_store.nodekit.settings import squashed
 from secure_store.storage.keyring import Keyring, open_keyring
 
 T = TypeVar("T")
@@ -37,7 +38,7 @@ class Parser(argparse.ArgumentParser):
     def _flags(self) -> dict[str, str]:
         """(The usage is the one public place that has those of argument groups too.)"""
         names = ["--help", *re.findall(r"--[\w-]+", self.format_usage())]
-        return {_squashed(name): name for name in names}
+        return {squashed(name): name for name in names}
 
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
         words = list(args or ())
@@ -45,23 +46,19 @@ class Parser(argparse.ArgumentParser):
         words[:end] = map(self._spelled, words[:end])
         found, unknown = super().parse_known_args(words, namespace)
         if unknown and (flag := _FLAG.fullmatch(unknown[0])):
-            near = difflib.get_close_matches(_squashed(flag[1]), self._flags, n=1)
+            near = difflib.get_close_matches(squashed(flag[1]), self._flags, n=1)
             hint = f" (did you mean {self._flags[near[0]]}?)" if near else ""
             self.error(f"unrecognized arguments: {' '.join(unknown)}{hint}")
         return found, unknown
 
     def _spelled(self, word: str) -> str:
         flag = _FLAG.fullmatch(word)
-        if flag is None or _squashed(flag[1]) not in self._flags:
+        if flag is None or squashed(flag[1]) not in self._flags:
             return word
-        return self._flags[_squashed(flag[1])] + (flag[2] or "")
+        return self._flags[squashed(flag[1])] + (flag[2] or "")
 
     def error(self, message: str) -> NoReturn:
         raise ConfigError(message)
-
-
-def _squashed(name: str) -> str:
-    return name.replace("-", "").replace("_", "").lower()
 
 
 def given_path(given: str | Path) -> Path:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, TypeVar
 
@@ -25,6 +27,7 @@ SHORT_PATIENCE_S = 0.05  # elsewhere a refusal is nearly always meant
 _HELD_BY_ANOTHER = frozenset({5, 32, 33})
 # What a file system says that has no F_FULLFSYNC (network drives, some external ones).
 _NOT_SUPPORTED = frozenset({errno.ENOTSUP, errno.EINVAL, errno.ENOTTY, errno.ENOSYS})
+_NEW = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | getattr(os, "O_BINARY", 0)
 _FULL_SYNC: int | None = None if sys.platform == "win32" else getattr(fcntl, "F_FULLFSYNC", None)
 
 
@@ -112,15 +115,41 @@ def sync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
-def write_durably(path: Path, content: bytes) -> None:
-    """Replace `path` by `content`: after a crash either the old file or the new one is there."""
+def write_durably(
+    path: Path, content: bytes, *, like: Path | None = None, is_secret: bool = False
+) -> None:
+    """Replace `path` by `content` atomically: after a crash either the old or the new is there, and
+    after an error the old one. Mode and owner stay (a new file takes them from `like`), and a link
+    goes on pointing there. `is_secret`: on Windows, which has no modes, it is its owner's alone."""
+    path = path.resolve()
     scratch = path.with_name(path.name + ".new")
-    with scratch.open("wb") as file:
-        file.write(content)
-        file.flush()
-        sync(file.fileno())
-    replace(scratch, path)
+    model = path if path.exists() else like
+    descriptor = os.open(scratch, _NEW, 0o666 if model is None else 0o600)  # it may hold a secret
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            if is_secret:
+                make_private(scratch)
+            if model is not None:
+                take_after(file.fileno(), model.stat())
+            file.write(content)
+            file.flush()
+            sync(file.fileno())
+        replace(scratch, path)
+    except OSError:
+        scratch.unlink(missing_ok=True)
+        raise
     sync_directory(path.parent)
+
+
+def take_after(descriptor: int, like: os.stat_result) -> None:
+    """Give an open file the owner, as far as this user may, and the mode of the one that it takes
+    the place of."""
+    if sys.platform == "win32":
+        return
+    if (like.st_uid, like.st_gid) != (os.geteuid(), os.getegid()):
+        with suppress(PermissionError):  # only root gives files away
+            os.fchown(descriptor, like.st_uid, like.st_gid)
+    os.fchmod(descriptor, stat.S_IMODE(like.st_mode))
 
 
 # --- privacy -------------------------------------------------------------------------------------
@@ -130,9 +159,7 @@ def write_private(path: Path, content: bytes) -> None:
     """Make a new file that only its owner (on Windows administrators too) can open; whole or not at
     all, durable. Raises FileExistsError."""
     scratch = path.with_name(f".{path.name}.{os.getpid()}.new")
-    descriptor = os.open(
-        scratch, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | getattr(os, "O_BINARY", 0), 0o600
-    )
+    descriptor = os.open(scratch, _NEW, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:
             make_private(scratch)
@@ -143,6 +170,15 @@ def write_private(path: Path, content: bytes) -> None:
     finally:
         unlink(scratch, missing_ok=True)
     sync_directory(path.parent)
+
+
+def is_private(path: Path) -> bool:
+    """Whether a secret's file is its owner's alone. If that is root, its group may read it too:
+    that is how Kubernetes mounts secrets, and nobody else could change it. (PostgreSQL's rule.)"""
+    if sys.platform == "win32":
+        return True
+    found = path.stat()
+    return not found.st_mode & (0o037 if found.st_uid == 0 else 0o077)
 
 
 def private_directory(path: Path) -> None:

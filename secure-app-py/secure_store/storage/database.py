@@ -16,7 +16,7 @@ from secure_store.core.effects import Durable
 from secure_store.core.kv import Damaged
 from secure_store.core.records import ORIGIN, Position, Record, follows
 from secure_store.nodekit import progress
-from secure_store.nodekit.files import replace, sync, sync_directory
+from secure_store.nodekit.files import replace, sync, sync_directory, write_private
 from secure_store.storage.connection import (
     HEAD,
     MARK_BYTES,
@@ -279,11 +279,11 @@ class Database(Fold):
         scratch = path.with_name(path.name + ".new")
         scratch.unlink(missing_ok=True)
         try:
+            write_private(scratch, b"")  # SQLite fills an empty file, and leaves its rights
             self.db.execute("PRAGMA query_only = OFF")  # (it changes nothing here all the same)
             self.db.execute("VACUUM INTO ?", (str(scratch),))
             with scratch.open("rb+") as f:
                 sync(f.fileno())
-            scratch.chmod(0o600)
             replace(scratch, path)
         except (sqlite3.Error, OSError):
             scratch.unlink(missing_ok=True)

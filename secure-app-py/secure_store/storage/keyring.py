@@ -31,8 +31,14 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from secure_store.config import ConfigError
 from secure_store.core.kv import Damaged
-from secure_store.files import is_private, write_durably
-from secure_store.nodekit.files import replace, sync_directory, unlink, write_private
+from secure_store.nodekit.files import (
+    is_private,
+    replace,
+    sync_directory,
+    unlink,
+    write_durably,
+    write_private,
+)
 from secure_store.nodekit.text import read_word
 
 log = logging.getLogger(__name__)
@@ -245,7 +251,7 @@ def open_keyring(keyring_path: Path, master_path: Path, *, finish: bool) -> Keyr
         keyring, suffix = _opened(keyring_path, master_path)
         if finish and suffix == ".next":  # as earlier releases left it
             _set_aside(master_path)
-            write_durably(master_path, beside(master_path, suffix).read_bytes())
+            write_durably(master_path, beside(master_path, suffix).read_bytes(), is_secret=True)
         elif finish and suffix:
             keyring.rewrap(read_master_key(master_path))
         if finish and beside(master_path, ".was").exists():
@@ -283,7 +289,7 @@ def replace_master(keyring: Keyring, master_path: Path) -> int:
     key = read_master_key(following) if following.exists() else os.urandom(KEY_BYTES)
     _set_aside(master_path)
     try:
-        write_durably(master_path, _as_text(key))
+        write_durably(master_path, _as_text(key), is_secret=True)
         number = keyring.rotate(key)
     except OSError:
         if keyring.is_wrapped_by(present):  # (not if only its directory could not be synced)
@@ -297,7 +303,9 @@ def replace_master(keyring: Keyring, master_path: Path) -> int:
 
 
 def _set_aside(master_path: Path) -> None:
-    write_durably(beside(master_path, ".was"), master_path.read_bytes(), like=master_path)
+    write_durably(
+        beside(master_path, ".was"), master_path.read_bytes(), like=master_path, is_secret=True
+    )
 
 
 def _put_back(master_path: Path) -> None:

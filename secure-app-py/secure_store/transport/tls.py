@@ -28,8 +28,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 from cryptography.x509.oid import NameOID
 
 from secure_store.config import Config, ConfigError, typed
-from secure_store.files import is_private
-from secure_store.nodekit.files import FileLock, unlink, write_private
+from secure_store.nodekit.files import FileLock, is_private, unlink, write_private
+from secure_store.nodekit.tls import load_certificate, plain_pem, reason
 
 VALID_DAYS = 825
 TLS_12_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"  # (1.3 has its own) forward secret, authenticated
@@ -134,11 +134,12 @@ def _take(context: ssl.SSLContext, cert: Path, key: Path) -> str:
         raise _Encrypted
 
     try:
-        context.load_cert_chain(cert, key, password=ask)
+        load_certificate(context, cert, key, password=ask)
     except _Encrypted:
         return f"the key is encrypted: openssl pkey -in {key} -out <a file of mode 0600>"
-    except (ssl.SSLError, OSError) as e:
-        return _reason(e)
+    except OSError as e:
+        is_another = isinstance(e, ssl.SSLError) and e.reason in _ANOTHER_KEY
+        return "the key is not this certificate's" if is_another else reason(e)
     return ""
 
 
@@ -149,7 +150,7 @@ def _pins(config: Config) -> dict[bytes, bytes]:
     pins = {}
     for path in config.peer_certs or (config.cert,):
         try:
-            found = x509.load_pem_x509_certificates(path.read_bytes())
+            found = x509.load_pem_x509_certificates(plain_pem(path.read_bytes()))
         except OSError as e:
             raise ConfigError(f"certificate {path}: {e.strerror}") from None
         except ValueError:
@@ -174,15 +175,7 @@ def _has_signed(authority: x509.Certificate, other: x509.Certificate) -> bool:
 
 def _first(path: Path) -> x509.Certificate:
     """The first certificate of a PEM file; raises OSError, ValueError."""
-    return x509.load_pem_x509_certificates(path.read_bytes())[0]
-
-
-def _reason(e: Exception) -> str:
-    if isinstance(e, ssl.SSLError) and e.reason in _ANOTHER_KEY:
-        return "the key is not this certificate's"
-    if isinstance(e, ssl.SSLError):
-        return f"{e.reason or 'not a certificate and its key'}".lower().replace("_", " ")
-    return str(getattr(e, "strerror", None) or e)
+    return x509.load_pem_x509_certificates(plain_pem(path.read_bytes()))[0]
 
 
 def ensure_certificate(config: Config) -> bool:

@@ -6,9 +6,9 @@ import asyncio
 import datetime
 import os
 import shutil
-import socket
 import ssl
 import subprocess
+import weakref
 from pathlib import Path
 
 import pytest
@@ -25,6 +25,8 @@ from secure_store.transport import tls
 from secure_store.transport.link import PEER_PATH, Links, reachable
 from secure_store.transport.listener import Listener
 from secure_store.transport.tls import Tls, certificate_problems, make_certificate
+from secure_store.trust import Trust
+from testkit.cluster import Reservation
 
 
 def openssl(words: str, *more: str) -> None:
@@ -42,12 +44,11 @@ class Side:
     """One node's end: it listens, and may dial."""
 
     def __init__(self, folder: Path, name: str, pins: tuple[str, ...] = ()) -> None:
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            port = free.getsockname()[1]
+        reserved = Reservation()
+        weakref.finalize(self, reserved.release)
         files = [f"--cert={folder / name}.crt", f"--key={folder / name}.key"]
         files += [f"--peer_cert={folder / pin}.crt" for pin in pins]
-        self.config = config.parse([f"--id={name}", f"--addr=127.0.0.1:{port}", *files])
+        self.config = config.parse([f"--id={name}", f"--addr={reserved.address}", *files])
         self.url = self.config.url
         self.tls = Tls(self.config)
         self.apart = Apart(lambda *_: None)
@@ -113,6 +114,19 @@ async def test_both_nodes_know_why_a_certificate_keeps_them_apart(made: Path, ca
             await asyncio.wait_for(asyncio.gather(primary.up.wait(), replica.up.wait()), 20)
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+async def test_certificates_and_keys_are_read_as_windows_saves_them(tmp_path, encoding) -> None:
+    cert, key = tmp_path / "a.crt", tmp_path / "a.key"
+    make_certificate(cert, key, ())
+    for path in (cert, key):
+        path.write_text(path.read_text(), encoding, newline="\r\n")
+    assert certificate_problems(cert) == tls.key_problems(cert, key) == []
+    assert Trust(ca=cert).context().cert_store_stats()["x509"] == 1
+    async with Side(tmp_path, "a", ("a",)) as primary, Side(tmp_path, "a") as replica:
+        primary.links.dial(replica.url)
+        await asyncio.wait_for(primary.up.wait(), 20)
+
+
 async def test_a_renewed_certificate_is_pinned_beside_the_old_one_without_a_restart(
     made: Path, tmp_path: Path
 ) -> None:
@@ -136,7 +150,8 @@ async def test_a_node_that_dials_itself_or_nobody_says_so(made: Path) -> None:
     async with Side(made, "a") as node:
         node.links.dial(node.url)
         await node.says("that is this node itself")
-        node.links.dial("https://127.0.0.1:1")
+        absent = Side(made, "b")
+        node.links.dial(absent.url)
         await node.says("Connection refused")
         assert not node.up.is_set()
 

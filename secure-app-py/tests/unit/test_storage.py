@@ -20,6 +20,7 @@ from secure_store.core.effects import Durable
 from secure_store.core.kv import Damaged
 from secure_store.core.messages import Role
 from secure_store.core.tokens import TokenSet
+from secure_store.nodekit.files import is_private
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring, make_master_key, read_master_key
 from secure_store.storage.view import View
@@ -181,6 +182,7 @@ def test_a_snapshot_makes_the_same_state_under_another_key(tmp_path: Path) -> No
     assert list(copy.load_tokens().by_accessor) == ["acc"]
     aside = tmp_path / "two" / "aside.db"
     copy.copy_to(aside)
+    assert is_private(aside)
     assert Database(aside, other).value("a", 1) == VALUE
 
 
