@@ -13,7 +13,6 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from pathlib import Path
 
 from secure_store.apart import Apart
-from secure_store.batching import Batching
 from secure_store.core import machine, plan
 from secure_store.core.audit import Told
 from secure_store.core.changes import Change, decode_changes, encode_changes
@@ -46,6 +45,7 @@ from secure_store.core.messages import (
 )
 from secure_store.core.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.records import Position, Record
+from secure_store.nodekit.batching import Batching
 from secure_store.nodekit.lecture import SlowMotion
 from secure_store.storage.database import Database
 from secure_store.storage.fold import Decided
@@ -153,6 +153,7 @@ class Engine:
 
     def _arrive(self) -> None:
         arrived, self._arriving = tuple(self._arriving), []
+        self._batching.proposed(len(arrived))
         self.feed(Arrive(arrived, clock_ms()))
 
     async def promote(self, *, force: bool) -> Promotion:

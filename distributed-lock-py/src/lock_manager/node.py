@@ -17,7 +17,6 @@ from time import perf_counter
 
 from msgspec.structs import replace
 
-from lock_manager.api.batching import Batching
 from lock_manager.api.countdown import LOOK_S, Countdown
 from lock_manager.api.directory import Directory
 from lock_manager.api.errors import NotLeader
@@ -58,6 +57,7 @@ from lock_manager.core.raft import (
 )
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
+from lock_manager.nodekit.batching import Batching
 from lock_manager.nodekit.errors import ApiError
 from lock_manager.nodekit.events import EventHub
 from lock_manager.nodekit.logs import LECTURE, Sparing

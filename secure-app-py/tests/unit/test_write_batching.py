@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from secure_store.batching import TURNS, Batching
+from secure_store.nodekit.batching import TURNS, Batching
 
 
 async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() -> None:
@@ -14,6 +14,7 @@ async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() 
 
     def go() -> None:
         left.append(len(waiting))
+        batching.proposed(len(waiting))
         waiting.clear()
 
     batching = Batching(loop, lambda: len(waiting), go)

@@ -45,6 +45,12 @@ class Batching:
             self._loop.call_soon(self._look)
         return False
 
+    def begin(self) -> None:
+        """For who does not ask `is_over`: the first request of a batch has come, and `go` follows
+        at the end of this turn or within TURNS more."""
+        self._turns, self._seen = 0 if self._last_batch > 1 else TURNS, 0
+        self._loop.call_soon(self._look)
+
     def _look(self) -> None:
         waiting = self._waiting()
         if waiting > self._seen and self._turns < TURNS:
