@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from scripts.tests.copies import ROOT
+from scripts.tests.pages import SHELL, Fenced, fenced, pages
 
 SERVICES = {"distributed-lock-py": 0, "queue-py": 100, "cache-py": 200, "secure-app-py": 300}
 PLAYER = Path(__file__).with_name("player.ps1")
@@ -51,23 +51,22 @@ class Block:
 
 def blocks() -> list[Block]:
     """Every PowerShell block of every manual, and those that are for both shells; each once."""
-    folders = [each for each in ROOT.iterdir() if each.is_dir() and each.name[0] != "."]
-    pages = [*ROOT.glob("*.md"), *(page for folder in folders for page in folder.rglob("*.md"))]
     found: dict[str, Block] = {}
-    for page in sorted(pages):
-        text = page.read_text(encoding="utf-8")
-        for match in re.finditer(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
-            language, body = match[1], match[2]
-            if language == "powershell" or (language == "bash" and _is_both(body)):
-                line = text.count("\n", 0, match.start()) + 1
-                place = page.relative_to(ROOT).as_posix()
-                found.setdefault(body, Block(f"{place}:{line}", body))
-    return list(found.values())
+    for page in pages():
+        for block in fenced(page):
+            if block.language == "powershell" or _is_both(block):
+                found.setdefault(block.text, Block(f"{page}:{block.line}", block.text))
+    return sorted(found.values(), key=lambda block: "stop.ps1" in block.text)  # others need nodes
 
 
-def _is_both(text: str) -> bool:
-    """Lines that start nodes by hand are written so that either shell takes them."""
-    return "\npython main.py" in text and "PEERS=" not in text
+def _is_both(block: Fenced) -> bool:
+    """Lines that start a first cluster by hand are written so that either shell takes them."""
+    return (
+        block.language in SHELL
+        and block.page.endswith(("README.md", "running.md"))
+        and re.fullmatch(r"(cd .*\n|pip .*\n)*(python main\.py [^#$\n]*\n)+", block.text)
+        is not None
+    )
 
 
 def play(pwsh: str, passing: str, root: Path, base: int, scratch: Path) -> dict[str, Any]:
