@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from scripts.tests.copies import ROOT
+from scripts.tests.pages import SHELL, fenced
 from scripts.tests.releases import MAIN
 from testkit.cluster import NodeProcess, Reservation, until, unverified
 
@@ -21,15 +22,28 @@ PREPARING = ("cd ", "pip ", "python -m venv ")  # the tests' own environment sta
 OWN_TO_A_RUN = ("id", "receipt", "enqueued_at")
 
 
+def _shell_blocks(page: str, heading: str) -> list[str]:
+    section = [block for block in fenced(page) if heading in ("", block.heading)]
+    found = [block.text for block in section if block.language in SHELL]
+    assert found, f"no shell blocks in {page} {heading}"
+    return found
+
+
+def lines(page: str, heading: str = "") -> list[str]:
+    """Every shell line of a page, or of one section, without comments."""
+    text = "".join(_shell_blocks(page, heading))
+    return [line for each in text.splitlines() if (line := re.sub(r"(^|\s+)#.*", "", each))]
+
+
+def fits(printed: str, answer: str) -> bool:
+    """Whether `printed` is the page's `answer`, in which "…" stands for anything."""
+    return bool(re.fullmatch(".*".join(map(re.escape, answer.split("…"))), printed.strip()))
+
+
 def commands(page: str, heading: str = "") -> list[tuple[str, str]]:
     """The commands of a page, or of one section, each with the answer that stands below it."""
-    text = (ROOT / page).read_text(encoding="utf-8")
-    if heading:
-        text = text.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
     found = []
-    for language, block in BLOCK.findall(text):
-        if language not in ("sh", "bash"):
-            continue
+    for block in _shell_blocks(page, heading):
         for line in map(str.strip, block.replace("\\\n", "").replace("[\n", "[").splitlines()):
             if answer := re.match(r"#\s+(?:\d{3} )?(\{.*\})", line):
                 found[-1] = found[-1][0], answer[1]
@@ -73,10 +87,7 @@ class Reader(ExitStack):
         if command.startswith("python main.py --"):
             self._start(command)
             return ""
-        while self._starting:
-            name, address = self._starting.popitem()
-            tls = unverified() if self._scheme == "https" else None
-            await self.nodes[name].wait_url(f"{self._scheme}://{address}/readyz", tls=tls)
+        await self.ready()
         printed = self._run(command.replace("python main.py", shlex.join(self._main)))
         assert ('{"error"' in printed) == ('{"error"' in answer), (command, printed)
         if answer and "…" not in answer.replace('"…"', ""):
@@ -86,6 +97,13 @@ class Reader(ExitStack):
             wanted |= {field: came[field] for field in OWN_TO_A_RUN if field in wanted}
             assert came == wanted, command
         return printed
+
+    async def ready(self) -> None:
+        """Until every node that was started serves."""
+        while self._starting:
+            name, address = self._starting.popitem()
+            tls = unverified() if self._scheme == "https" else None
+            await self.nodes[name].wait_url(f"{self._scheme}://{address}/readyz", tls=tls)
 
     def _start(self, command: str) -> None:
         flags = shlex.split(command)[2:]

@@ -62,7 +62,8 @@ class Machines:
         _, _, *flags = shlex.split(self.real(command))
         name = next(flag.partition("=")[2] for flag in flags if flag.startswith("--id="))
         log = self.root / f"{name}.log"
-        node = NodeProcess(name, [sys.executable, str(MAIN), *flags], log=log, cwd=self.root)
+        argv = [sys.executable, str(MAIN), *flags]
+        node = NodeProcess(name, argv, log=log, cwd=self.root, fork=True)
         self.nodes[name] = node
         node.start()
 
@@ -98,11 +99,11 @@ class Machines:
         words = [word for word in shlex.split(self.real(command)) if word not in ("curl", "-L")]
         url, body = words[0], words[2] if words[1:2] == ["-d"] else None
 
-        async def answered() -> bool:  # an earlier change may be settling
+        async def accepted() -> Any:  # an earlier change may be settling
             told = await self.ask(url, body)
-            return told == msgspec.json.decode(answer) or "error" not in told
+            return None if "error" in told else told
 
-        await until(answered)
+        assert await until(accepted) == msgspec.json.decode(answer), command
 
     def close(self) -> None:
         for node in self.nodes.values():
