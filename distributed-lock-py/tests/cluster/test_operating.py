@@ -153,7 +153,7 @@ async def test_the_manual_keeps_the_cluster_and_its_locks_alive(machines: Machin
     assert kept["leased-after"] == [22]
 
     assert await machines.nodes["node2"].terminate() == 0
-    for command, answer in manual["A node moves"]:
+    for command, answer in manual.pop("A node moves"):
         usual["node2"] = command
         await machines.play(command, answer)
     await until(lambda: full_member("node2", "127.0.0.1:8011"))
@@ -161,12 +161,12 @@ async def test_the_manual_keeps_the_cluster_and_its_locks_alive(machines: Machin
     machines.lose("node3")
     machines.start(usual["node3"])
     await until(lambda: "its disk was lost" in machines.nodes["node3"].output())
-    replace = manual["A disk is lost, or a machine is replaced"]
+    replace = manual.pop("A disk is lost, or a machine is replaced")
     for command, answer in replace:
         await machines.play(command, answer)
     await until(lambda: full_member("node3"))
 
-    for command, answer in (*manual["Add a node"], *manual["Remove a node"]):
+    for command, answer in (*manual.pop("Add a node"), *manual.pop("Remove a node")):
         if '"remove"' in command:
             await until(lambda: full_member("node4"))
         await machines.play(command, answer)
@@ -181,11 +181,12 @@ async def test_the_manual_keeps_the_cluster_and_its_locks_alive(machines: Machin
         await until(lambda name=name: "its disk was lost" in machines.nodes[name].output())
         refused = await machines.ask(f"{url}/acquire", '{"lock_name":"exclusive","client_id":"x"}')
         assert refused["error"] == "No leader"
-    for command, answer in manual["A majority is lost"]:
+    for command, answer in manual.pop("A majority is lost"):
         await machines.play(command, answer)
     assert await until(tokens) == kept
     await machines.play(*replace[1])
     await until(lambda: full_member("node3"))
+    assert not manual, "these sections were not played"
 
 
 def starts() -> list[tuple[str, str, str]]:
