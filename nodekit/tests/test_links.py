@@ -257,3 +257,17 @@ async def test_a_silent_peer_is_given_up(monkeypatch: pytest.MonkeyPatch) -> Non
         assert transport is not None
         transport.pause_reading()  # as a stopped process does
         await until(lambda: one.down)
+
+
+async def test_who_waits_for_room_loses_nothing_and_learns_of_the_end() -> None:
+    one, two = Node("one"), Node("two")
+    count = (module.OUTBOX_BYTES >> 20) + 16
+    async with pair(one, two):
+        await until(lambda: one.up)
+        for _ in range(count):
+            assert one.up[0].send(Said("x" * (1 << 20)))
+            assert await one.up[0].drained()
+        await until(lambda: len(two.heard) == count)
+        one.up[0].stream.pause_writing()
+        two.up[0].stream.abort()
+        assert not await one.up[0].drained()

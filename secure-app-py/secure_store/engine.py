@@ -174,8 +174,6 @@ class Engine:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self.links is not None:
-            await self.links.stop()
         if self.writer is not None:
             await self.writer.stop()
 
@@ -388,9 +386,6 @@ class Engine:
     async def _send_snapshot(self, wanted: SendSnapshot) -> None:
         """Stream the tables as they are at one moment; the log's rest follows from there."""
         assert self.links is not None  # noqa: S101 - set by start
-        link = self.links.get(wanted.link)
-        if link is None:
-            return
         database = await self._loop.run_in_executor(None, self._open_reader)
         try:
             position = await self._loop.run_in_executor(None, _begin_snapshot, database)
@@ -400,7 +395,8 @@ class Engine:
             while page := await self._loop.run_in_executor(None, _page, rows):
                 count += len(page)
                 self.links.send(wanted.link, SnapshotRows(page))
-                await link.drained()
+                if not await self.links.drained(wanted.link):
+                    return
             self.links.send(wanted.link, SnapshotEnd(count))
         finally:
             database.close()

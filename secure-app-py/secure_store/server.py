@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from secure_store import config as configuration
+from secure_store.api import access
 from secure_store.api.app import SecureApi
 from secure_store.api.events import EventHub
 from secure_store.api.openapi import Route
@@ -222,7 +223,8 @@ async def serve(
         tls, engine.apart, on_up=engine.on_up, on_down=engine.on_down, on_frame=engine.on_frame
     )  # fmt: skip
     peer = Route(
-        "GET", PEER_PATH, lambda _, request: links.accept(request), "",
+        "GET", PEER_PATH,
+        lambda asked, request: links.accept(request, lambda: access.note(asked, 101)), "",
         is_public=True, action="peer/stream", streams=True,
     )  # fmt: skip
     room = process.room_for_clients()
@@ -254,7 +256,7 @@ async def serve(
             await node.hand_over()
             for stream in (events, watches):
                 stream.close()
-            links.hang_up()
+            await links.stop()
             await front.stop(ANSWER_WITHIN_S)  # open requests get their answers, and audit lines
             await node.stop()
     except TimeoutError:

@@ -113,7 +113,8 @@ class FrameStream(asyncio.Protocol):
 
     def close(self) -> None:
         """After what was written has left."""
-        if self.transport is not None:
+        # asyncio's TLS transport, closed twice, can no longer be aborted.
+        if self.transport is not None and not self.transport.is_closing():
             self.transport.close()
 
     def abort(self) -> None:

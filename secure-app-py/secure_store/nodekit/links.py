@@ -29,7 +29,7 @@ import ssl
 import sys
 from asyncio import BaseEventLoop
 from collections import deque
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 from urllib.parse import urlsplit
@@ -84,6 +84,14 @@ class Refused(Exception):
     """The other side is not the peer that this link is for, or says so of this node."""
 
 
+class NotUpgraded(Refused):
+    """The other side answers the request for a link with another `status` than 101."""
+
+    def __init__(self, line: str, service: str) -> None:
+        super().__init__(f"it answers {line!r}: is it a {service} of this release?")
+        self.status = line.partition(" ")[2][:3]
+
+
 class Link(Generic[K, H, M]):
     """One open connection to a peer."""
 
@@ -101,6 +109,7 @@ class Link(Generic[K, H, M]):
         self._bytes = 0
         self._is_closing = False
         self._is_due = False  # will be flushed at the end of this turn
+        self._room: asyncio.Future[None] | None = None  # for who waits in `drained`
 
     def send(self, message: M) -> bool:
         """Queue a message; False: there is no room (or never would be), it is dropped."""
@@ -133,6 +142,22 @@ class Link(Generic[K, H, M]):
         if self._is_closing and not self._messages:
             self.stream.close()
 
+    def on_writable(self) -> None:
+        """(For `Links`.) The connection has room again."""
+        self.flush()
+        room, self._room = self._room, None
+        if room is not None:
+            room.set_result(None)
+
+    async def drained(self) -> bool:
+        """Wait until nothing is queued and there is room for more; False: the link has ended."""
+        self.flush()
+        while not (self.stream.writable or self.stream.closed.done()):
+            if self._room is None:
+                self._room = asyncio.get_running_loop().create_future()
+            await asyncio.wait((self._room, self.stream.closed), return_when="FIRST_COMPLETED")
+        return not (self._is_closing or self.stream.closed.done())
+
     def close(self) -> None:
         """Close when what is queued has been written."""
         self._is_closing = True
@@ -164,13 +189,16 @@ class Links(Generic[K, H, M]):
         on_refused: Callable[[K, str], None] = lambda *_: None,
         on_missing: Callable[[K, str], None] = lambda *_: None,
         secret: bytes | None = None,
-        client_ssl: ssl.SSLContext | None = None,
+        client_ssl: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None,
         versions: tuple[int, int] = (1, 1),
         at_end: Callable[[Callable[[], None]], object] | None = None,
         slow_motion: bool = False,
+        diagnose: Callable[[str, Exception], Awaitable[None]] | None = None,
     ) -> None:
         """`at_end` gets `flush` when there is something to write, and calls it soon; by default
-        that is in the next turn of the loop."""
+        that is in the next turn of the loop. A function as `client_ssl` is asked at each attempt.
+        `diagnose(url, error)` is awaited after one that failed: who gives it tells people himself
+        how his links are, and nothing of that is logged here."""
         self.outgoing: dict[K, Link[K, H, M]] = {}  # those that are up
         self.incoming: dict[K, Link[K, H, M]] = {}
         self.missing: dict[K, str] = {}  # peers without a link from here, and why
@@ -187,6 +215,7 @@ class Links(Generic[K, H, M]):
         self._on_missing = on_missing
         self._secret = secret or b""
         self._client_ssl = client_ssl
+        self._diagnose = diagnose
         self._versions = versions
         self._loop = asyncio.get_running_loop()
         self._at_end = at_end or self._loop.call_soon
@@ -237,7 +266,8 @@ class Links(Generic[K, H, M]):
 
     def connect(self, urls: Mapping[K, str | Sequence[str]]) -> None:
         """Keep a link to exactly these peers (`http://host:port` or https) from now on. Who may be
-        at one of several places is looked for at each in turn; a link to any of them stays."""
+        at one of several places is looked for at each in turn; a link to any of them stays.
+        The key None stands for whoever answers there and is admitted."""
         wanted = {key: (at,) if isinstance(at, str) else tuple(at) for key, at in urls.items()}
         for key in [key for key, url in self.dialled.items() if url not in wanted.get(key, ())]:
             self._dialling.pop(key).cancel()
@@ -263,18 +293,19 @@ class Links(Generic[K, H, M]):
             try:
                 await self._hold(key, url)
                 told, since_s, backoff_s = {""}, self._loop.time(), RECONNECT_S[0]
-            except Refused as e:
-                reason, is_certain = str(e), True
-                self._on_refused(key, reason)
-            except (OSError, TimeoutError, *_MALFORMED) as e:
-                reason, is_certain = _why(e), isinstance(e, ssl.SSLError)
+            except (Refused, OSError, TimeoutError, *_MALFORMED) as e:
+                reason, is_certain = _why(e), isinstance(e, Refused | ssl.SSLError)
+                if isinstance(e, Refused):
+                    self._on_refused(key, reason)
+                if self._diagnose is not None:
+                    await self._diagnose(url, e)
             else:
                 reason, is_certain = "the link broke", False
-                log.info("link to %s is down", url)
+                self._tell(logging.INFO, f"link to {url} is down")
             self.missing[key] = reason
             if reason not in told and (is_certain or self._loop.time() - since_s > ABSENT_S):
                 told.add(reason)  # once per reason, not five times a second
-                log.warning("no link to %s: %s", url, reason)
+                self._tell(logging.WARNING, f"no link to {url}: {reason}")
             with suppress(TimeoutError):
                 async with asyncio.timeout(backoff_s * random.uniform(0.5, 1.0)):  # noqa: S311 - jitter
                     await called.wait()
@@ -294,25 +325,29 @@ class Links(Generic[K, H, M]):
         if isinstance(self._loop, BaseEventLoop):
             eager["happy_eyeballs_delay"] = 0.1
         nonce = secrets.token_hex(16)
+        tls = self._client_ssl() if callable(self._client_ssl) else self._client_ssl
         async with asyncio.timeout(CONNECT_S):
             _, stream = await self._loop.create_connection(
                 lambda: DialledStream(MAX_FRAME_BYTES), where.hostname or "", where.port or 0,
-                ssl=(self._client_ssl or True) if where.scheme == "https" else None, **eager,
+                ssl=(tls or True) if where.scheme == "https" else None, **eager,
             )  # fmt: skip
         try:
             async with asyncio.timeout(GREETING_S):
                 link = await self._greet(stream, where.netloc, nonce)
-            if link.key != key:
+            if key is None:
+                link.key = key
+            elif link.key != key:
                 raise Refused(f"{link.key!r} answers there, not {key!r}")
             self.outgoing[key] = link
             self.missing.pop(key, None)
-            log.info("link to %s is up", url)
+            self._tell(logging.INFO, f"link to {url} is up")
             await self._serve(link, self.outgoing, stream.alive, KEEPALIVE_S)
         finally:
             stream.close()
 
     async def _greet(self, stream: DialledStream, host: str, nonce: str) -> Link[K, H, M]:
-        assert stream.transport is not None  # noqa: S101 - it has just been made
+        if stream.transport is None:  # TLS 1.3 refuses a client's certificate after the handshake
+            raise ConnectionResetError("closed before its answer")
         stream.transport.write(
             f"GET {self._path} HTTP/1.1\r\nHost: {host}\r\nConnection: Upgrade\r\n"
             f"Upgrade: {UPGRADE}\r\n{NONCE}: {nonce}\r\n\r\n".encode()
@@ -321,7 +356,7 @@ class Links(Generic[K, H, M]):
         if status.split(" ")[1:2] == ["503"]:
             raise ConnectionError("it is not ready")
         if status.split(" ")[1:2] != ["101"]:
-            raise Refused(f"it answers {status!r}: is it a {self._service} of this release?")
+            raise NotUpgraded(status, self._service)
         headers = {name: value for name, _, value in (line.partition(": ") for line in lines)}
         both = nonce + headers.get(NONCE, "")
         stream.send(self._greeting(self._proof("dials", both)))
@@ -407,7 +442,7 @@ class Links(Generic[K, H, M]):
                 self._slow_motion.later(lambda: self._on_batch(link, messages))
 
         stream.max_bytes = MAX_FRAME_BYTES
-        stream.on_writable = link.flush
+        stream.on_writable = link.on_writable
         try:
             self._on_up(link)
             stream.listen(on_frame)
@@ -455,7 +490,10 @@ class Links(Generic[K, H, M]):
     def _complain(self, remote: str | None, reason: str) -> None:
         text = self._sparing.again(f"refused a link from {remote}: {reason}", self._loop.time())
         if text is not None:
-            log.warning("%s", text)
+            self._tell(logging.WARNING, text)
+
+    def _tell(self, level: int, text: str) -> None:
+        log.log(level if self._diagnose is None else logging.DEBUG, "%s", text)
 
     async def stop(self) -> None:
         """Write what is queued on links that are up, then close all of them."""

@@ -16,7 +16,9 @@ import pytest
 from secure_store import config
 from secure_store.apart import PATIENCE_S, Apart
 from secure_store.config import ConfigError
+from secure_store.core.messages import Ping, SnapshotRows
 from secure_store.metrics import Metrics
+from secure_store.nodekit import links
 from secure_store.nodekit.api import Api
 from secure_store.nodekit.front import Front
 from secure_store.nodekit.process import bind
@@ -53,11 +55,13 @@ class Side:
         self.tls = Tls(self.config)
         self.apart = Apart(lambda *_: None)
         self.up = asyncio.Event()
+        self.heard: asyncio.Queue[list[object]] = asyncio.Queue()
 
     async def __aenter__(self) -> Side:
         self.links = Links(
             self.tls, self.apart,
-            on_up=lambda *_: self.up.set(), on_down=lambda _: None, on_frame=lambda *_: None,
+            on_up=lambda *_: self.up.set(), on_down=lambda _: None,
+            on_frame=lambda _, messages: self.heard.put_nowait(messages),
         )  # fmt: skip
         self._socket = bind(self.config.addr, "--addr")
         self._front = Front("secure-store")
@@ -68,10 +72,13 @@ class Side:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self.links.hang_up()
         await self.links.stop()
         await self._front.stop(0.1)
         self._socket.close()
+
+    async def reach(self, other: Side) -> None:
+        self.links.dial(other.url)
+        await asyncio.wait_for(self.up.wait(), 20)
 
     async def says(self, reason: str) -> None:
         async with asyncio.timeout(20):
@@ -153,6 +160,42 @@ async def test_a_node_that_dials_itself_or_nobody_says_so(made: Path) -> None:
         absent = Side(made, "b")
         node.links.dial(absent.url)
         await node.says("Connection refused")
+        assert not node.up.is_set()
+
+
+async def test_a_handshake_that_was_given_up_says_nothing_of_certificates(made: Path) -> None:
+    async with Side(made, "a") as replica:
+        replica.links.on_broken_handshake("127.0.0.1", ConnectionResetError())
+        assert replica.apart.reason == ""
+
+
+async def test_nothing_follows_a_message_that_a_link_could_not_take(made, monkeypatch) -> None:
+    monkeypatch.setattr(links, "OUTBOX_BYTES", 1000)
+    async with Side(made, "a") as primary, Side(made, "a") as replica:
+        await primary.reach(replica)
+        for message in (Ping(), SnapshotRows((bytes(1000),)), Ping()):
+            primary.links.send(primary.links.made, message)
+        assert await asyncio.wait_for(replica.heard.get(), 20) == [Ping()]
+
+
+async def test_a_third_node_that_dials_displaces_nobody(made: Path) -> None:
+    async with Side(made, "a") as primary, Side(made, "a") as replica, Side(made, "a") as third:
+        await primary.reach(replica)
+        number = primary.links.made
+        await third.reach(replica)
+        primary.links.send(number, Ping())
+        assert await asyncio.wait_for(replica.heard.get(), 20) == [Ping()]
+
+
+async def test_a_certificate_that_a_pinned_one_has_signed_is_no_peer(made: Path) -> None:
+    signed_by_a = ("-subj", "/CN=child", "-CA", f"{made}/a.crt", "-CAkey", f"{made}/a.key")
+    certificate(made, "child", *signed_by_a)
+    async with Side(made, "b", ("a",)) as node, Side(made, "child", ("b",)) as child:
+        node.links.dial(child.url)
+        await node.says(f"cannot trust {child.url}: it is not one of the pinned")
+        node.links.dial(None)
+        child.links.dial(node.url)
+        await child.says("Peer certificate required: it is not one of the pinned")
         assert not node.up.is_set()
 
 
