@@ -37,6 +37,7 @@ from secure_store.core.effects import (
     Tick,
 )
 from secure_store.core.messages import (
+    DISK_FULL,
     Message,
     Role,
     SnapshotBegin,
@@ -221,6 +222,8 @@ class Engine:
             self.waiting.tick()
             if self.writer is not None:
                 self.writer.note_told(*self._next_told())
+                if self.writer.is_full:
+                    self.waiting.give_up(DISK_FULL)
             session = self.state.session
             is_linked = session is not None and session.phase not in (Phase.GREETING, Phase.LOOKING)
             self.apart.look(is_linked=is_linked, now_s=time.monotonic())

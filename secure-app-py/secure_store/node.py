@@ -29,7 +29,7 @@ from secure_store.core.changes import (
 from secure_store.core.effects import Promotion
 from secure_store.core.kv import KeyState
 from secure_store.core.limiter import Limiter
-from secure_store.core.messages import Message, Role
+from secure_store.core.messages import DISK_FULL, Message, Role
 from secure_store.core.outrank import outranks
 from secure_store.core.policy import PolicySet, Rule, Verb
 from secure_store.core.records import Position
@@ -43,7 +43,7 @@ from secure_store.storage.audit_files import read_entries, search_entries
 from secure_store.storage.audit_log import AuditLog, AuditUnavailable
 from secure_store.storage.keyring import Keyring, replace_master
 from secure_store.storage.reseal import Reseal
-from secure_store.storage.space import DISK_FULL, Space
+from secure_store.storage.space import Space
 from secure_store.storage.view import View
 from secure_store.sweeping import Sweeper
 
@@ -288,8 +288,16 @@ class Node:
 
     # --- writes -------------------------------------------------------------------------------
 
+    def _is_stalled(self) -> bool:
+        return self.engine.writer is not None and self.engine.writer.is_full
+
     def _is_full(self) -> bool:
-        return self._space.is_full(time.monotonic()) and self.is_primary_here()
+        is_short = self._space.is_full(time.monotonic(), is_primary=self.is_primary_here())
+        return is_short or self._is_stalled()
+
+    def cannot_follow(self) -> bool:
+        """Whether this is a replica without room."""
+        return not self.is_primary_here() and self._is_full()
 
     def _refuse_unless_repeated(self, write: plan.Write) -> None:
         """The repetition of a write that was done must not be told that it was not."""
@@ -301,7 +309,9 @@ class Node:
         metrics = self.metrics
         metrics.writes += 1
         try:
-            if self._is_full() and any(isinstance(op, plan.SetOp) for op in write.ops):
+            if self._is_full() and (
+                self._is_stalled() or any(isinstance(op, plan.SetOp) for op in write.ops)
+            ):
                 self._refuse_unless_repeated(write)
             written = await self.engine.write(write)
         except plan.Rejected:
@@ -379,7 +389,7 @@ class Node:
             loop.call_soon_threadsafe(self._resealed, job, kept)
 
         self._resealing = True
-        writer.background(job.slice, done)
+        writer.background(job.slice, done, job.undo)
 
     def _resealed(self, job: Reseal, kept: str) -> None:
         if job.target == self._keyring.active_key:
@@ -503,6 +513,8 @@ class Node:
     # --- state --------------------------------------------------------------------------------
 
     def not_ready_because(self) -> str | None:
+        if self.cannot_follow():  # its primary waits for as long as this is said
+            return DISK_FULL
         reason = report.not_ready_because(self.engine.state, self.audit.unavailable())
         return reason or (DISK_FULL if self._is_full() else None)
 

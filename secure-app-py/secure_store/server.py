@@ -220,7 +220,8 @@ async def serve(
         now_ms=lambda: agreed.latest_ms,
     )
     links = Links(
-        tls, engine.apart, on_up=engine.on_up, on_down=engine.on_down, on_frame=engine.on_frame
+        tls, engine.apart, on_up=engine.on_up, on_down=engine.on_down, on_frame=engine.on_frame,
+        is_full=node.cannot_follow,
     )  # fmt: skip
     peer = Route(
         "GET", PEER_PATH,

@@ -128,6 +128,12 @@ class Waiting:
         if begun is not None and not begun.future.done():
             begun.future.set_exception(error)
 
+    def give_up(self, reason: str) -> None:
+        """Nobody waits any longer for a write; each may still be decided."""
+        for begun in self._writes.values():
+            if not begun.future.done():
+                begun.future.set_exception(plan.OutcomeUnknown(reason))
+
     def tick(self) -> None:
         """Time passed: what rests on others for too long is given up."""
         self._fail_barriers(time.monotonic() - BARRIER_S)

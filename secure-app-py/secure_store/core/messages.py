@@ -28,6 +28,8 @@ from msgspec import Meta
 
 from secure_store.core.records import Position, Record
 
+DISK_FULL = "Disk full"  # said to clients, and by a replica to its primary
+
 Seq = Annotated[int, Meta(ge=0, le=1 << 62)]
 Name = Annotated[str, Meta(max_length=256)]
 

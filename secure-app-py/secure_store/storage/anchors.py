@@ -1,7 +1,7 @@
 """Checkpoints of the *other* node's audit chain, kept here, where its owner cannot reach them.
 
 One file per peer: the first line pins the peer's public key (first contact, over mutually
-authenticated TLS), each further line is a head it signed. HeadView that arrive close together are
+authenticated TLS), each further line is a head it signed. Heads that arrive close together are
 written as one; the newest is always written. A head with a bad signature is not kept.
 """
 
@@ -15,7 +15,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from secure_store.core.audit import Checkpoint
-from secure_store.nodekit.files import sync, sync_directory
+from secure_store.nodekit.files import sync, write_durably
 
 MAX_FILE_BYTES = 16 << 20
 
@@ -54,8 +54,8 @@ class Anchors:
                 raise AnchorError(f"{peer_id} has another audit key than the one pinned here")
         else:
             directory.mkdir(parents=True, exist_ok=True)
-            self._append(msgspec.json.encode(Pin(peer_id, public_key.hex())) + b"\n")
-            sync_directory(directory)
+            write_durably(self.path, msgspec.json.encode(Pin(peer_id, public_key.hex())) + b"\n")
+        self._size = self.path.read_bytes().rfind(b"\n") + 1  # of its whole lines
         self.last: Checkpoint | None = None
 
     def keep(self, head: Checkpoint) -> None:
@@ -64,14 +64,20 @@ class Anchors:
             raise AnchorError("a head is not signed by its node")
         self._append(msgspec.json.encode(head) + b"\n")
         self.last = head
-        if self.path.stat().st_size > MAX_FILE_BYTES:
-            self._thin_out()
+        if self._size > MAX_FILE_BYTES:
+            try:
+                self._thin_out()
+            finally:
+                self._size = self.path.stat().st_size
 
     def _append(self, data: bytes) -> None:
         with self.path.open("ab") as f:
+            if f.tell() > self._size:  # half a line, left by a crash or a full disk
+                f.truncate(self._size)
             f.write(data)
             f.flush()
             sync(f.fileno())
+        self._size += len(data)
 
     def _thin_out(self) -> None:
         """Keep every other head of the older half: a cut or rewrite moves the newest ones
@@ -79,13 +85,7 @@ class Anchors:
         pin, heads = read_anchors(self.path)
         half = len(heads) // 2
         kept = heads[:half:2] + heads[half:]
-        scratch = self.path.with_suffix(".new")
-        with scratch.open("wb") as f:
-            f.writelines(msgspec.json.encode(each) + b"\n" for each in (pin, *kept))
-            f.flush()
-            sync(f.fileno())
-        scratch.replace(self.path)
-        sync_directory(self.path.parent)
+        write_durably(self.path, msgspec.json.Encoder().encode_lines([pin, *kept]))
 
 
 def read_pin(path: Path) -> Pin:
@@ -108,7 +108,7 @@ def read_anchors(path: Path) -> tuple[Pin, list[Checkpoint]]:
 
 
 def check_checkpoints(pin: Pin, lines: Iterable[bytes]) -> list[Checkpoint]:
-    """HeadView from JSON lines, each signature checked; raises AnchorError."""
+    """Heads from JSON lines, each signature checked; raises AnchorError."""
     key = bytes.fromhex(pin.public_key)
     heads = []
     for number, line in enumerate(lines, 2):

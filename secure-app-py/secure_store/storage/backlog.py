@@ -30,11 +30,13 @@ class Backlog:
         self._bytes = 0
         self._since_s = 0.0  # when the oldest came
         self._due = 0  # records that were due at some look, and are not folded yet
+        self._slice: list[Decided] = []  # taken, and not committed yet
+        self._slice_bytes = 0
         self._tokens = database.load_tokens()
         self.applied_seq = database.applied().seq
 
     def __bool__(self) -> bool:
-        return bool(self._waiting)
+        return bool(self._waiting or self._slice)
 
     def put(self, decided: Sequence[Decided]) -> None:
         with self._lock:
@@ -58,7 +60,21 @@ class Backlog:
             return 0.0 if self._due else left_s
 
     def fold(self) -> int:
-        """The next slice, in the caller's transaction; gives about how many bytes that writes."""
+        """The next slice, in the caller's transaction; gives about how many bytes that writes.
+        `folded` follows the commit; without it the same slice is the next one."""
+        if self._slice:
+            self._tokens = self._database.load_tokens()  # as they were before it
+        else:
+            self._take_slice()
+        self._database.fold(self._slice, self._tokens, self._now_ms())
+        return 2 * self._slice_bytes + len(self._slice) * _ENTRY_BYTES
+
+    def folded(self) -> None:
+        """The slice is in the tables."""
+        if self._slice:
+            self.applied_seq, self._slice = self._slice[-1].position.seq, []
+
+    def _take_slice(self) -> None:
         with self._lock:
             taken: list[Decided] = []
             size = 0
@@ -69,12 +85,8 @@ class Backlog:
             self._bytes -= size
             self._due = max(0, self._due - len(taken))
             self._since_s = time.monotonic()
-        taken = [each for each in taken if each.position.seq > self.applied_seq]
-        if not taken:
-            return 0
-        self._database.fold(taken, self._tokens, self._now_ms())
-        self.applied_seq = taken[-1].position.seq
-        return 2 * size + len(taken) * _ENTRY_BYTES
+        self._slice = [each for each in taken if each.position.seq > self.applied_seq]
+        self._slice_bytes = size
 
     def replaced(self, seq: int) -> None:
         """A snapshot that ends at record `seq` has replaced the tables, and what waited for
@@ -82,5 +94,5 @@ class Backlog:
         with self._lock:
             self._waiting.clear()
             self._bytes = self._due = 0
-        self.applied_seq = seq
+        self.applied_seq, self._slice = seq, []
         self._tokens = self._database.load_tokens()

@@ -79,10 +79,12 @@ class Reseal:
         self.damaged = 0
         self._at = 0
         self._after = _TABLES[0].before_first
+        self._before = self._at, self._after, 0, 0
 
     def slice(self, database: Database) -> bool:
         """The next rows, inside the caller's transaction; True when the pass is through. A row that
         does not open is counted and left as it is (then its data key must be kept)."""
+        self._before = self._at, self._after, self.resealed, self.damaged
         table = _TABLES[self._at]
         rows = database.db.execute(table.page, (self._after,)).fetchall()
         size = 0
@@ -99,6 +101,10 @@ class Reseal:
                 return True
             self._after = _TABLES[self._at].before_first
         return False
+
+    def undo(self) -> None:
+        """The last slice was rolled back: it is the next one again."""
+        self._at, self._after, self.resealed, self.damaged = self._before
 
     def retire(self, keyring: Keyring, data_dir: Path) -> str:
         """Forget the data keys that nothing needs any more; gives why they are kept, else ""."""

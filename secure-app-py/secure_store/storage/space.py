@@ -1,19 +1,21 @@
 """Whether the disk has room for more values.
 
-A commit that fails ends the node, so new values are refused while some room is left: for audit
-lines, deletes, revocations, and the writes that are under way.
+Without any room nothing can be done, not even an audited read. So new values are refused while some
+is left: for audit lines, deletes, revocations, and the writes that are under way. A replica stops
+following at half of that: on disks alike it takes all that its primary still does.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
+import sqlite3
 from math import inf
 from pathlib import Path
 from shutil import disk_usage
 
 log = logging.getLogger(__name__)
 
-DISK_FULL = "Disk full"
 RESERVE_BYTES = 128 << 20  # of a small disk a quarter
 LOOK_S = 0.05
 
@@ -26,20 +28,28 @@ class Space:
         self._looked_s = -inf
         self._is_full = False
 
-    def is_full(self, now_s: float) -> bool:
+    def is_full(self, now_s: float, *, is_primary: bool) -> bool:
         """As it was at most LOOK_S ago."""
         if now_s - self._looked_s >= LOOK_S:
             self._looked_s = now_s
-            self._look()
+            self._look(1 if is_primary else 0.5)
         return self._is_full
 
-    def _look(self) -> None:
+    def _look(self, share: float) -> None:
         try:
             total, _, free = disk_usage(self._folder)
         except OSError as e:  # no reason to refuse: if the disk has failed, the commit tells
             log.debug("the free space of %s is not known: %s", self._folder, e)
             return
-        was_full, self._is_full = self._is_full, free < min(RESERVE_BYTES, total // 4)
+        was_full, self._is_full = self._is_full, free < share * min(RESERVE_BYTES, total // 4)
         if self._is_full != was_full:
             what = "refused" if self._is_full else "taken again"
             log.warning("%s has %d MiB free: new values are %s", self._folder, free >> 20, what)
+
+
+def is_lack_of_room(error: Exception) -> bool:
+    """Whether a write found no room. (A failed fsync has another code in SQLite, whatever its
+    reason.)"""
+    if isinstance(error, OSError):
+        return error.errno == errno.ENOSPC
+    return getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL

@@ -14,17 +14,22 @@ and needs no fsync: it is done many at a time (a key that was written ten times 
 transactions of their own that nobody waits for, synced by whatever is committed next. A power cut
 takes such a transaction whole, and the next start folds the same records again.
 
-A commit that fails ends the node: after a failed fsync nobody knows what the disk holds, and going
-on would be a guess (fsyncgate, 2018).
+**A full disk** is a slow one to the pair machine: what found no room is rolled back, and the thread
+tries it again until it fits. Any other commit that fails ends the node: after a failed fsync nobody
+knows what the disk holds, and going on would be a guess (fsyncgate, 2018).
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import sqlite3
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from secure_store.core.audit import Told
 from secure_store.core.effects import (
@@ -38,6 +43,9 @@ from secure_store.core.messages import SnapshotBegin
 from secure_store.storage.backlog import Backlog
 from secure_store.storage.database import Database
 from secure_store.storage.fold import Decided
+from secure_store.storage.space import is_lack_of_room
+
+log = logging.getLogger(__name__)
 
 # The loop commits no more than this by itself,
 OWN_BYTES = 256 << 10
@@ -49,12 +57,21 @@ PATIENCE_REPLICA_S = 0.003
 THREAD_DOES = 100
 _WEIGHT = 1 / 16  # of the last commit in the average
 JOB_PAUSE_S = 0.02
+RETRY_S = 0.5  # while there is no room
 LOG_RECORDS = 20_000
 LOG_BYTES = 64 << 20
 TRIM_RECORDS = 512
 MARK_LINES = 5_000  # of the audit log, before its mark is saved by itself
 PAGE_BYTES = 4096
 CHECKPOINT_BYTES = 3 << 20  # of the log's full length, see connection.WAL_BYTES
+
+
+class _Job(NamedTuple):
+    """See `Writer.background`."""
+
+    step: Callable[[Database], bool]
+    on_done: Callable[[], None] | None
+    undo: Callable[[], None]
 
 
 class Writer:
@@ -82,6 +99,7 @@ class Writer:
         self._now_ms = now_ms
         self._loop: asyncio.AbstractEventLoop
         self._failed = False
+        self.is_full = False  # the thread waits for room
         # What the loop commits next, and its size.
         self._own: list[PersistOp] = []
         self._own_bytes = 0
@@ -95,8 +113,7 @@ class Writer:
         self._chores: list[Callable[[], None]] = []
         self._pieces = 0
         self._stopping = False
-        self._job: Callable[[Database], bool] | None = None
-        self._job_done: Callable[[], None] | None = None
+        self._job: _Job | None = None
         self._job_at_s = 0.0
         # Belongs to whoever commits: the thread while it has something to do, else the loop.
         self._backlog = Backlog(database, now_ms)
@@ -148,12 +165,16 @@ class Writer:
             self._give(self._mark)
 
     def background(
-        self, job: Callable[[Database], bool], on_done: Callable[[], None] | None = None
+        self,
+        job: Callable[[Database], bool],
+        on_done: Callable[[], None] | None = None,
+        undo: Callable[[], None] = lambda: None,
     ) -> None:
         """Do `job` on the thread, between commits, each step in a transaction of its own, until it
-        returns True; then call `on_done` (on the thread). It replaces a job that is under way."""
+        returns True; then call `on_done` (on the thread). It replaces a job that is under way.
+        `undo` follows a step that was rolled back."""
         with self._wake:
-            self._job, self._job_done, self._job_at_s = job, on_done, 0.0
+            self._job, self._job_at_s = _Job(job, on_done, undo), 0.0
             self._wake.notify()
         self._give()  # from here on the thread has the database
 
@@ -199,7 +220,10 @@ class Writer:
         ops, self._own, self._own_bytes = self._own, [], 0
         began_s = time.perf_counter()
         try:
-            number = self._write(ops)
+            if not self._fits(partial(self._write, ops)):
+                self._own = ops
+                self._give()
+                return
         except Exception as e:  # noqa: BLE001 - whatever failed, the node must not go on
             self._fail(e)
             return
@@ -207,7 +231,7 @@ class Writer:
         self._mean_s += (time.perf_counter() - began_s - self._mean_s) * _WEIGHT
         if self._mean_s > self._patience_s:
             self._slow_for, self._mean_s = THREAD_DOES, self._patience_s / 2
-        self._on_durable(number, self._backlog.applied_seq)
+        self._on_durable(ops[-1].number, self._backlog.applied_seq)
         self._check_room()
 
     def _fold_own(self) -> None:
@@ -218,12 +242,11 @@ class Writer:
         if self._failed or self._backlog.due_in_s() != 0:
             self._fold_later()
             return
-        if not self._is_mine() or self._slow_for:
-            self._thread_folds = True
-            self._give(self._fold_slice)
-            return
         try:
-            self._fold_slice()
+            if not self._is_mine() or self._slow_for or not self._fits(self._fold_slice):
+                self._thread_folds = True
+                self._give(self._fold_slice)
+                return
         except Exception as e:  # noqa: BLE001 - as above
             self._fail(e)
             return
@@ -275,19 +298,35 @@ class Writer:
         try:
             while (work := self._take()) is not None:
                 ops, chores, pieces = work
+                for op in ops:
+                    if isinstance(op, InstallSnapshot):
+                        self._insist(partial(self._set_aside, op.begin))
                 if ops:
-                    number = self._write(ops)
-                    self._tell(self._thread_did, 0, number, self._backlog.applied_seq)
+                    self._insist(partial(self._write, ops))
+                    self._tell(self._thread_did, 0, ops[-1].number, self._backlog.applied_seq)
                 for chore in chores:
-                    chore()
+                    self._insist(chore)
                 if pieces:
                     self._tell(self._thread_did, pieces, 0, self._backlog.applied_seq)
                 if self._job is not None and time.monotonic() >= self._job_at_s:
-                    self._step(self._job)
+                    self._insist(partial(self._step, self._job))
             while not self._failed and (self._backlog or self._told != self._told_wished):
                 self._fold_slice()
         except Exception as e:  # noqa: BLE001 - whatever failed, the node must not go on
             self._tell(self._fail, e)
+
+    def _insist(self, work: Callable[[], None]) -> None:
+        """Do it as soon as there is room. Raises OSError if the node stops before."""
+        while not self._fits(work):
+            if not self.is_full:
+                self.is_full = True
+                log.error("the disk is full: nothing is written until there is room")
+            if self._stopping:
+                raise OSError("the disk is full")
+            time.sleep(RETRY_S)
+        if self.is_full:
+            self.is_full = False
+            log.warning("the database can be written again")
 
     def _tell(self, call: Callable[..., None], *arguments: object) -> None:
         if not self._loop.is_closed():
@@ -310,30 +349,48 @@ class Writer:
             self._queue, self._chores, self._pieces = [], [], 0
             return work
 
-    def _step(self, job: Callable[[Database], bool]) -> None:
+    def _step(self, job: _Job) -> None:
         """One step of the background job."""
-        with self._database.transaction():
-            through = job(self._database)
+        try:
+            with self._database.transaction():
+                through = job.step(self._database)
+        except (sqlite3.Error, OSError):
+            job.undo()
+            raise
         done = None
         with self._wake:
             self._job_at_s = time.monotonic() + JOB_PAUSE_S
             if through and self._job is job:
-                done, self._job, self._job_done = self._job_done, None, None
+                done, self._job = job.on_done, None
         if done is not None:
             done()
 
     # --- whoever's turn it is -----------------------------------------------------------------
 
-    def _write(self, ops: Sequence[PersistOp]) -> int:
-        """One transaction, one fsync; returns the number of its last operation."""
-        for op in ops:
-            if isinstance(op, InstallSnapshot):
-                self._set_aside(op.begin)
+    def _fits(self, work: Callable[[], None]) -> bool:
+        """Do one transaction; False: there is no room for it, and nothing has changed."""
+        before = self._log_first, self._log_count, self._log_bytes, self._told
+        try:
+            work()
+        except (sqlite3.Error, OSError) as e:
+            if not is_lack_of_room(e):
+                raise
+            self._log_first, self._log_count, self._log_bytes, self._told = before
+            return False
+        return True
+
+    def _write(self, ops: Sequence[PersistOp]) -> None:
+        """One transaction, one fsync."""
         with self._database.transaction():
             for op in ops:
                 self._persist(op)
         self.commits += 1
-        return ops[-1].number
+        for op in ops:
+            if isinstance(op, InstallSnapshot):
+                self._backlog.replaced(op.begin.position.seq)
+                with self._wake:
+                    self._installs += 1
+                    self._told = self._told_wished = self._database.load_told()
 
     def _persist(self, op: PersistOp) -> None:
         self._wal_room -= 2 * PAGE_BYTES
@@ -351,17 +408,13 @@ class Writer:
                 self._wal_room -= sum(map(len, rows))
             case InstallSnapshot(_, begin, state):
                 self._database.install(begin.position, state)
-                self._backlog.replaced(begin.position.seq)
-                with self._wake:
-                    self._installs += 1
-                    self._told = self._told_wished = self._database.load_told()
                 self._log_first, self._log_count, self._log_bytes = 0, 0, 0
                 self._wal_room = -1
 
     def _mark(self) -> None:
-        self._marking = False
         with self._database.transaction(is_synced=False):
             self._save_told()
+        self._marking = False
 
     def _save_told(self) -> None:
         told = self._told_wished
@@ -375,6 +428,7 @@ class Writer:
             self._wal_room -= self._backlog.fold()
             self._save_told()
             self._trim()
+        self._backlog.folded()
 
     def _trim(self) -> None:
         """Keep the log short, a little at a time; never what is not applied or has no audit line

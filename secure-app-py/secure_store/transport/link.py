@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from secure_store.apart import Apart
 from secure_store.core.audit import Checkpoint
-from secure_store.core.messages import Hello, Message, Welcome
+from secure_store.core.messages import DISK_FULL, Hello, Message, Welcome
 from secure_store.nodekit import links
 from secure_store.nodekit.addresses import Address, read_address
 from secure_store.nodekit.errors import ApiError
@@ -39,6 +39,7 @@ ITSELF = "This is the node itself"
 BREAKS = "the connection breaks"
 MAX_REFUSED = 64  # hosts whose certificate was refused lately
 CLOSE_S = 0.5  # for what is queued on a link that is closed
+PROBE_S = 0.5
 # How TLS says that a certificate is not taken (RFC 8446, section 6.2), in OpenSSL's words.
 _DISTRUST = ("UNKNOWN_CA", "CERTIFICATE", "DECRYPT_ERROR")
 
@@ -68,6 +69,7 @@ class _Refusal(msgspec.Struct):
 
     error: str = ""
     detail: str = ""
+    reason: str = ""  # why it is not ready
 
 
 Wire = Message | AuditCheckpoint
@@ -94,7 +96,10 @@ class Links:
         on_up: Callable[[int, bool], None],
         on_down: Callable[[int], None],
         on_frame: Callable[[int, Sequence[Wire]], None],
+        is_full: Callable[[], bool] = lambda: False,
     ) -> None:
+        """While `is_full()`, this node is away for its primary, which is told why."""
+        self._is_full = is_full
         self._tls = tls
         self._apart = apart
         self._life = _Life(secrets.token_hex(8))
@@ -178,6 +183,9 @@ class Links:
             return BREAKS if certificate is None else NOT_PINNED
         if life == self._life:
             return ITSELF
+        if self._is_full():
+            self._apart.because(DISK_FULL)
+            return DISK_FULL
         return None
 
     def _up(self, link: _Link) -> None:
@@ -191,6 +199,9 @@ class Links:
     def _take(self, link: _Link, messages: Sequence[Wire | _Closing]) -> None:
         known = self._open.get(link)
         if known is None or known.why:
+            return
+        if not link.dialled and self._is_full():
+            self.close(known.number, DISK_FULL)
             return
         taken: list[Wire] = []
         for message in messages:
@@ -222,6 +233,9 @@ class Links:
         self._apart.because(f"cannot {verb} {url}: {why}")
         if is_distrusted:
             await asyncio.to_thread(_send_alert, url, self._tls.stranger)
+        while why == DISK_FULL:  # each attempt would cost it an audit line, a probe does not
+            await asyncio.sleep(PROBE_S)
+            why = (await self._ask(url + "/readyz")).reason
 
     async def _ask(self, url: str) -> _Refusal:
         try:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import itertools
 import os
 import random
 import sqlite3
@@ -13,7 +15,15 @@ from pathlib import Path
 import pytest
 
 from secure_store.core.audit import Told
-from secure_store.core.changes import Change, Destroy, MarkDeleted, PutValue, Remember
+from secure_store.core.changes import (
+    Change,
+    Destroy,
+    MarkDeleted,
+    PutToken,
+    PutValue,
+    Remember,
+    RevokeToken,
+)
 from secure_store.core.effects import AppendLog, Durable, SaveState
 from secure_store.core.kv import apply
 from secure_store.core.records import Record
@@ -22,6 +32,7 @@ from secure_store.storage import backlog, writer
 from secure_store.storage.database import Database
 from secure_store.storage.fold import Decided
 from secure_store.storage.keyring import Keyring
+from secure_store.storage.reseal import Reseal
 from secure_store.storage.writer import Writer
 from testkit.sim.loading import load
 
@@ -147,6 +158,61 @@ async def test_a_commit_that_fails_ends_the_node_and_nothing_is_written_after_it
     assert desk.failures == ["the database cannot be written: disk I/O error"]
     assert desk.again().last().seq == 0
     assert desk.again().load_state().epoch == 0
+
+
+async def test_what_found_no_room_is_done_when_there_is(tmp_path, monkeypatch) -> None:
+    """SQLite's own error: it is allowed no more pages, for as long as `is_full` says."""
+    monkeypatch.setattr(writer, "RETRY_S", 0.001)
+    monkeypatch.setattr(backlog, "FOLD_AFTER_S", 0.0)
+    desk = Desk(tmp_path)
+    is_full, begin = False, desk.database.begin
+
+    def limited() -> None:
+        desk.database.db.execute(f"PRAGMA max_page_count = {1 if is_full else 1 << 20}").fetchall()
+        begin()
+
+    monkeypatch.setattr(desk.database, "begin", limited)
+    token = PutToken("made", b"i" * 32, ("user",), "name", 1, 0, -1, "")
+    desk.writer.apply([Decided((token,), desk.append(token)[-1].position)])
+    await desk.until(lambda: (0, 1) in desk.told)
+    changes = RevokeToken("made"), put("a", 1, b"1" * 100_000)
+    is_full = True
+    desk.append(*changes)
+    await desk.until(lambda: desk.writer.is_full)
+    assert desk.numbers() == [1]
+    is_full = False
+    await desk.until(lambda: desk.numbers() == [1, 2])
+    is_full = True
+    desk.writer.apply([Decided(changes, desk.last)])
+    await desk.until(lambda: desk.writer.is_full)
+    is_full = False
+    await desk.until(lambda: not desk.writer.is_full)
+    await desk.writer.stop()
+    again = desk.again()
+    again.check_rows()
+    assert (again.value("a", 1), desk.failures) == (changes[1].value, [])
+    assert "made" not in again.load_tokens()
+
+
+async def test_rows_that_found_no_room_are_resealed_all_the_same(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(writer, "RETRY_S", 0.001)
+    filled(tmp_path)[0].close()
+    desk = Desk(tmp_path)
+    commit, has_room = desk.database.commit, itertools.cycle((False, True))
+
+    def every_other() -> None:
+        if not next(has_room):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        commit()
+
+    monkeypatch.setattr(desk.database, "commit", every_other)
+    job, done = Reseal(desk.database.keyring.rotate()), threading.Event()
+    desk.writer.background(job.slice, done.set, job.undo)
+    await desk.until(done.is_set)
+    await desk.writer.stop()
+    assert job.retire(desk.database.keyring, tmp_path) == ""
+    without_the_old_key = Keyring.open_or_make(tmp_path / "keyring.json", MASTER)
+    assert list(Database(tmp_path / "store.db", without_the_old_key).inspect()) == []
 
 
 async def test_a_job_of_the_thread_has_the_database_to_itself(tmp_path, monkeypatch) -> None:
