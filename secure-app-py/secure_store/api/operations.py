@@ -13,6 +13,7 @@ from aiohttp import web
 from secure_store.api import access
 from secure_store.api.asked import DEGRADED, Answer, Asked, as_json
 from secure_store.api.conditions import IF_MATCH, IF_NONE_MATCH, conditions
+from secure_store.api.offload import offloaded
 from secure_store.api.schemas import (
     DeleteBody,
     GetQuery,
@@ -29,6 +30,7 @@ from secure_store.api.schemas import (
     compact,
     read_json,
     read_query,
+    read_values,
 )
 from secure_store.api.service import Service
 from secure_store.api.watch import LOST, Watcher
@@ -50,10 +52,8 @@ from secure_store.nodekit.calls import unquoted
 from secure_store.nodekit.errors import ApiError, Headers
 
 IDEMPOTENCY_MS = 24 * 3_600_000
-_set = msgspec.json.Decoder(SetBody)
 _delete = msgspec.json.Decoder(DeleteBody)
 _version = msgspec.json.Decoder(VersionBody)
-_txn = msgspec.json.Decoder(TxnBody)
 _encode = msgspec.json.Encoder().encode
 
 _VERBS: dict[str, Verb] = {"set": "write", "delete": "delete", "check": "read"}
@@ -105,9 +105,9 @@ def _found(asked: Asked, key: str, wanted: int | None) -> Answer:
 
 
 async def set_value(asked: Asked) -> Answer:
-    body = read_json(asked, _set)
+    body = await read_values(asked, SetBody)
     key = asked.key = checked_key(body.key)
-    text = compact(body.value)
+    text = await offloaded(compact, bytes(body.value))
     access.require(asked, "write", key)
     answer = b'{"status":"ok","key":%s,"value":%s}' % (_encode(key), text)
     op = SetOp(key, text, body.expected_version, body.ttl_ms)
@@ -139,9 +139,8 @@ async def destroy(asked: Asked) -> Answer:
 
 
 async def txn(asked: Asked) -> Answer:
-    body = read_json(asked, _txn)
-    check_ops(asked.body)
-    ops = tuple(_txn_op(op, i) for i, op in enumerate(body.ops))
+    body = await read_values(asked, TxnBody)
+    ops = await offloaded(_txn_ops, asked.body, body)
     asked.key = " ".join(dict.fromkeys(op.key for op in body.ops))
     for op in body.ops:
         access.require(asked, _VERBS[op.op], op.key)
@@ -152,13 +151,20 @@ async def txn(asked: Asked) -> Answer:
     return await write(asked, ops, render, numbered=True)
 
 
+def _txn_ops(text: bytes, body: TxnBody) -> tuple[Op, ...]:
+    check_ops(text)
+    return tuple(_txn_op(op, i) for i, op in enumerate(body.ops))
+
+
 def _txn_op(op: TxnOp, index: int) -> Op:
     field = f"ops[{index}]"
     key = checked_key(op.key, f"{field}.key")
     if op.op == "set":
         if op.value is msgspec.UNSET:
             raise ApiError(400, "Missing field", field=f"{field}.value")
-        return SetOp(key, compact(op.value, f"{field}.value"), op.expected_version, op.ttl_ms)
+        return SetOp(
+            key, compact(bytes(op.value), f"{field}.value"), op.expected_version, op.ttl_ms
+        )
     if op.value is not msgspec.UNSET or op.ttl_ms is not None:
         raise ApiError(400, "Unknown field", field=f"{field}.value")
     if op.op == "delete":

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import cache
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -13,6 +14,7 @@ from msgspec import Meta
 
 from secure_store import rights
 from secure_store.api.asked import Asked
+from secure_store.api.offload import offloaded
 from secure_store.core.policy import PolicyError, Rule, Verb, check_key, check_path
 from secure_store.nodekit import bodies, text
 from secure_store.nodekit.errors import ApiError
@@ -28,6 +30,7 @@ MAX_DIGITS = 308  # of a whole number: more than fit into a double (RFC 8259, se
 _TOO_LONG = b"0" * (MAX_DIGITS + 1)
 _DIGITS = bytes.maketrans(b"123456789", b"000000000")
 _ops = msgspec.json.Decoder(dict[str, tuple[msgspec.Raw, ...]])
+_decoder_of = cache(msgspec.json.Decoder)
 _MINUS_ZERO = re.compile(rb"-0(?![^\s,\]}])")  # which is 0 to a whole number
 
 
@@ -165,7 +168,19 @@ def read_json(
     """The body as the decoder's type, whatever the Content-Type says; `empty`: no body is `{}`;
     `decides_rights`: no name may stand twice in an object (see rights.py), else not in the
     outermost one: what values hold is people's own. Raises ApiError 400."""
-    body = asked.body or (b"{}" if empty else b"")
+    return _decoded(asked.body or (b"{}" if empty else b""), decoder, decides_rights)
+
+
+def read_values(asked: Asked, kind: type[T]) -> Awaitable[T]:
+    """`read_json` of a body with values in it, which may be large."""
+    return offloaded(_decoded_as, asked.body, kind)
+
+
+def _decoded_as(body: bytes, kind: Any) -> Any:
+    return _decoded(body, _decoder_of(kind), False)
+
+
+def _decoded(body: bytes, decoder: msgspec.json.Decoder[T], decides_rights: bool) -> T:
     try:
         value = bodies.decode(body, decoder)
     except ApiError as e:
@@ -220,16 +235,16 @@ def checked_prefix(prefix: str, field: str) -> str:
     return prefix and checked(prefix, lambda path: check_path(path, field), field)
 
 
-def compact(raw: msgspec.Raw, field: str = "value") -> bytes:
+def compact(raw: bytes, field: str = "value") -> bytes:
     """A JSON value as compact text, its numbers as they were written, at most MAX_VALUE_BYTES;
     raises ApiError 400 or 413."""
     try:
-        text = msgspec.json.encode(_with_numbers(bytes(raw)))
+        text = msgspec.json.encode(_with_numbers(raw))
     except UnicodeError:
         detail = "not UTF-8 text: send it as UTF-8"
         raise ApiError(400, "Invalid JSON", field=field, detail=detail) from None
     except (msgspec.MsgspecError, ValueError, RecursionError) as e:
-        detail = bodies.reason(e, bytes(raw))
+        detail = bodies.reason(e, raw)
         raise ApiError(400, "Invalid JSON", field=field, detail=detail) from None
     if len(text) > MAX_VALUE_BYTES:
         raise ApiError(413, "Value too large", field=field, max_bytes=MAX_VALUE_BYTES)
@@ -248,6 +263,8 @@ _numbered = msgspec.json.Decoder(float_hook=_number)
 
 def _with_numbers(raw: bytes) -> Any:
     """A JSON value whose numbers keep their text. What is infinite to a reader is refused."""
+    if raw[:1] == b'"':
+        return _numbered.decode(raw)
     if (
         len(raw) > MAX_DIGITS
         and _TOO_LONG in raw.translate(_DIGITS)

@@ -17,8 +17,16 @@ import msgspec
 
 from secure_store.api import access
 from secure_store.api.asked import Answer, Asked
+from secure_store.api.offload import offloaded
 from secure_store.api.operations import decide, not_found
-from secure_store.api.schemas import checked_key, checked_prefix, compact, read_json, read_query
+from secure_store.api.schemas import (
+    checked_key,
+    checked_prefix,
+    compact,
+    read_json,
+    read_query,
+    read_values,
+)
 from secure_store.core.changes import Settings
 from secure_store.core.kv import KEPT_VERSIONS, PLAIN, KeyState, Version
 from secure_store.core.plan import DeleteOp, DestroyOp, Op, OpFailed, SetOp, SettingsOp, UndeleteOp
@@ -70,7 +78,6 @@ class _Query(msgspec.Struct, frozen=True):
     list: str = ""
 
 
-_write = msgspec.json.Decoder(_Write)
 _versions = msgspec.json.Decoder(_Versions)
 _metadata = msgspec.json.Decoder(_Metadata, strict=False)  # `vault write` sends only text
 _fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -117,19 +124,19 @@ async def _state(asked: Asked, key: str) -> KeyState:
 
 
 async def read(asked: Asked) -> Answer:
-    return await _read(asked, b'{"data":%s,"metadata":%s}', lambda text, _: text)
+    return await _read(asked, b'{"data":%s,"metadata":%s}')
 
 
 async def subkeys(asked: Asked) -> Answer:
     """The names in a secret, without its values."""
-    return await _read(
-        asked,
-        b'{"subkeys":%s,"metadata":%s}',
-        lambda text, depth: _encode(_names(msgspec.json.decode(text), depth)),
-    )
+    return await _read(asked, b'{"subkeys":%s,"metadata":%s}', names_only=True)
 
 
-async def _read(asked: Asked, form: bytes, show: Callable[[bytes, int], bytes]) -> Answer:
+def _subkeys(text: bytes, depth: int) -> bytes:
+    return _encode(_names(msgspec.json.decode(text), depth))
+
+
+async def _read(asked: Asked, form: bytes, *, names_only: bool = False) -> Answer:
     key = _begin(asked, "read")
     query = read_query(asked, _Query)
     state = await _state(asked, key)
@@ -141,7 +148,9 @@ async def _read(asked: Asked, form: bytes, show: Callable[[bytes, int], bytes]) 
     found = asked.service.read(key, query.version or None)
     if found is None:  # Vault answers with what it was, and 404
         return answer(asked, form % (b"null", metadata), 404, asked.reading())
-    text = show(_secret(found[1]), query.depth)
+    text = _secret(found[1])
+    if names_only:
+        text = await offloaded(_subkeys, text, query.depth)
     return answer(asked, form % (text, metadata), headers=asked.reading())
 
 
@@ -227,20 +236,20 @@ async def list_secrets(asked: Asked) -> Answer:
 
 
 async def write(asked: Asked) -> Answer:
-    key, data, cas = _asked_write(asked)
-    return await _set(asked, key, compact(data, "data"), cas)
+    key, data, cas = await _asked_write(asked)
+    return await _set(asked, key, await offloaded(compact, data, "data"), cas)
 
 
-def _asked_write(asked: Asked) -> tuple[str, msgspec.Raw, int | None]:
+async def _asked_write(asked: Asked) -> tuple[str, bytes, int | None]:
     """Key, data and `cas` of a write. Raises ApiError 400 or 403."""
-    body = read_json(asked, _write)
+    body = await read_values(asked, _Write)
     key = _begin(asked, "write")
     if bytes(body.data) == b"null":
         raise ApiError(400, "no data provided")
     if not bytes(body.data).startswith(b"{"):
         raise ApiError(400, "data must be an object")
     cas = body.options.cas if body.options is not None else None
-    return key, body.data, None if cas is None else _number(cas)
+    return key, bytes(body.data), None if cas is None else _number(cas)
 
 
 def _number(given: int | str) -> int:
@@ -265,7 +274,7 @@ async def _set(asked: Asked, key: str, text: bytes, cas: int | None) -> Answer:
 
 async def patch(asked: Asked) -> Answer:
     """A merge patch (RFC 7396) of the newest version."""
-    key, data, cas = _asked_write(asked)
+    key, data, cas = await _asked_write(asked)
     access.require_primary(asked.service)
     for _ in range(PATCH_TRIES):
         state = await _state(asked, key)
@@ -276,13 +285,19 @@ async def patch(asked: Asked) -> Answer:
             raise ApiError(400, NO_CAS)
         if cas not in (None, found[0]):
             raise ApiError(400, MISMATCH)
-        merged = _merged(_secret(found[1]), bytes(data))
+        merged = await offloaded(_patched, b"[%s,%s]" % (_secret(found[1]), data))
         try:
-            return await _set(asked, key, compact(msgspec.Raw(merged), "data"), found[0])
+            return await _set(asked, key, merged, found[0])
         except ApiError as e:
             if e.error != MISMATCH or cas is not None:
                 raise
     raise ApiError(503, "the secret changes too often to be patched", definite=True)
+
+
+def _patched(both: bytes) -> bytes:
+    """The value that comes of `[secret, patch]`: either may be the large one."""
+    secret, patch = msgspec.json.decode(both, type=list[msgspec.Raw])
+    return compact(_merged(bytes(secret), bytes(patch)), "data")
 
 
 def _merged(into: bytes, patch: bytes) -> bytes:

@@ -17,8 +17,9 @@ import msgspec
 
 from secure_store.api import access
 from secure_store.api.asked import Answer, Asked, Dialect
+from secure_store.api.offload import offloaded
 from secure_store.api.operations import decide, not_found
-from secure_store.api.schemas import checked_key, compact, read_json
+from secure_store.api.schemas import checked_key, compact, read_values
 from secure_store.core.plan import CheckOp, DeleteOp, Op, OpFailed, SetOp
 from secure_store.core.policy import Verb
 from secure_store.nodekit.errors import ApiError
@@ -26,7 +27,6 @@ from secure_store.nodekit.errors import ApiError
 LOCK = ".lock"
 TRIES = 16
 DONE = Answer(b"")
-_any = msgspec.json.Decoder(msgspec.Raw)
 
 
 class _Holder(msgspec.Struct, frozen=True):
@@ -88,7 +88,7 @@ async def read(asked: Asked) -> Answer:
 
 
 async def write(asked: Asked) -> Answer:
-    state = compact(read_json(asked, _any), "state")
+    state = await _whole_body(asked, "state")
     key = _begin(asked, "write")
     return await _change(asked, key, SetOp(key, state))
 
@@ -116,7 +116,7 @@ async def _change(asked: Asked, key: str, op: Op) -> Answer:
 
 
 async def lock(asked: Asked) -> Answer:
-    info, wanted = _asked_lock(asked)
+    info, wanted = await _asked_lock(asked)
     key = _begin(asked, "write")
     for _ in range(TRIES):
         version, held, holder = await _lock(asked, key)
@@ -132,7 +132,7 @@ async def lock(asked: Asked) -> Answer:
 
 async def unlock(asked: Asked) -> Answer:
     """Without a body it is for whoever holds it: so `terraform force-unlock` asks, up to 1.11."""
-    wanted = _asked_lock(asked)[1] if asked.body else None
+    wanted = (await _asked_lock(asked))[1] if asked.body else None
     key = _begin(asked, "write")
     for _ in range(TRIES):
         version, held, holder = await _lock(asked, key)
@@ -148,7 +148,12 @@ async def unlock(asked: Asked) -> Answer:
     raise ApiError(503, "The lock changes too often", definite=True)
 
 
-def _asked_lock(asked: Asked) -> tuple[bytes, str]:
+async def _asked_lock(asked: Asked) -> tuple[bytes, str]:
     """What Terraform says of a lock, and its ID. Raises ApiError 400."""
-    wanted = read_json(asked, _holder).ID
-    return compact(read_json(asked, _any), "lock"), wanted
+    wanted = (await read_values(asked, _Holder)).ID
+    return await _whole_body(asked, "lock"), wanted
+
+
+async def _whole_body(asked: Asked, field: str) -> bytes:
+    """As a value. Raises ApiError 400 or 413."""
+    return await offloaded(compact, bytes(await read_values(asked, msgspec.Raw)), field)

@@ -125,6 +125,24 @@ async def test_a_field_that_stands_twice_is_refused_and_a_values_own_names_are_n
     assert (await admin.request("POST", "/txn", body=own)).status == 200
 
 
+async def test_a_value_of_many_parts_is_taken_by_every_route(admin: HttpClient) -> None:
+    many = {f"name{n}": [n] for n in range(5000)}
+    check = {"op": "check", "key": "many/1", "expected_version": 1}
+    for method, path, body, key in (
+        ("POST", "/set", {"key": "many/1", "value": many}, "many/1"),
+        ("POST", "/txn", {"ops": [check, {"op": "set", "key": "many/2", "value": many}]}, "many/2"),
+        ("POST", "/v1/secret/data/many/3", {"data": many}, "many/3"),
+        ("PATCH", "/v1/secret/data/many/3", {"data": {"absent": None}}, "many/3"),
+        ("POST", "/terraform/many", many, "terraform/many"),
+    ):
+        assert (
+            await admin.request(method, path, body=kit.json_body(body), timeout_s=60)
+        ).status == 200
+        assert (await kit.get(admin, f"/get?key={key}")).json["value"] == many
+    names = await kit.get(admin, "/v1/secret/subkeys/many/3")
+    assert names.json["data"]["subkeys"] == dict.fromkeys(many)
+
+
 async def test_a_page_of_a_list_ends_in_a_long_stretch_of_deleted_keys(admin: HttpClient) -> None:
     for batch in range(16):
         keys = [f"~gone/{batch}-{n}" for n in range(128)]

@@ -42,6 +42,10 @@ class ApiError(Exception):
         self.details = details
         self.headers: Headers = tuple((headers or {}).items())
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """It may be raised in another process."""
+        return type(self), (self.status, self.error), vars(self)
+
     def body(self) -> bytes:
         return _encode({"error": self.error, **self.details})
 
