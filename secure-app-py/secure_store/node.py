@@ -272,12 +272,10 @@ class Node:
     def policies(self) -> dict[str, tuple[Rule, ...]]:
         return self._view.policies.roles
 
-    def watch_position(self) -> Iterator[bytes]:
-        """Where a watch begins, for who comes back before it has seen an event. (A generator: it
-        is asked for when the watch listens.)"""
+    def watch_position(self) -> bytes:
+        """Where a watch begins, for who comes back before it has seen an event."""
         position = self._view.position(self.engine.state.shown_seq)
-        if position is not None:
-            yield b"id: %s\n\n" % event_id(position)
+        return b"" if position is None else b"id: %s\n\n" % event_id(position)
 
     def changes_after(self, last_id: str) -> list[tuple[tuple[Change, ...], Position]] | None:
         """What was decided since the event of this id; None if that cannot be told."""
@@ -452,9 +450,9 @@ class Node:
         """The last line of the audit log."""
         return self.audit.seq
 
-    def shown(self, subscriber: Subscriber) -> Iterator[bytes]:
+    def shown(self, subscriber: Subscriber) -> None:
         """What a page gets first; the rest follows by itself."""
-        return self._showing.begin(subscriber)
+        self._showing.begin(subscriber)
 
     @contextmanager
     def other_shown(self, subscriber: Subscriber, headers: Mapping[str, str]) -> Iterator[None]:
@@ -507,8 +505,8 @@ class Node:
     def _recheck(self) -> None:
         """Tokens have been revoked: who holds one is nobody from now on, on open streams too."""
         self._known.clear()
-        self.watches.recheck()
-        self.events.recheck()
+        for stream in (*self.watches.subscribers, *self.events.subscribers):
+            stream.recheck()
 
     # --- state --------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ one with its reader's own token (transport/other_node.py).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
 import msgspec
@@ -63,13 +63,12 @@ class Showing:
         self._keys: dict[str, None] = {}  # that have changed
         self._telling: asyncio.Task[None] | None = None
 
-    def begin(self, subscriber: Subscriber) -> Iterator[bytes]:
-        """A page has come. (A generator: it is taken up when the page listens.)"""
+    def begin(self, subscriber: Subscriber) -> None:
+        """A page has come."""
         if subscriber.names("state"):
             subscriber.tell("state", self._node.status())
         if self._telling is None or self._telling.done():
             self._telling = asyncio.create_task(self._tell(), name="pages")
-        yield b""
 
     def changed(self, changes: Sequence[Change]) -> None:
         """A record was decided."""
@@ -87,7 +86,7 @@ class Showing:
 
     async def _tell(self) -> None:
         turn = 0
-        while any(subscriber.kinds is not None for subscriber in self._events.listeners):
+        while any(subscriber.kinds is not None for subscriber in self._events.subscribers):
             await asyncio.sleep(TELL_S)
             turn = (turn + 1) % STATE_TURNS
             if turn == 0 and (pages := self._events.naming("state")):

@@ -16,12 +16,11 @@ from secure_store.api.asked import Answer, Asked, Handler, Stream
 from secure_store.api.openapi import Route
 from secure_store.api.routes import ROUTES
 from secure_store.api.service import Service
-from secure_store.api.streams import SAFE_HEADERS, SERVER
 from secure_store.api.translate import api_error
 from secure_store.config import Config
 from secure_store.nodekit import routes as table
 from secure_store.nodekit.addresses import read_address
-from secure_store.nodekit.api import Api, refusal
+from secure_store.nodekit.api import Api
 from secure_store.nodekit.api import response as for_aiohttp
 from secure_store.nodekit.calls import Call
 from secure_store.nodekit.errors import ApiError, clean_request_id, internal_error
@@ -29,6 +28,7 @@ from secure_store.nodekit.guards import Origins
 
 log = logging.getLogger(__name__)
 
+SAFE_HEADERS = (("Strict-Transport-Security", "max-age=31536000"), ("Cache-Control", "no-store"))
 ASKED = web.RequestKey("asked", Asked)
 _NOWHERE = Route("*", "", lambda _: Answer(b""), "", is_public=True, action="unknown")
 
@@ -41,9 +41,9 @@ class SecureApi(Api):
         rows = (*ROUTES, *peer_routes)
         own = (config.addr, read_address(config.url.removeprefix("https://")))
         super().__init__(
-            SERVER, [self._row(row) for row in rows], service.metrics,
+            "secure-store", [self._row(row) for row in rows], service.metrics,
             origins=Origins("https", *own), max_body_bytes=config.max_body_bytes,
-            headers=SAFE_HEADERS[2:],  # (the first two are in every node's)
+            headers=SAFE_HEADERS,
         )  # fmt: skip
         self._service = service
         self._rows = {(row.method, row.path): row for row in rows}
@@ -179,14 +179,6 @@ class SecureApi(Api):
                 return self._refused(request, asked, e)
         return response
 
-    async def _handled(self, request: web.BaseRequest) -> web.StreamResponse:
-        try:
-            return await super()._handled(request)
-        except ApiError as e:
-            if request[ASKED].dialect is None:
-                raise
-            return self._worded(request, request[ASKED], e)
-
     def _find(self, request: web.BaseRequest) -> Route:
         try:
             found, _ = self.table.find(request.method, request.raw_path.partition("?")[0])
@@ -197,12 +189,13 @@ class SecureApi(Api):
     def _refused(self, request: web.BaseRequest, asked: Asked, e: ApiError) -> web.StreamResponse:
         self.counts.requests += 1
         self.counts.errors += 1
-        return self.signed(self._worded(request, asked, e), asked.request_id)
+        return self.signed(self.worded(request, e), asked.request_id)
 
-    def _worded(self, request: web.BaseRequest, asked: Asked, e: ApiError) -> web.Response:
+    def worded(self, request: web.BaseRequest, error: ApiError) -> web.Response:
+        asked = request[ASKED]
         if asked.dialect is None:
-            return refusal(request, e)
-        found = asked.dialect.refusal(asked, e)
+            return super().worded(request, error)
+        found = asked.dialect.refusal(asked, error)
         return for_aiohttp(found.body, found.status, found.headers, found.content_type)
 
     async def _stream(self, handler: Stream, request: web.BaseRequest) -> web.StreamResponse:

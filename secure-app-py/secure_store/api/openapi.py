@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any, cast
 
 import msgspec
 
 from secure_store import __version__
 from secure_store.api.answers import Problem, Refusal
 from secure_store.api.asked import Dialect, Handler, Stream
+from secure_store.nodekit import routes as table
 
 ROLE_SCHEMA = {"type": "string", "pattern": "^[a-z][a-z0-9._-]{0,63}$"}  # policy.check_role_name
 _SENTENCES = {
+    200: "OK",
     304: "The client has this version (If-None-Match)",
     400: "Bad input: invalid JSON, a field, a query parameter, a token in the URL",
     401: "No valid token",
@@ -28,6 +31,7 @@ _SENTENCES = {
     507: "There is no room for more",
 }
 _HEADERS = {
+    304: {"ETag": True},
     400: {"WWW-Authenticate": False},
     401: {"WWW-Authenticate": True},
     403: {"WWW-Authenticate": False},
@@ -64,57 +68,30 @@ class Route:
 
 def document(routes: Sequence[Route], title: str) -> bytes:
     """The OpenAPI 3.1 document as JSON."""
-    shapes = [s for route in routes for s in (route.body, route.query, route.answer) if s]
-    _, components = msgspec.json.schema_components(
-        [*shapes, Refusal, Problem], ref_template="#/components/schemas/{name}"
+    made = table.document(
+        [_described(route) for route in routes], title, __version__, Refusal, Problem
     )
-    paths: dict[str, dict[str, object]] = {}
+    made["security"] = [{"bearer": []}]
     for route in routes:
-        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, components)
-    return msgspec.json.encode(
-        {
-            "openapi": "3.1.0",
-            "info": {"title": title, "version": __version__},
-            "paths": paths,
-            "components": {
-                "schemas": components,
-                "securitySchemes": {"bearer": {"type": "http", "scheme": "bearer"}},
-            },
-            "security": [{"bearer": []}],
-        }
-    )
+        operation = made["paths"][route.path][route.method.lower()]
+        if route.is_public:
+            operation["security"] = []
+        if route.body is not None:  # none is `{}`
+            fields = msgspec.structs.fields(route.body)
+            operation["requestBody"]["required"] = any(field.required for field in fields)
+    return msgspec.json.encode(made)
 
 
-def _operation(route: Route, components: dict[str, dict[str, object]]) -> dict[str, object]:
-    operation: dict[str, object] = {
-        "summary": route.summary,
-        "operationId": route.handler.__name__,
-        "responses": {str(status): _answer(route, status) for status in statuses(route)},
-    }
-    if route.is_public:
-        operation["security"] = []
-    parameters: list[object] = [
-        {"name": part[1:-1], "in": "path", "required": True, "schema": ROLE_SCHEMA}
-        for part in route.path.split("/")
-        if part.startswith("{")
-    ]
-    if route.query is not None:
-        schema = components[route.query.__name__]
-        required = schema.get("required", [])
-        properties = schema["properties"]
-        assert isinstance(required, list) and isinstance(properties, dict)  # noqa: S101, PT018 - msgspec's shape
-        parameters += [
-            {"name": name, "in": "query", "required": name in required, "schema": s}
-            for name, s in properties.items()
-        ]
-    if parameters:
-        operation["parameters"] = parameters
-    if route.body is not None:
-        operation["requestBody"] = {
-            "required": bool(components[route.body.__name__]["required"]),  # else none is `{}`
-            "content": {"application/json": {"schema": _reference(route.body)}},
-        }
-    return operation
+def _described(route: Route) -> table.Route:
+    answers = {status: _SENTENCES[status] for status in statuses(route)}
+    headers = {**_HEADERS, 200: dict.fromkeys(route.headers, False)}
+    return table.Route(
+        route.method, route.path, cast("Any", route.handler), route.summary, body=route.body,
+        query=route.query, gives=(route.answer,) if route.answer else (), answers=answers,
+        answer_headers={s: {"X-Request-Id": True, **headers.get(s, {})} for s in answers},
+        media_type=route.media_types[0], other_media_types=route.media_types[1:],
+        name_schema=ROLE_SCHEMA,
+    )  # fmt: skip
 
 
 def statuses(route: Route) -> list[int]:
@@ -122,31 +99,3 @@ def statuses(route: Route) -> list[int]:
     common = (400,) if route.is_public else _EVERY
     with_body = (413,) if route.body is not None else ()
     return sorted({200, *common, *with_body, *route.refusals})
-
-
-def _answer(route: Route, status: int) -> dict[str, object]:
-    """One of a route's answers."""
-    if status == 200:
-        schema = {} if route.answer is None else {"schema": _reference(route.answer)}
-        content = {t: schema if t == "application/json" else {} for t in route.media_types}
-        headers = dict.fromkeys(route.headers, False)
-    elif status == 304:
-        content, headers = {}, {"ETag": True}
-    else:
-        content = {
-            "application/json": {"schema": _reference(Refusal)},
-            "application/problem+json": {"schema": _reference(Problem)},
-        }
-        headers = _HEADERS.get(status, {})
-    return {
-        "description": "OK" if status == 200 else _SENTENCES[status],
-        "content": content,
-        "headers": {
-            name: {"required": always, "schema": {"type": "string"}}
-            for name, always in {"X-Request-Id": True, **headers}.items()
-        },
-    }
-
-
-def _reference(struct: type[msgspec.Struct]) -> dict[str, str]:
-    return {"$ref": f"#/components/schemas/{struct.__name__}"}

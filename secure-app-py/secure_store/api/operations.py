@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 
 import msgspec
 from aiohttp import web
@@ -267,26 +267,23 @@ async def watch(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
     query = read_query(asked, WatchQuery)
     prefix = asked.key = checked_prefix(query.prefix, "prefix")
     service, principal = asked.service, asked.principal
-    if not service.watches.has_room():
-        raise ApiError(503, "Too many watchers", headers={"Retry-After": "5"})
+    service.watches.check_room()
     watcher = Watcher(
         prefix,
         lambda key: service.allows(principal, "read", key),
         lambda: service.is_still_valid(principal),
-        principal.expires_ms,
+        principal,
     )
     access.note(asked, 200)
     last_id = asked.headers.get("Last-Event-ID", "")
-    missed = _missed(service, watcher, last_id) if last_id else service.watch_position()
-    return await service.watches.serve(request, watcher, missed)
+    return await service.watches.serve(
+        request, watcher, lambda _: _missed(service, watcher, last_id)
+    )
 
 
-def _missed(service: Service, watcher: Watcher, last_id: str) -> Iterator[bytes]:
-    """What a watcher that comes back has missed. (A generator: it is read when it listens again, so
-    that nothing falls in between.)"""
+def _missed(service: Service, watcher: Watcher, last_id: str) -> bytes:
+    """What a watcher that comes back has missed; to a new one, where it begins."""
+    if not last_id:
+        return service.watch_position()
     found = service.changes_after(last_id)
-    if found is None:
-        yield LOST
-        return
-    for changes, position in found:
-        yield watcher.visible(changes, position)
+    return LOST if found is None else b"".join(watcher.visible(*record) for record in found)

@@ -30,7 +30,6 @@ from secure_store.api.schemas import (
     read_query,
 )
 from secure_store.nodekit import probes
-from secure_store.nodekit.errors import ApiError
 from secure_store.nodekit.pages import PAGE_HEADERS, Pages
 
 _PAGES = Pages("secure_store.dashboard")
@@ -67,15 +66,13 @@ def metrics(asked: Asked) -> Answer:
 async def events(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
     service, principal = asked.service, asked.principal
     query = read_query(asked, EventsQuery)
-    if not service.events.has_room():
-        raise ApiError(503, "Too many event streams", headers={"Retry-After": "5"})
+    service.events.check_room()
     access.note(asked, 200)
     kinds = frozenset(query.kinds.split(",")) if query.kinds else None
     subscriber = Subscriber(principal, lambda: service.is_still_valid(principal), kinds)
-    if kinds is None:
-        return await service.events.serve(request, subscriber, ())
-    with nullcontext() if query.here else service.other_shown(subscriber, asked.headers):
-        return await service.events.serve(request, subscriber, service.shown(subscriber))
+    is_alone = query.here or kinds is None
+    with nullcontext() if is_alone else service.other_shown(subscriber, asked.headers):
+        return await service.events.serve(request, subscriber, service.shown)
 
 
 def openapi(asked: Asked) -> Answer:

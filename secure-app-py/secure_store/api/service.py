@@ -4,7 +4,7 @@ of it."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Protocol
@@ -107,7 +107,7 @@ class Service(Protocol):
         self, target: str, headers: Mapping[str, str]
     ) -> tuple[int, bytes] | None: ...
 
-    def shown(self, subscriber: Subscriber) -> Iterator[bytes]: ...
+    def shown(self, subscriber: Subscriber) -> None: ...
 
     def other_shown(
         self, subscriber: Subscriber, headers: Mapping[str, str]
@@ -153,7 +153,7 @@ class Service(Protocol):
 
     def outranks(self, principal: Principal, roles: tuple[str, ...]) -> bool: ...
 
-    def watch_position(self) -> Iterator[bytes]: ...
+    def watch_position(self) -> bytes: ...
 
     def changes_after(self, last_id: str) -> list[tuple[tuple[Change, ...], Position]] | None: ...
 

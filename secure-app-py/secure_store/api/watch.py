@@ -11,15 +11,17 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from secure_store.api.streams import Hub, Listener
+from secure_store.api.events import Subscriber
 from secure_store.core.changes import Change, Destroy, MarkDeleted, PutValue, Settings
 from secure_store.core.records import Position
+from secure_store.core.tokens import Principal
+from secure_store.nodekit.events import Streams
 
 MAX_WATCHERS = 256
 LOST = b"event: lost\ndata: {}\n\n"
 
 
-class Watcher(Listener):
+class Watcher(Subscriber):
     """One open stream. `may_read(key)` is asked for every event."""
 
     def __init__(
@@ -27,9 +29,9 @@ class Watcher(Listener):
         prefix: str,
         may_read: Callable[[str], bool],
         is_valid: Callable[[], bool],
-        expires_ms: int,
+        principal: Principal,
     ) -> None:
-        super().__init__(is_valid, expires_ms)
+        super().__init__(principal, is_valid)
         self.prefix = prefix
         self.may_read = may_read
 
@@ -75,18 +77,18 @@ def _event(change: PutValue | MarkDeleted | Destroy) -> bytes:
     return b"event: %s\ndata: %s\n\n" % (kind, msgspec.json.encode(data))
 
 
-class WatchHub(Hub[Watcher]):
+class WatchHub(Streams[Watcher]):
     """Fan-out of decided changes; free when nobody watches."""
 
     def __init__(self) -> None:
-        super().__init__(MAX_WATCHERS)
+        super().__init__(MAX_WATCHERS, "Too many watchers")
 
     def publish(self, changes: tuple[Change, ...], position: Position) -> None:
-        for watcher in self.listeners:
+        for watcher in self.subscribers:
             if not watcher.ended and (lines := watcher.visible(changes, position)):
                 watcher.put(lines)
 
     def lost(self) -> None:
         """A snapshot has replaced what was here: nobody knows what changed."""
-        for watcher in self.listeners:
+        for watcher in self.subscribers:
             watcher.put(LOST)

@@ -108,24 +108,29 @@ class Api:
         try:
             response = await self._handled(request)
         except ApiError as e:
-            response = refusal(request, e)
+            response = self.worded(request, e)
         except web.HTTPException as e:  # handlers may raise aiohttp's own
             kept = {k: v for k, v in e.headers.items() if k in ("Allow", "Location", "Retry-After")}
             sentence = _SENTENCES.get(e.status) or e.text or e.reason
-            response = refusal(request, ApiError(e.status, sentence, headers=kept))
+            response = self.worded(request, ApiError(e.status, sentence, headers=kept))
         except web.RequestPayloadError:  # broken chunks, or not the gzip that it claims to be
-            response = refusal(request, ApiError(400, "Unreadable request body"))
+            response = self.worded(request, ApiError(400, "Unreadable request body"))
         except ConnectionError:
             raise  # the client hung up: there is nobody to answer
         except Exception:  # the last line of defence; the traceback goes to the log
             log.exception(
                 "unexpected error in %s %s (request %s)", request.method, request.path, own_id
             )
-            response = refusal(request, internal_error())
+            response = self.worded(request, internal_error())
         self.counts.requests += 1
         if response.status >= 400:
             self.counts.errors += 1
         return response if response.prepared else self.signed(response, own_id)
+
+    def worded(self, request: web.BaseRequest, error: ApiError) -> web.Response:
+        """The answer for an error that no handler of a `Call` has given. To be overridden where
+        clients expect other words."""
+        return refusal(request, error)
 
     def signed(self, response: web.StreamResponse, request_id: str) -> web.StreamResponse:
         """With the headers that stand in every answer."""

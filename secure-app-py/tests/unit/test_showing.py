@@ -51,8 +51,8 @@ class Pages:
 
     def open(self, principal: Principal) -> Subscriber:
         page = Subscriber(principal, lambda: True, frozenset({"state", "keys", "lines"}))
-        self.hub.listeners.append(page)
-        list(self.showing.begin(page))
+        self.hub.subscribers.append(page)
+        self.showing.begin(page)
         return page
 
     async def told(self, page: Subscriber, kind: str) -> dict[str, object]:
@@ -111,7 +111,7 @@ async def test_a_busy_node_tells_so_much_and_how_much_more_there_was(pages: Page
 
 async def test_nothing_is_noted_while_no_page_is_open(pages: Pages) -> None:
     page = pages.open(CLERK)
-    pages.hub.listeners.remove(page)
+    pages.hub.subscribers.remove(page)
     pages.showing.changed([put("open/a")])
     again = pages.open(CLERK)
     pages.showing.changed([put("open/b")])

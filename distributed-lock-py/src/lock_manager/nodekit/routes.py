@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import web
 
 from .calls import Call, unquoted
-from .errors import ApiError, Headers
+from .errors import PROBLEM, ApiError, Headers
 
 Right = Literal["read", "write", "admin"]
 Handler = Callable[[Call], None] | Callable[[Call], Coroutine[Any, Any, None]]
@@ -53,6 +53,10 @@ class Route:
     body_forms: Sequence[Mapping[str, object]] = ()  # JSON schemas: the body fits exactly one
     streams: bool = False
     is_safe: bool = True  # a GET that changes nothing: HEAD is answered as well
+    other_media_types: Sequence[str] = ()  # of a 2xx, without a schema
+    # By status: more headers of the answer, and whether each is there every time.
+    answer_headers: Mapping[int, Mapping[str, bool]] = field(default_factory=dict)
+    name_schema: Mapping[str, object] | None = None  # of what stands for `{name}`; None: any text
 
 
 class Table:
@@ -117,9 +121,19 @@ class Error(msgspec.Struct):
     definite: bool | None = None
 
 
-def document(routes: Sequence[Route], title: str, version: str) -> dict[str, Any]:
-    """The OpenAPI 3.1 document."""
-    structs: list[Struct] = [Error]
+def document(
+    routes: Sequence[Route],
+    title: str,
+    version: str,
+    error: Struct = Error,
+    problem: Struct | None = None,
+) -> dict[str, Any]:
+    """The OpenAPI 3.1 document. `error`: the body of a refusal; `problem`: the same by RFC 9457."""
+    structs = [error] if problem is None else [error, problem]
+    refusal = {
+        "application/json": {"schema": _reference(error)},
+        PROBLEM: {"schema": {"type": "object"} if problem is None else _reference(problem)},
+    }
     for route in routes:
         structs += route.gives
         structs += [s for s in (route.body, route.query) if s is not None]
@@ -128,7 +142,9 @@ def document(routes: Sequence[Route], title: str, version: str) -> dict[str, Any
     for route in routes:
         if route.body is not None and route.body_forms:
             components[route.body.__name__]["oneOf"] = route.body_forms
-        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, components)
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(
+            route, components, refusal
+        )
     return {
         "openapi": "3.1.0",
         "info": {"title": title, "version": version},
@@ -140,11 +156,13 @@ def document(routes: Sequence[Route], title: str, version: str) -> dict[str, Any
     }
 
 
-def _operation(route: Route, components: Mapping[str, Any]) -> dict[str, object]:
+def _operation(route: Route, components: Mapping[str, Any], refusal: object) -> dict[str, object]:
     operation: dict[str, object] = {
         "summary": route.summary,
         "operationId": route.handler.__name__,
-        "responses": {str(s): _response(route, s, text) for s, text in route.answers.items()},
+        "responses": {
+            str(s): _response(route, s, text, refusal) for s, text in route.answers.items()
+        },
     }
     if route.description:
         operation["description"] = route.description
@@ -161,25 +179,24 @@ def _operation(route: Route, components: Mapping[str, Any]) -> dict[str, object]
     return operation
 
 
-def _response(route: Route, status: int, text: str) -> dict[str, object]:
-    headers = {"X-Request-Id": {"schema": {"type": "string"}}}
+def _response(route: Route, status: int, text: str, refusal: object) -> dict[str, object]:
+    headers: dict[str, dict[str, object]] = {"X-Request-Id": {"schema": {"type": "string"}}}
     if status in _RETRIED:
         headers["Retry-After"] = {"schema": {"type": "integer"}}
+    for name, is_always in route.answer_headers.get(status, {}).items():
+        headers.setdefault(name, {"schema": {"type": "string"}})["required"] = is_always
     response: dict[str, object] = {"description": text, "headers": headers}
     if status >= 400:
-        response["content"] = {
-            "application/json": {"schema": _reference(Error)},
-            "application/problem+json": {"schema": {"type": "object"}},
-        }
-    elif status not in (101, 204):
+        response["content"] = refusal
+    elif status not in (101, 204, 304):
         found = [_reference(struct) for struct in route.gives]
         schema = {"schema": {"anyOf": found} if len(found) > 1 else found[0]} if found else {}
-        response["content"] = {route.media_type: schema}
+        response["content"] = {route.media_type: schema} | {t: {} for t in route.other_media_types}
     return response
 
 
 def _parameters(route: Route, components: Mapping[str, Any]) -> list[object]:
-    text = {"type": "string", "minLength": 1, "maxLength": 256}
+    text = route.name_schema or {"type": "string", "minLength": 1, "maxLength": 256}
     parameters: list[object] = [
         {"name": name, "in": "path", "required": True, "schema": text}
         for name in re.findall(r"\{(\w+)\}", route.path)
