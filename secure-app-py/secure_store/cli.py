@@ -66,9 +66,15 @@ def _write_no_more() -> None:
 
 def run(argv: Sequence[str]) -> int:
     """Carry out one command; raises ConfigError for a mistake in it."""
+    from secure_store.commands.terminal import Failed, warn
+
     words = list(argv)
     if words[0] == "key" and len(words) == 2 and words[1] not in ("make", "rotate", "-h", "--help"):
         words.insert(1, "make")  # `main.py key FILE`
     args = parser().parse_args(words)
-    code: int = args.run(args)
+    try:
+        code: int = args.run(args)
+    except Failed as e:
+        warn(str(e))
+        return 1
     return code

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import os
 import re
 import subprocess
@@ -83,16 +82,8 @@ def _connection(function: F) -> F:
 
 def _ask(connection: dict[str, Any], work: Callable[[SecureClient], Awaitable[T]]) -> T:
     """The result of `work`, or the end with a reason."""
-    given = argparse.Namespace(**connection)
-
-    async def connected() -> T:
-        async with SecureClient(urls, token, trust=trust, persist_s=given.timeout) as store:
-            return await work(store)
-
     try:
-        urls, trust = remote.urls_of(given), remote.trust_of(given)
-        token = remote.read_token(given.token_file)
-        return asyncio.run(connected())
+        return remote.connected(argparse.Namespace(**connection), work)
     except ConfigError as e:
         command.stop(str(e), 2)
     except Unavailable as e:

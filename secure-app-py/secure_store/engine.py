@@ -11,10 +11,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from pathlib import Path
+from typing import Protocol
 
+from secure_store import words
 from secure_store.apart import Apart
+from secure_store.audit_checkpoints import AuditCheckpoints
+from secure_store.audit_outbox import AuditOutbox
 from secure_store.core import machine, plan
-from secure_store.core.audit import Told
 from secure_store.core.changes import Change, decode_changes, encode_changes
 from secure_store.core.effects import (
     Append,
@@ -47,7 +50,8 @@ from secure_store.core.messages import (
 from secure_store.core.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.records import Position, Record
 from secure_store.nodekit.batching import Batching
-from secure_store.nodekit.lecture import SlowMotion
+from secure_store.nodekit.lecture import Lecture, SlowMotion
+from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.database import Database
 from secure_store.storage.fold import Decided
 from secure_store.storage.view import View
@@ -71,48 +75,47 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+class Owner(Protocol):
+    """The node, as its engine knows it."""
+
+    audit: AuditLog
+    outbox: AuditOutbox
+    checkpoints: AuditCheckpoints
+    lecture: Lecture
+    on_fatal: Callable[[str], None]
+
+    def on_shown(self, changes: tuple[Change, ...], position: Position) -> int: ...
+
+    def on_reset(self, seq: int) -> None: ...
+
+    def system_note(self, event: str, details: str) -> None: ...
+
+
 class Engine:
-    """`open_reader` gives another connection to the same database (for snapshots)."""
+    """`open_reader` gives a connection to the database; `slow_motion`: messages that arrive take
+    their time. Nothing is asked of it before `start`."""
+
+    writer: Writer
+    links: Links
 
     def __init__(
         self,
         state: PairState,
-        *,
+        node: Owner,
         view: View,
-        reader: Database,
         open_reader: Callable[[], Database],
-        replica_flag: str | None,
-        on_shown: Callable[[tuple[Change, ...], Position], int],
-        on_told: Callable[[], None],
-        on_reset: Callable[[int], None],
-        on_note: Callable[[str, str], None],
-        on_checkpoint: Callable[[AuditCheckpoint], None],
-        next_checkpoint: Callable[[int], AuditCheckpoint | None],
-        next_told: Callable[[], tuple[Told, int]],
-        on_failed: Callable[[str], None],
-        on_sent: Callable[[Message], None] | None = None,
+        *,
+        replica_flag: str | None = None,
         slow_motion: bool = False,
     ) -> None:
-        """`on_sent` is told of each message to the other node; `slow_motion`: those that arrive
-        take their time."""
-        self._on_sent = on_sent
-        self._slow_motion = SlowMotion(IN_CLASS_S) if slow_motion else None
         self.state = state
         self.view = view
-        self._reader = reader
+        self.apart = Apart(node.system_note)
+        self._node = node
+        self._reader = open_reader()
         self._open_reader = open_reader
         self._replica_flag = replica_flag
-        self._on_shown = on_shown
-        self._on_told = on_told
-        self._on_reset = on_reset
-        self._on_note = on_note
-        self._on_checkpoint = on_checkpoint
-        self._next_checkpoint = next_checkpoint
-        self._next_told = next_told
-        self._on_failed = on_failed
-        self.apart = Apart(on_note)
-        self.writer: Writer | None = None
-        self.links: Links | None = None
+        self._slow_motion = SlowMotion(IN_CLASS_S) if slow_motion else None
         self._events: deque[Event] = deque()
         self._arriving: list[int] = []
         self._stepping = False
@@ -175,8 +178,7 @@ class Engine:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self.writer is not None:
-            await self.writer.stop()
+        await self.writer.stop()
 
     # --- the links' and the writer's side -----------------------------------------------------
 
@@ -189,7 +191,7 @@ class Engine:
     def _take(self, link: int, messages: Sequence[Message | AuditCheckpoint]) -> None:
         for message in messages:
             if isinstance(message, AuditCheckpoint):
-                self._on_checkpoint(message)
+                self._node.checkpoints.on_checkpoint(message)
             else:
                 self._events.append(Received(link, message, clock_ms()))
         self._drain()
@@ -206,24 +208,19 @@ class Engine:
         if number:
             self.feed(Persisted(number, clock_ms()))
 
-    def on_disk_failed(self, reason: str) -> None:
-        """Nothing can be promised any more: the node ends."""
-        self._on_failed(reason)
-
     def on_quarantine(self, copy: Path) -> None:
         """What this node had beyond the common history was set aside."""
         details = f"this node's own history was replaced; a copy is kept in {copy}"
-        self._on_note("quarantined", details)
+        self._node.system_note("quarantined", details)
 
     async def _ticking(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
             self.feed(Tick(clock_ms()))
             self.waiting.tick()
-            if self.writer is not None:
-                self.writer.note_told(*self._next_told())
-                if self.writer.is_full:
-                    self.waiting.give_up(DISK_FULL)
+            self.writer.note_told(self._node.outbox.settled(), self._node.outbox.installs)
+            if self.writer.is_full:
+                self.waiting.give_up(DISK_FULL)
             session = self.state.session
             is_linked = session is not None and session.phase not in (Phase.GREETING, Phase.LOOKING)
             self.apart.look(is_linked=is_linked, now_s=time.monotonic())
@@ -246,8 +243,7 @@ class Engine:
                 self._run(machine.step(self.state, self._events.popleft()))
         finally:
             self._stepping = False
-        if self.links is not None:
-            self.links.flush()
+        self.links.flush()
         self._follow_role()
 
     def _run(self, fx: Effects) -> None:
@@ -257,8 +253,7 @@ class Engine:
         if fx.send:
             self._send(fx.send)
         for link, why in fx.close:
-            if self.links is not None:
-                self.links.close(link, why)
+            self.links.close(link, why)
         for fetch in fx.fetch:
             records = self._reader.read_log(fetch.after_seq, BATCH_RECORDS, BATCH_BYTES)
             if records is not None:
@@ -276,7 +271,7 @@ class Engine:
             self._admit(fx.admit)
         self.waiting.answer(fx, lines)
         for event, details in fx.notes:
-            self._on_note(event, details)
+            self._node.system_note(event, details)
 
     def _persist(self, fx: Effects) -> None:
         for op in fx.persist:
@@ -285,8 +280,7 @@ class Engine:
             elif isinstance(op, InstallSnapshot):
                 self._undecided.clear()
                 self._viewed_seq = op.begin.position.seq
-        if self.writer is not None:
-            self.writer.persist(fx.persist, is_primary=self.state.is_primary)
+        self.writer.persist(fx.persist, is_primary=self.state.is_primary)
 
     def _keep(self, records: tuple[Record, ...]) -> None:
         """Appended records wait here for their decision. The head view is brought up to the log's
@@ -306,20 +300,18 @@ class Engine:
             self._viewed_seq = record.seq
 
     def _send(self, messages: list[tuple[int, Message]]) -> None:
-        if self.links is None:
-            return
         for link, message in messages:
             self.links.send(link, message)
-            if self._on_sent is not None:
-                self._on_sent(message)
+            if self._node.lecture.on and (text := words.sent(message)) is not None:
+                self._node.lecture.step(text)
         self._send_checkpoint(messages[-1][0])
 
     def _send_checkpoint(self, link: int) -> None:
         """The end of our audit chain goes with every message to the other node."""
         session = self.state.session
-        if session is None or session.link != link or self.links is None:
+        if session is None or session.link != link:
             return
-        head = self._next_checkpoint(link)
+        head = self._node.checkpoints.next_checkpoint(link)
         self.last_checkpoint_s = time.monotonic()
         if head is not None:
             self.links.send(link, head)
@@ -334,19 +326,19 @@ class Engine:
             record, changes = self._undecided.popleft()
             decided.append(Decided(changes, record.position))
             self.view.show(changes, record.seq)
-            lines[record.seq] = line = self._on_shown(changes, record.position)
+            lines[record.seq] = line = self._node.on_shown(changes, record.position)
             has_lines = has_lines or line > 0
-        if decided and self.writer is not None:
+        if decided:
             self.writer.apply(decided)
         if has_lines:
-            self._on_told()
+            self._node.audit.write_out()
         self.waiting.shown(seq)
         return lines
 
     def _reset(self) -> None:
         """A snapshot has replaced the tables."""
         self.view.reset()
-        self._on_reset(self.state.shown_seq)
+        self._node.on_reset(self.state.shown_seq)
         self._viewed_seq = self.state.shown_seq
         for record, changes in self._undecided:
             self._view_head(record, changes)
@@ -378,8 +370,6 @@ class Engine:
 
     def _follow_role(self) -> None:
         """Only a primary dials, and only if it has somebody to dial."""
-        if self.links is None:
-            return
         mine = self.state.wished
         target = None
         if mine.role is Role.PRIMARY and self.state.wants_replica:
@@ -388,7 +378,6 @@ class Engine:
 
     async def _send_snapshot(self, wanted: SendSnapshot) -> None:
         """Stream the tables as they are at one moment; the log's rest follows from there."""
-        assert self.links is not None  # noqa: S101 - set by start
         database = await self._loop.run_in_executor(None, self._open_reader)
         try:
             position = await self._loop.run_in_executor(None, _begin_snapshot, database)
@@ -414,7 +403,7 @@ class Engine:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("a background task failed", exc_info=error)
-            self._on_failed(f"a background task failed: {error}")
+            self._node.on_fatal(f"a background task failed: {error}")
 
 
 def _begin_snapshot(database: Database) -> Position:

@@ -9,14 +9,14 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Protocol
 
 from secure_store import report, words
 from secure_store.api.events import EventHub, Subscriber
 from secure_store.api.service import Listing, PromotionRefused, RotationRefused, VersionInfo
 from secure_store.api.watch import WatchHub, event_id, parse_event_id
-from secure_store.audit_checkpoints import AuditCheckpoints
+from secure_store.audit_checkpoints import AuditCheckpoints, log_id_of
 from secure_store.audit_outbox import AuditOutbox
 from secure_store.config import Config, ConfigError, typed
 from secure_store.core import plan
@@ -29,8 +29,9 @@ from secure_store.core.changes import (
 from secure_store.core.effects import Promotion
 from secure_store.core.kv import KeyState
 from secure_store.core.limiter import Limiter
-from secure_store.core.messages import DISK_FULL, Message, Role
+from secure_store.core.messages import DISK_FULL, Role
 from secure_store.core.outrank import outranks
+from secure_store.core.pair import PairState
 from secure_store.core.policy import PolicySet, Rule, Verb
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal, plain_hash, token_hash
@@ -41,11 +42,14 @@ from secure_store.nodekit.lecture import Lecture
 from secure_store.showing import Showing
 from secure_store.storage.audit_files import read_entries, search_entries
 from secure_store.storage.audit_log import AuditLog, AuditUnavailable
-from secure_store.storage.keyring import Keyring, replace_master
+from secure_store.storage.database import Database
+from secure_store.storage.keyring import replace_master
 from secure_store.storage.reseal import Reseal
 from secure_store.storage.space import Space
 from secure_store.storage.view import View
 from secure_store.sweeping import Sweeper
+from secure_store.transport.other_node import OtherNode
+from secure_store.transport.tls import Tls
 
 log = logging.getLogger(__name__)
 
@@ -57,46 +61,37 @@ MAX_SEARCHED = 10_000  # lines of the audit log that one search looks at
 WARNINGS = frozenset({"apart", "audit_lost", "quarantined", "refused", "turned_away", "went_alone"})
 
 
-class Other(Protocol):
-    """The other node, as its clients know it."""
-
-    async def get(self, target: str, authorization: str) -> tuple[int, bytes] | None: ...
-
-    async def follow(
-        self, target: str, authorization: str, take: Callable[[bytes], None]
-    ) -> None: ...
-
-    async def stop(self) -> None: ...
-
-
 class Node:
-    """Implements api.service.Service."""
+    """Implements api.service.Service and engine.Owner."""
 
     def __init__(
         self,
         config: Config,
-        metrics: Metrics,
-        events: EventHub,
-        watches: WatchHub,
+        state: PairState,
+        database: Database,
+        tls: Tls,
         *,
-        view: View,
-        audit: AuditLog,
-        keyring: Keyring,
         static_tokens: dict[bytes, Principal],
+        base_roles: dict[str, tuple[Rule, ...]] | None,
         on_fatal: Callable[[str], None],
-        other: Callable[[Callable[[], str]], Other],
     ) -> None:
+        keyring = database.keyring
+        open_reader = partial(Database, database.path, keyring)
         self._config = config
-        self.metrics = metrics
-        self.events = events
-        self.watches = watches
+        self.node_id = config.node_id
+        self.metrics = Metrics()
+        self.events = EventHub()
+        self.watches = WatchHub()
         self.limiter = Limiter()
-        self._view = view
-        self.audit = audit
+        self._view = View(open_reader(), base_roles)
+        self.audit = audit = AuditLog(
+            config.node_id, log_id_of(keyring), keyring, config.audit_files,
+            on_state=self.on_audit_state, on_lost=self.on_audit_lost,
+            known_seq=database.load_told().line,
+        )  # fmt: skip
         self._keyring = keyring
         self._static = static_tokens
         self.on_fatal = on_fatal
-        self._engine: Engine | None = None
         self.checkpoints = AuditCheckpoints(config, audit, keyring)
         self._space = Space(config.data_dir)
         self._resealing = False
@@ -104,18 +99,15 @@ class Node:
         self._sweeper: Sweeper | None = None
         self._hmac_keys = config.audit_keys == "hmac"
         self.outbox = AuditOutbox(config.node_id, audit)
-        self._showing = Showing(self, events)
-        self._other = other(lambda: self.engine.state.wished.peer_url or config.replica or "")
+        self._showing = Showing(self, self.events)
+        self._other = OtherNode(tls, lambda: state.wished.peer_url or config.replica or "")
         # Names of keys are for those who may read the log, not for all who may listen to /events.
         self.lecture = Lecture(log, lambda *_, **__: None)
         self._known: dict[bytes, Principal] = {}  # by a token's hash; void with any change of one
-
-    @property
-    def node_id(self) -> str:
-        return self._config.node_id
-
-    def attach(self, engine: Engine) -> None:
-        self._engine = engine
+        self.engine = Engine(
+            state, self, self._view, open_reader,
+            replica_flag=config.replica, slow_motion=config.classroom,
+        )  # fmt: skip
 
     def begin(self, agreed: AgreedTime) -> None:
         """What goes on by itself, once the engine runs."""
@@ -129,12 +121,6 @@ class Node:
             audit_key=self.audit_key,
             now_ms=lambda: agreed.look(wall_ms(), clock_ms()),
         )
-
-    @property
-    def engine(self) -> Engine:
-        if self._engine is None:
-            raise RuntimeError("attach() comes first")
-        return self._engine
 
     # --- who, and may they --------------------------------------------------------------------
 
@@ -286,12 +272,9 @@ class Node:
 
     # --- writes -------------------------------------------------------------------------------
 
-    def _is_stalled(self) -> bool:
-        return self.engine.writer is not None and self.engine.writer.is_full
-
     def _is_full(self) -> bool:
         is_short = self._space.is_full(time.monotonic(), is_primary=self.is_primary_here())
-        return is_short or self._is_stalled()
+        return is_short or self.engine.writer.is_full
 
     def cannot_follow(self) -> bool:
         """Whether this is a replica without room."""
@@ -308,7 +291,7 @@ class Node:
         metrics.writes += 1
         try:
             if self._is_full() and (
-                self._is_stalled() or any(isinstance(op, plan.SetOp) for op in write.ops)
+                self.engine.writer.is_full or any(isinstance(op, plan.SetOp) for op in write.ops)
             ):
                 self._refuse_unless_repeated(write)
             written = await self.engine.write(write)
@@ -375,8 +358,7 @@ class Node:
 
     def reseal(self) -> None:
         """Bring everything under the newest data key, if anything may not be (also at start)."""
-        writer = self.engine.writer
-        if writer is None or len(self._keyring.numbers) == 1:
+        if len(self._keyring.numbers) == 1:
             return
         job = Reseal(self._keyring.active_key)
         loop = asyncio.get_running_loop()
@@ -387,7 +369,7 @@ class Node:
             loop.call_soon_threadsafe(self._resealed, job, kept)
 
         self._resealing = True
-        writer.background(job.slice, done, job.undo)
+        self.engine.writer.background(job.slice, done, job.undo)
 
     def _resealed(self, job: Reseal, kept: str) -> None:
         if job.target == self._keyring.active_key:
@@ -484,11 +466,6 @@ class Node:
         self.watches.lost()
         self._recheck()
 
-    def tell_sent(self, message: Message) -> None:
-        """(Only in a lecture.)"""
-        if (text := words.sent(message)) is not None:
-            self.lecture.step(text)
-
     def on_shown(self, changes: tuple[Change, ...], position: Position) -> int:
         """A record was decided; gives the number of its audit line, if this node is to write it."""
         if self.lecture.on:
@@ -554,10 +531,8 @@ class Node:
         gauges["data_keys"] = len(self._keyring.numbers)
         self.metrics.gauges = gauges
         self.metrics.audit_fsyncs = self.audit.fsyncs
-        if self.engine.writer is not None:
-            self.metrics.commits = self.engine.writer.commits
-        if self.engine.links is not None:
-            self.metrics.links = self.engine.links.made
+        self.metrics.commits = self.engine.writer.commits
+        self.metrics.links = self.engine.links.made
 
     async def hand_over(self) -> None:
         """Take no more writes; seal for an in-step replica."""

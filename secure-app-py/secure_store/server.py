@@ -18,10 +18,7 @@ from collections.abc import Callable, Sequence
 from secure_store import config as configuration
 from secure_store.api import access
 from secure_store.api.app import SecureApi
-from secure_store.api.events import EventHub
 from secure_store.api.openapi import Route
-from secure_store.api.watch import WatchHub
-from secure_store.audit_checkpoints import log_id_of
 from secure_store.config import Config, ConfigError, typed
 from secure_store.core import machine
 from secure_store.core.agreed_time import AgreedTime
@@ -32,8 +29,7 @@ from secure_store.core.pair import PairState
 from secure_store.core.policy import Rule
 from secure_store.core.records import Record
 from secure_store.core.tokens import Principal
-from secure_store.engine import Engine, clock_ms, wall_ms
-from secure_store.metrics import Metrics
+from secure_store.engine import clock_ms, wall_ms
 from secure_store.node import Node
 from secure_store.nodekit import logs, process
 from secure_store.nodekit.front import Front
@@ -50,11 +46,9 @@ from secure_store.storage.keyring import (
 )
 from secure_store.storage.rollback import told_beyond
 from secure_store.storage.static_access import load_policies, load_tokens
-from secure_store.storage.view import View
 from secure_store.storage.writer import Writer
 from secure_store.transport.link import PEER_PATH, Links
 from secure_store.transport.listener import MAX_STRANGERS, Listener
-from secure_store.transport.other_node import OtherNode
 from secure_store.transport.tls import Tls, certificate_problems, ensure_certificate
 from secure_store.vault import routes as vault
 
@@ -173,48 +167,19 @@ async def serve(
         faults.append(reason)
         stop.set()
 
-    metrics, events, watches = Metrics(), EventHub(), WatchHub()
     tls = Tls(config)
     path = config.data_dir / "store.db"
     database = Database(path, keyring, writable=True)
     state, fx, recovered, agreed = load(config, database, keyring)
-    view = View(Database(path, keyring), base_roles)
-    audit = AuditLog(
-        config.node_id,
-        log_id_of(keyring),
-        keyring,
-        config.audit_files,
-        on_state=lambda failure: node.on_audit_state(failure),
-        on_lost=lambda what: node.on_audit_lost(what),
-        known_seq=database.load_told().line,
-    )
     node = Node(
-        config, metrics, events, watches,
-        view=view, audit=audit, keyring=keyring, static_tokens=static_tokens, on_fatal=on_fatal,
-        other=lambda url: OtherNode(tls, url),
+        config, state, database, tls,
+        static_tokens=static_tokens, base_roles=base_roles, on_fatal=on_fatal,
     )  # fmt: skip
-    engine = Engine(
-        state,
-        view=view,
-        reader=Database(path, keyring),
-        open_reader=lambda: Database(path, keyring),
-        replica_flag=config.replica,
-        on_shown=node.on_shown,
-        on_told=audit.write_out,
-        on_reset=node.on_reset,
-        on_note=node.system_note,
-        on_checkpoint=node.checkpoints.on_checkpoint,
-        next_checkpoint=node.checkpoints.next_checkpoint,
-        next_told=lambda: (node.outbox.settled(), node.outbox.installs),
-        on_failed=on_fatal,
-        on_sent=node.tell_sent if node.lecture.on else None,
-        slow_motion=config.classroom,
-    )
-    node.attach(engine)
+    audit, engine = node.audit, node.engine
     writer = Writer(
         database,
         on_durable=engine.on_durable,
-        on_failed=engine.on_disk_failed,
+        on_failed=on_fatal,
         on_quarantine=engine.on_quarantine,
         quarantine_dir=config.data_dir,
         now_ms=lambda: agreed.latest_ms,
@@ -255,7 +220,7 @@ async def serve(
         listener.close()
         async with asyncio.timeout(STOP_WITHIN_S):
             await node.hand_over()
-            for stream in (events, watches):
+            for stream in (node.events, node.watches):
                 stream.close()
             await links.stop()
             await front.stop(ANSWER_WITHIN_S)  # open requests get their answers, and audit lines

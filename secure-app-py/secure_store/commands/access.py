@@ -185,8 +185,6 @@ def _create_token(args: argparse.Namespace) -> int:
     finally:
         if made is None and out is not None:
             unlink(out)
-    if made is None:
-        return 1
     if out is not None:
         say(f"wrote {out}; accessor {made.accessor}; expires {_time(made.expires_ms)}")
     return 0
@@ -205,8 +203,6 @@ def _new_file(name: str) -> Path:
 
 def _list_tokens(args: argparse.Namespace) -> int:
     rows = ask(args, lambda client: client.tokens())
-    if rows is None:
-        return 1
     if args.json:
         for row in rows:
             say(msgspec.json.encode(row).decode())
@@ -230,8 +226,6 @@ def _time(at_ms: int | None) -> str:
 
 def _revoke_token(args: argparse.Namespace) -> int:
     done = ask(args, lambda client: client.revoke_token(args.accessor))
-    if done is None:
-        return 1
     if done.degraded:
         say(f"revoked {args.accessor} on the primary; the replica is away and does not know yet")
         return 3
@@ -307,23 +301,15 @@ def _role_name(role: str) -> None:
         raise ConfigError(str(e)) from None
 
 
-def _show_rules(rules: list[dict[str, Any]]) -> None:
-    say(msgspec.json.format(msgspec.json.encode(rules)).decode())
-
-
 def _get_policy(args: argparse.Namespace) -> int:
     _role_name(args.role)
     rules = ask(args, lambda client: client.policy(args.role))
-    if rules is None:
-        return 1
-    _show_rules(rules)
+    say(msgspec.json.format(msgspec.json.encode(rules)).decode())
     return 0
 
 
 def _list_policies(args: argparse.Namespace) -> int:
     roles = ask(args, lambda client: client.policies())
-    if roles is None:
-        return 1
     for role, rules in sorted(roles.items()):
         for rule in rules:
             effect, verbs = rule.get("effect", "allow"), ",".join(rule["verbs"])
@@ -337,8 +323,6 @@ def _put_policy(args: argparse.Namespace) -> int:
     _role_name(args.role)
     rules = [msgspec.to_builtins(rule) for rule in _read_rules(args.file, args.role)]
     done = ask(args, lambda client: client.put_policy(args.role, rules))
-    if done is None:
-        return 1
     away = " (the replica is away)" if done.degraded else ""
     say(f"put {args.role}: {len(rules)} rules{away}")
     return 0
@@ -356,8 +340,6 @@ def _check_policy(args: argparse.Namespace) -> int:
         decided: dict[str, Any] | None = msgspec.to_builtins(rule)
     else:
         found = ask(args, lambda client: client.check_policy(args.role, args.verb, args.key))
-        if found is None:
-            return 1
         allowed, decided = found["allowed"], found["rule"]
     by = f"by {msgspec.json.encode(decided).decode()}" if decided else "no rule matches"
     say(f"{'allowed' if allowed else 'denied'}: {by}")
@@ -371,8 +353,6 @@ def _promote(args: argparse.Namespace) -> int:
         return client.ask(url, "POST", "/admin/promote", {"force": args.force})
 
     done = ask(args, work)
-    if done is None:
-        return 1
     forced = ", forced" if done["forced"] else ""
     say(f"{url} is the primary: epoch {done['epoch']}, from record {done['seq']}{forced}")
     return 0

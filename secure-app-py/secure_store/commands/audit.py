@@ -13,11 +13,11 @@ import msgspec
 
 from secure_store.commands.terminal import (
     TOKEN_VARIABLE,
+    Failed,
     add_node,
     given_path,
     node_files,
     say,
-    warn,
 )
 from secure_store.config import ConfigError, https_url
 from secure_store.core.audit import Checkpoint, Code, verify
@@ -124,8 +124,7 @@ def _archive(args: argparse.Namespace) -> int:
         try:
             done = archive(log, folder, key, up_to_seq=told.line, why=why)
         except OSError as e:
-            warn(f"main.py: failed: {e}")
-            return 1
+            raise Failed(e) from None
         if done is None:
             say(f"{log}: nothing to move yet")
         else:

@@ -18,12 +18,14 @@ from secure_store.client import SecureClient, SecureError
 from secure_store.commands.remote import ask
 from secure_store.commands.terminal import (
     TOKEN_VARIABLE,
+    Failed,
     add_node,
     data_dir_of,
     given_path,
     node_files,
     say,
     steady,
+    warn,
 )
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, typed
 from secure_store.core.audit import Code, verify
@@ -333,8 +335,11 @@ def _service(patient: Patient) -> list[str]:
     asked = argparse.Namespace(
         url=[args.url], cert=[args.cert], ca=None, pin=[], token_file=None, timeout=10.0
     )
-    found = ask(asked, look)
-    return [f"{args.url} does not answer"] if found is None else found
+    try:
+        return ask(asked, look)
+    except Failed as e:
+        warn(str(e))
+        return [f"{args.url} does not answer"]
 
 
 CHECKS: dict[str, Callable[[Patient], list[str]]] = {

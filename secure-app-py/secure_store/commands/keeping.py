@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import secrets
 import sqlite3
+import tempfile
 import time
 from contextlib import closing
 from datetime import UTC, datetime
@@ -15,9 +16,9 @@ from typing import Any
 from secure_store.client import SecureClient
 from secure_store.commands.remote import add_connection, ask, urls_of
 from secure_store.commands.terminal import (
+    Failed,
     add_node,
     data_dir_of,
-    failed,
     given_path,
     node_files,
     say,
@@ -163,8 +164,6 @@ def _rotate(args: argparse.Namespace) -> int:
             await asyncio.sleep(POLL_S)
 
     done = ask(args, work)
-    if done is None:
-        return 1
     number = done["data_key"]
     if done["resealing"]:
         say(f"{done['id']}: new rows are sealed under data key {number}; older ones still are not")
@@ -199,13 +198,11 @@ def _rotate_stopped(args: argparse.Namespace) -> int:
                     is_through = job.slice(database)
         kept = job.retire(keyring, data_dir)
     except (OSError, sqlite3.Error, Damaged) as e:
-        failed(f"{e}; {done}")
-        return 1
+        raise Failed(f"{e}; {done}") from None
     finally:
         lock.close()
     if job.damaged:
-        failed(f"{kept}; {done}")
-        return 1
+        raise Failed(f"{kept}; {done}")
     old = f" (older keys are kept: {kept})" if kept else ""
     say(f"everything is sealed under data key {number}{old}")
     return 0
@@ -223,8 +220,7 @@ def _backup(args: argparse.Namespace) -> int:
         if isinstance(made, BackupError):
             raise made
     except (BackupError, OSError) as e:
-        failed(f"{e}")
-        return 1
+        raise Failed(e) from None
     say(f"wrote {args.out}: {made.keys} keys, cluster {made.cluster_id}, epoch {made.epoch}, "
         f"record {made.seq}, audit line {made.audit_seq}")  # fmt: skip
     return 0
@@ -242,12 +238,14 @@ def _make_backup(args: argparse.Namespace) -> Manifest | BackupError:
         return e
 
 
-def _verify_backup(args: argparse.Namespace) -> int:
-    import tempfile
-
+def _master_of_backup(args: argparse.Namespace) -> bytes:
     if args.master_key_file is None:
         raise ConfigError("--master_key_file is needed: the one of the backup's time")
-    master = read_master_key(given_path(args.master_key_file))
+    return read_master_key(given_path(args.master_key_file))
+
+
+def _verify_backup(args: argparse.Namespace) -> int:
+    master = _master_of_backup(args)
     with tempfile.TemporaryDirectory(prefix="secure-store-") as folder:
         found, _ = verify(given_path(args.verify), master, Path(folder))
     say(f"ok: {found.keys} keys of {found.node}, made {found.made_at}, cluster {found.cluster_id}, "
@@ -259,9 +257,7 @@ def _restore(args: argparse.Namespace) -> int:
     if args.id is None:
         raise ConfigError("--id is needed: the name of the node to make")
     node, data_dir = valid_name(args.id, "--id"), data_dir_of(args)
-    if args.master_key_file is None:
-        raise ConfigError("--master_key_file is needed: the one of the backup's time")
-    master = read_master_key(given_path(args.master_key_file))
+    master = _master_of_backup(args)
     try:
         made = restore(
             given_path(args.source), master, data_dir, node=node,
@@ -269,8 +265,7 @@ def _restore(args: argparse.Namespace) -> int:
             now_ms=time.time_ns() // 1_000_000,
         )  # fmt: skip
     except (BackupError, OSError) as e:
-        failed(f"{e}")
-        return 1
+        raise Failed(e) from None
     say(f"restored {data_dir}: {made.keys} keys as of {made.made_at}, a cluster of its own")
     say(f"start it with --id {node} --data_dir {data_dir} --master_key_file {args.master_key_file}")
     if not args.without_tokens:

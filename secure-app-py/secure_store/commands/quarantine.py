@@ -9,7 +9,14 @@ from typing import Any
 
 import msgspec
 
-from secure_store.commands.terminal import add_node, failed, given_path, node_files, say, warn
+from secure_store.commands.terminal import (
+    Failed,
+    add_node,
+    given_path,
+    node_files,
+    say,
+    warn,
+)
 from secure_store.config import ConfigError
 from secure_store.core.changes import (
     Change,
@@ -65,8 +72,7 @@ def _quarantine(args: argparse.Namespace) -> int:
             copy.close()
         present.close()
     except (sqlite3.Error, Damaged, msgspec.MsgspecError) as e:
-        failed(str(e))
-        return 1
+        raise Failed(str(e)) from None
     warn(f"{len(files)} copies, {others} other changes (tokens, policies, audit)")
     return 0
 

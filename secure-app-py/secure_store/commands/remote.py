@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from secure_store.client import SecureClient, SecureError
-from secure_store.commands.terminal import TOKEN_VARIABLE, given_path, warn
+from secure_store.commands.terminal import TOKEN_VARIABLE, Failed, given_path
 from secure_store.config import DEFAULT_CERT, ConfigError, https_url
-from secure_store.nodekit import process, text
+from secure_store.nodekit import text
 from secure_store.trust import Trust, TrustError
 
 T = TypeVar("T")
@@ -82,19 +82,21 @@ def trust_of(args: argparse.Namespace) -> Trust:
         raise ConfigError(f"--cert/--ca/--pin: {e}") from None
 
 
-def ask(args: argparse.Namespace, work: Callable[[SecureClient], Awaitable[T]]) -> T | None:
-    """Connect and do `work`; None, and one line on stderr, if the nodes refuse or do not answer.
-
-    Raises ConfigError for a mistake in the arguments."""
+def connected(args: argparse.Namespace, work: Callable[[SecureClient], Awaitable[T]]) -> T:
+    """Connect and do `work`. Raises SecureError, or ConfigError for a mistake in the arguments."""
     urls, trust, token = urls_of(args), trust_of(args), read_token(args.token_file)
 
-    async def connected() -> T:
+    async def done() -> T:
         async with SecureClient(urls, token, trust=trust, persist_s=args.timeout) as client:
             return await work(client)
 
+    return asyncio.run(done())
+
+
+def ask(args: argparse.Namespace, work: Callable[[SecureClient], Awaitable[T]]) -> T:
+    """The same for an operator's command: raises Failed if the nodes refuse or do not answer."""
     try:
-        return asyncio.run(connected())
+        return connected(args, work)
     except SecureError as e:
         detail = getattr(e, "body", {}).get("detail")
-        warn(f"{process.program}: refused: {e}" + (f" ({detail})" if detail else ""))
-        return None
+        raise Failed(f"{e} ({detail})" if detail else e, "refused") from None

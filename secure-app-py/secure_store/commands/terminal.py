@@ -74,8 +74,11 @@ def warn(text: str) -> None:
     print(text, file=sys.stderr)  # noqa: T201 - a command's output
 
 
-def failed(why: str) -> None:
-    warn(f"{process.program}: failed: {why}")
+class Failed(Exception):
+    """A command that was rightly given has not been done: one line on stderr, exit code 1."""
+
+    def __init__(self, why: object, how: str = "failed") -> None:
+        super().__init__(f"{process.program}: {how}: {why}")
 
 
 def add_node(p: argparse.ArgumentParser) -> None:

@@ -34,8 +34,7 @@ class Durable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     peer_id: str = ""
 
 
-# --- persist operations
-# -----------------------------------------------------------------------------
+# --- persist operations ---------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,8 +69,7 @@ class InstallSnapshot:
 PersistOp = AppendLog | SaveState | StageRows | InstallSnapshot
 
 
-# --- events
-# -----------------------------------------------------------------------------------------
+# --- events ---------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,8 +182,7 @@ Event = (
 )
 
 
-# --- effects
-# ----------------------------------------------------------------------------------------
+# --- effects --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)

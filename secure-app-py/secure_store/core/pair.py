@@ -7,8 +7,7 @@ the same log. The primary keeps a durable *mark* about its replica:
   before its own disk has them (both fsyncs run at once). If it restarts so marked, it serves no
   write before it has reached the replica and taken over what the replica holds beyond its own log.
 * **not in step** (stale): the primary acknowledges alone, and sends only what its own disk holds,
-so
-  that the replica can never be ahead of it.
+  so that the replica can never be ahead of it.
 
 The mark is durable before anything that depends on it: not-in-step before the first lone
 acknowledgement, in-step before the first early send. That alone makes a fork within an epoch

@@ -41,8 +41,7 @@ from secure_store.core.pair import (
 )
 from secure_store.core.records import Record, follows
 
-# --- joining
-# ----------------------------------------------------------------------------------------
+# --- joining --------------------------------------------------------------------------------------
 
 
 def on_hello(state: PairState, fx: Effects, link: int, hello: Hello, now_ms: int) -> None:
@@ -109,8 +108,7 @@ def welcome(state: PairState, fx: Effects, now_ms: int) -> None:
     send(state, fx, message, now_ms)
 
 
-# --- following
-# --------------------------------------------------------------------------------------
+# --- following ------------------------------------------------------------------------------------
 
 
 def on_records(state: PairState, fx: Effects, message: Records, now_ms: int) -> None:
@@ -226,8 +224,7 @@ def send_tail(
     send(state, fx, Tail(records[:count]), now_ms)
 
 
-# --- taking over
-# ------------------------------------------------------------------------------------
+# --- taking over ----------------------------------------------------------------------------------
 
 
 def promote(state: PairState, fx: Effects, request: int, force: bool, now_ms: int) -> None:

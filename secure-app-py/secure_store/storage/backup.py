@@ -20,6 +20,7 @@ import os
 import shutil
 import sqlite3
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import BinaryIO
 
@@ -105,7 +106,8 @@ def create(data_dir: Path, keyring_of: Keyring, out: Path, *, node: str, made_at
         replace(scratch, out)
         sync_directory(out.parent)
     except OSError as e:
-        raise BackupError(f"{e.filename or out.parent}: {e.strerror}") from None
+        is_outs = not e.filename or Path(e.filename).parent == out.parent
+        raise BackupError(f"{out.parent if is_outs else e.filename}: {e.strerror}") from None
     except (sqlite3.Error, Damaged) as e:
         is_outs = getattr(e, "sqlite_errorname", "") in _NOT_WRITTEN
         raise BackupError(f"{out.parent if is_outs else data_dir}: {e}") from None
@@ -119,23 +121,17 @@ def _copy(
     data_dir: Path, keyring: Keyring, copy: Path, *, node: str, made_at: str
 ) -> tuple[Manifest, bytes]:
     """A copy of the database in which everything opens, and the keyring that opens it."""
-    live = Database(data_dir / "store.db", keyring)
-    try:
+    with closing(Database(data_dir / "store.db", keyring)) as live:
         live.copy_to(copy)
-    finally:
-        live.close()
     # After the copy: a key that came in between is of no use to it, one that it needs is there
     # unless a rotation has just ended, which the inspection finds.
     keyring_file = (data_dir / "keyring.json").read_bytes()
-    database = Database(copy, keyring)
-    try:
+    with closing(Database(copy, keyring)) as database:
         database.begin_read()
         if problems := list(database.inspect()):
             raise BackupError(f"{data_dir} is damaged ({typed('doctor')}): {problems[0]}")
         last, durable = database.last(), database.load_state()
         keys = database.db.execute("SELECT count(*) FROM keys").fetchone()[0]
-    finally:
-        database.close()
     if durable.role is Role.UNJOINED:
         raise BackupError(f"{data_dir} holds nothing yet")
     if durable.shown_limit is not None:
@@ -300,8 +296,7 @@ def _reincarnate(
     folder: Path, keyring: Keyring, cluster_id: str, *, keep_tokens: bool, now_ms: int
 ) -> None:
     """Fold what the log still held, then begin a cluster of its own in the next epoch."""
-    database = Database(folder / PARTS[1], keyring, writable=True)
-    try:
+    with closing(Database(folder / PARTS[1], keyring, writable=True)) as database:
         was, position = database.load_state(), database.last()
         database.begin()
         tail = database.read_log(database.applied().seq, 1 << 62, 1 << 62)
@@ -316,11 +311,8 @@ def _reincarnate(
             Durable(role=Role.PRIMARY, cluster_id=cluster_id, epoch=was.epoch + 1, mode=was.mode)
         )
         database.commit()
-    finally:
-        database.close()
     keyring.renew_audit_keys()
-    database = Database(folder / PARTS[1], keyring, writable=True)
-    try:
+    with closing(Database(folder / PARTS[1], keyring, writable=True)) as database:
         database.begin()
         database.recount()
         database.commit()
@@ -329,8 +321,6 @@ def _reincarnate(
             raise Damaged(problems[0])
         database.end_read()
         database.db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-    finally:
-        database.close()
 
 
 def restored_from(data_dir: Path) -> Manifest | None:

@@ -17,16 +17,10 @@ from testkit.sim.loading import load
 stored = load(str(Path(__file__).with_name("stored.py")))
 
 
-def nothing(*_: object) -> Any:
-    return 0
-
-
 def engine_of(state: Any, view: View, database: Database) -> Engine:
-    return Engine(
-        state, view=view, reader=database, open_reader=nothing, replica_flag=None,
-        on_shown=nothing, on_told=nothing, on_reset=nothing, on_note=nothing, on_checkpoint=nothing,
-        next_checkpoint=nothing, next_told=nothing, on_failed=nothing,
-    )  # fmt: skip
+    engine = Engine(state, Mock(on_shown=lambda *_: 0), view, lambda: database)
+    engine.writer = Mock()
+    return engine
 
 
 async def test_a_write_that_cannot_be_encoded_fails_alone(tmp_path: Path) -> None:
