@@ -38,6 +38,7 @@ from secure_store.core.pair import (
     save,
     send,
     send_after,
+    trim_recent,
 )
 from secure_store.core.records import Record, follows
 
@@ -147,6 +148,7 @@ def show(state: PairState, fx: Effects) -> None:
     if both > state.shown_seq:
         state.shown_seq = both
         fx.shown = both
+        trim_recent(state, both)
 
 
 def acknowledge(state: PairState, fx: Effects, now_ms: int) -> None:

@@ -123,6 +123,12 @@ def test_a_fresh_pair_finds_together(pair: Pair) -> None:
     assert pair.states["B"].shown_seq == 1
 
 
+def test_neither_node_keeps_decided_records_in_memory(pair: Pair) -> None:
+    pair.write(1)
+    pair.settle()
+    assert [state.recent for state in pair.states.values()] == [{}, {}]
+
+
 def test_a_write_is_done_when_both_disks_have_it_in_either_order(pair: Pair) -> None:
     pair.write(1)
     pair.deliver()
