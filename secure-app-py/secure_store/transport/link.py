@@ -158,9 +158,10 @@ class Links:
     # --- a link's life ----------------------------------------------------------------------------
 
     async def accept(
-        self, request: web.BaseRequest, on_upgrade: Callable[[], object] = lambda: None
+        self, request: web.BaseRequest, on_ended: Callable[[], object] = lambda: None
     ) -> web.StreamResponse:
-        """The handler of the peer's route: only a pinned client certificate gets past it."""
+        """The handler of the peer's route: only a pinned client certificate gets past it.
+        `on_ended` follows a connection that was upgraded, however that has ended."""
         ssl_object = request.get_extra_info("ssl_object")
         shown = ssl_object.getpeercert(True) if ssl_object is not None else None
         host = request.remote or ""
@@ -172,11 +173,15 @@ class Links:
                 refusal.details["detail"] = self._refused[host]
             raise refusal
         self._refused.pop(host, None)
+        is_upgraded = not self._is_stopped
         if request.headers.get("Upgrade") != links.UPGRADE:
+            is_upgraded = False
             self._apart.because(f"the node from {host} speaks the protocol of another release")
-        elif not self._is_stopped:
-            on_upgrade()
-        return await self._links.accept(request)
+        try:
+            return await self._links.accept(request)
+        finally:
+            if is_upgraded:
+                on_ended()
 
     def _admit(self, life: _Life, certificate: bytes | None) -> str | None:
         if not self._tls.is_peer(certificate):

@@ -88,3 +88,5 @@ async def test_either_node_of_a_pair_outlives_a_full_disk(tmp_path: Path) -> Non
         await says(replica, "/get?key=new", "taken")
         await says(primary, "/get?key=old", "kept")
         assert await pair.terminate_all() == [0, 0]
+    lines = (tmp_path / "data/b/audit/audit.log").read_text().splitlines()
+    assert any('"peer/stream"' in line and '"status":101' in line for line in lines)
