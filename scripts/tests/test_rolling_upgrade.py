@@ -20,7 +20,7 @@ from testkit.fixtures.services import LAYOUTS, TOKEN
 
 pytestmark = pytest.mark.cluster
 
-RELEASED = {"lock": "8ff807f", "queue": "3fbfeb0", "cache": "8ff807f", "secure": "8ff807f"}
+RELEASED = {"lock": "8ff807f", "queue": "3fbfeb0", "cache": "8ff807f", "secure": "5eb4ce0"}
 
 
 async def asked(cluster: Cluster, node: int, path: str, body: object = None) -> Any:
