@@ -16,7 +16,6 @@ from scripts.tests.pages import SHELL, fenced
 from scripts.tests.releases import MAIN
 from testkit.cluster import NodeProcess, Reservation, until, unverified
 
-BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 ADDRESS = re.compile(r"127\.0\.0\.1:\d{4}\b")  # no free port has four digits
 PREPARING = ("cd ", "pip ", "python -m venv ")  # the tests' own environment stands for these
 OWN_TO_A_RUN = ("id", "receipt", "enqueued_at")

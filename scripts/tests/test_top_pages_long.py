@@ -101,3 +101,11 @@ def test_an_installed_testkit_gives_another_suite_its_cluster(checkout, tmp_path
     (tmp_path / "test_orders.py").write_text(program("testkit/README.md"))
     checkout.type(install)
     assert "1 passed" in checkout.type(f"cd {shlex.quote(str(tmp_path))} && {run}")
+
+
+def test_the_queue_is_tested_in_every_way(checkout):
+    suite, seeds, soak, bugs = lines("queue-py/tests/README.md")
+    assert " passed" in checkout.type(f"{suite} -k test_replicator")
+    assert " passed" in checkout.type(f"{seeds.replace('=500', '=40')} -k crashes_pauses_and_cuts")
+    assert " passed" in checkout.type(soak.replace("SOAK=5", "SOAK=0"))
+    assert "caught" in checkout.type(f"{bugs} promise-before-fsync --workers 1")
