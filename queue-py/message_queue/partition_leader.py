@@ -56,6 +56,8 @@ QUEUED_BYTES = 64 << 20
 """Bytes on their way to the disks, beyond which new messages are put off (429)."""
 WAITERS = 10_000
 """Long polls of one partition at a time."""
+CLEARING_MS = 1_500
+"""So long any consumer waits for what may lie behind messages that are being purged or expire."""
 HELD = {
     "in_flight": frozenset({State.LEASED, State.SETTLING}),
     "delayed": frozenset({State.DELAYED}),
@@ -164,7 +166,8 @@ class PartitionLeader:
         elif isinstance(op, Configure):
             answer = machine.configure(token, op)
         elif isinstance(op, Purge):
-            answer = machine.purge(token, op.queue, op.delete)
+            machine.purge(token, op, node.cluster_ms())
+            answer = None
         elif isinstance(op, Show):
             answer = self._show(op.queue)
         else:
@@ -221,12 +224,13 @@ class PartitionLeader:
         taken = queues.take(
             op.queue, op.most, op.visibility_ms, self.node.cluster_ms(), op.prefetch
         )
+        wait_ms = max(op.wait_ms, CLEARING_MS) if queues.clearing(op.queue) else op.wait_ms
         if taken:
             self._deliver(poll, taken)
-        elif op.wait_ms and len(self._polls) < WAITERS:
+        elif wait_ms and len(self._polls) < WAITERS:
             self._polls[poll.token] = poll
             queues.wait(poll.token, op.queue, op.most, op.visibility_ms, op.prefetch)
-            poll.timer = self._loop.call_later(op.wait_ms / 1000, self._reply, poll, _NOTHING)
+            poll.timer = self._loop.call_later(wait_ms / 1000, self._reply, poll, _NOTHING)
         else:
             self._reply(poll, _NOTHING)
         self.after()
@@ -374,6 +378,9 @@ class PartitionLeader:
         while self.batches and self.batches[0] <= upto:
             self.batches.popleft()
         machine.committed(upto, now_ms)
+        for token in machine.half_done:  # a purge that gets on is not overdue
+            if token in self._asked:
+                self._asked[token] = self._asked.pop(token)[0], self._loop.time()
         self.after()
 
     def tick(self, loop_s: float, now_ms: int) -> float | None:

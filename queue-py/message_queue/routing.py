@@ -7,7 +7,7 @@ _start ──▶ here (`Node.begin`), or one hop (`transport.forwards`) ──�
   └────── the partition's retry queue: oldest first; 503 when their time is over
 ```
 
-A client is answered within two seconds beyond what it asked to wait.
+A client is answered within two seconds beyond what it asked to wait; only a purge may take longer.
 
 A producer that does not wait for answers still gets its messages stored in its order (guarantee 5):
 while one of the *ordered* operations waits for a retry, later ones stand behind it. Nor does
@@ -41,6 +41,7 @@ from message_queue.core.operations import (
     OnReply,
     Operation,
     Produce,
+    Purge,
     certain_refusal,
     refusal,
     target_of,
@@ -58,6 +59,8 @@ ANSWER_S = 1.85
 """How long its answer may take in all, beyond what the client asked to wait."""
 IN_CLASS_S = 8.0
 """And so much longer in slow motion, where a forward and a commit alone take 1.6 s."""
+PURGE_S = 60.0
+"""So long a purge is waited for while its leader is heard of, who says so if it gets stuck."""
 RETRY_S = 0.05
 ORDERED_RETRY_S = 0.01
 """A lease may be back at any moment, without anybody's telling, and others stand behind these."""
@@ -102,6 +105,8 @@ class PendingOperation(Struct, eq=False):
     tried_s: float = 0.0
     give_up_s: float = 0.0
     """Until when it waits for a leader, once it had to."""
+    leader: int | None = None
+    """Who was asked last."""
     away: int | None = None
     """The node that an ordered one was sent to."""
     undo: Cancel | None = None
@@ -129,10 +134,6 @@ class PendingOperation(Struct, eq=False):
             self.timer.cancel()
         if undo is not None:
             undo()
-
-    def expire(self) -> None:
-        self.reply(_TOO_LATE if self.give_up_s else NO_ANSWER)
-        self.cancel()
 
     def __lt__(self, other: PendingOperation) -> bool:
         return (self.give_up_s, self.number) < (other.give_up_s, other.number)
@@ -206,7 +207,7 @@ class Router:
     def _start(self, pending: PendingOperation) -> None:
         """One attempt, at the leader as known now."""
         node, op, partition = self._node, pending.op, pending.partition
-        position = node.leader(partition)
+        position = pending.leader = node.leader(partition)
         away = self._away.get(partition) if pending.ordered else None
         if position is None or (away is not None and away[0] != position):
             self.retry(pending)  # else it might pass what another node was sent before
@@ -237,7 +238,18 @@ class Router:
     def _set_deadline(self, pending: PendingOperation) -> None:
         """A first attempt here needs none: a leader answers in time by itself."""
         deadline_s = pending.began_s + pending.wait_s + ANSWER_S + self._slack_s
-        pending.timer = pending.timer or self._loop.call_at(deadline_s, pending.expire)
+        pending.timer = pending.timer or self._loop.call_at(deadline_s, self._expire, pending)
+
+    def _expire(self, pending: PendingOperation) -> None:
+        if (
+            type(pending.op) is Purge
+            and self._node.leader(pending.partition) == pending.leader
+            and self._loop.time() < pending.began_s + PURGE_S
+        ):
+            pending.timer = self._loop.call_later(RETRY_S, self._expire, pending)
+            return
+        pending.reply(_TOO_LATE if pending.give_up_s else NO_ANSWER)
+        pending.cancel()
 
     def came_back(self, pending: PendingOperation, position: int, refused: bool) -> None:
         """That node answered, or never will."""

@@ -15,6 +15,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import repeat
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -425,15 +426,13 @@ class Index:
             del self.live[segment]
 
     def _clear_range(self, block: Block, start: int, end: int) -> None:
-        """Make all rows at start..end-1 dead; at once when they are of one kind and in one
-        segment, as those of a run are."""
+        """Make all rows at start..end-1 dead; at once when all are alive and in one segment."""
         count = end - start
         if count <= 0:
             return
         kinds, lengths = block.kinds[start:end], block.lengths[start:end]
-        kind = kinds[0]
         segments = {frame >> 32 for frame in set(block.frames[start:end])}
-        if len(segments) > 1 or kinds.count(kind) < count or lengths.count(0):
+        if len(segments) > 1 or not all(lengths):
             for at in range(start, end):
                 self._clear(block, at, block.rows[at])
             return
@@ -443,10 +442,12 @@ class Index:
         live.bytes -= sum(block.sizes[start:end]) + count * FRAME_BYTES
         if not live.puts:
             del self.live[segment]
-        if kind:
-            self.names.give_back(kind >> PRIORITY_BITS, count)
-        elif block.extras is not None:
-            self.extra_bytes -= sum(map(len, map(block.extras.pop, block.rows[start:end])))
+        for kind, times in _counted(kinds):
+            if kind:
+                self.names.give_back(kind >> PRIORITY_BITS, times)
+            elif block.extras is not None:
+                extras = map(block.extras.pop, block.rows[start:end], repeat(b""))
+                self.extra_bytes -= sum(map(len, extras))
         block.lengths[start:end] = block.sizes[start:end] = array("I", bytes(4 * count))
         block.live -= count
         self._count -= count
@@ -464,7 +465,7 @@ class Index:
 def _counted(column: array[int]) -> Iterable[tuple[int, int]]:
     """How often which value is there. Quick when it is one, as in blocks of batches."""
     first = column[0]
-    if column.count(first) == len(column):
+    if column[1:] == column[:-1]:
         return ((first, len(column)),)
     return Counter(column).items()
 
@@ -497,8 +498,9 @@ class PartitionIndexView:
         at = block.find(row)
         if at >= 0 and block.rows[at : at + count] == _ROWS[row : row + count]:
             return block.sizes[at : at + count]
-        found = (block.find(low) for low in range(row, row + count))
-        return array("I", [block.sizes[at] if at >= 0 else 0 for at in found])
+        there = slice(bisect_left(block.rows, row), bisect_left(block.rows, row + count))
+        known = dict(zip(block.rows[there], block.sizes[there], strict=True))
+        return array("I", map(known.get, range(row, row + count), repeat(0)))
 
     def part(self, epoch: int, number: int, bits: int) -> IndexChunk:
         """What is known of the messages of one chunk of dots; `bits`: those that are held. Takes

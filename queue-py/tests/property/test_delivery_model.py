@@ -417,7 +417,8 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(queue=st.sampled_from(QUEUES), refused=st.booleans())
     def purge(self, queue: str, refused: bool) -> None:
         expected = [m for m in self.model.messages if m.queue == queue and m.where != "settling"]
-        dots, waiting = self.sut.purge(queue)
+        spans, waiting, _ = self.sut.purge(queue, self.next_dot, 1 << 30)
+        dots = [dot for first, last in spans for dot in range(first, last + 1)]
         backlog = [pack_dot(*dot) for dot in waiting.all().dots()] if waiting is not None else []
         assert sorted(dots + backlog) == sorted(m.dot for m in expected)
         assert self.sut.counts(queue).ready == 0

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from message_queue.core.delivery.message import DedupeMark, MessageMeta, Plain, digest, encode_meta
-from message_queue.core.delivery.waiting import Backlog
+from message_queue.core.delivery.waiting import Backlog, PurgedBacklog
 from message_queue.core.ids import pack_dot, unpack_dot
 from message_queue.core.sequence_sets import SequenceSet
 from message_queue.storage.framing import locate, segment_of
@@ -162,16 +162,19 @@ def test_a_backlog_is_a_list_sorted_by_priority_and_dot(
             sut.bytes -= 3 * left
             model.discard((-priority, dot))
         elif what == "purge":
-            purged = sut.end_all("q")
-            assert (purged.messages if purged else 0) == len(model)
+            levels: dict[int, SequenceSet] = {}
+            for base, level, bits in sut.chunks(1 << 99):
+                levels.setdefault(level, SequenceSet()).add_chunk(base, bits)
+            purged = PurgedBacklog("q", tuple(levels.items()), sut.bytes)
+            sut.end(purged)
+            assert purged.messages == len(model)
             assert sut.count == 0
             assert sut.held == len(model)
-            if purged is not None and refused:
+            if refused:
                 sut.back(purged)
             else:
                 model.clear()
-                if purged is not None:
-                    sut.gone(purged)
+                sut.gone(purged)
         assert sut.count == sut.held == len(model)
         assert sut.bytes == 3 * len(model)
         assert sut.ending_bytes == 0

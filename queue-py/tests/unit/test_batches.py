@@ -81,7 +81,7 @@ def test_a_purge_of_waiting_messages_gives_their_memory_back() -> None:
     sut = PartitionQueues(3)
     store(sut, 1)
     assert sut.memory_bytes >= sum(len(body(dot)) for dot in range(1, RUN + 1))
-    dots, waiting = sut.purge("q")
+    dots, waiting, _ = sut.purge("q", RUN, 1000)
     assert waiting is not None
     assert not dots
     sut.purged(waiting)

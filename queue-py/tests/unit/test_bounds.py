@@ -140,7 +140,5 @@ def test_what_waits_in_memory_is_counted_with_all_that_hangs_on_it(
     tracemalloc.stop()
     assert takes / 2 < waiting_batches.bytes < takes * 2
     for dot in list(waiting_batches.dots()):
-        waiting = waiting_batches.holding(dot)
-        assert waiting is not None
-        waiting_batches.take(waiting, dot)
+        assert waiting_batches.draw("q", 0, dot, dot).bodies is not None
     assert waiting_batches.bytes == 0

@@ -7,7 +7,7 @@ from message_queue.core.delivery.intake import repeats
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
 from message_queue.core.ids import pack_dot
-from message_queue.core.operations import Answer, Configure, NewMessage, Produce
+from message_queue.core.operations import Answer, Configure, NewMessage, Produce, Purge
 from message_queue.core.replication import AckDraft, RunDraft
 
 EPOCH = 130
@@ -103,7 +103,7 @@ def test_a_purge_leaves_the_dedupe_id_of_a_message_that_it_did_not_reach() -> No
     bench.produce(2, "proposed")
     bench.propose()
     bench.produce(3, "gathered")
-    bench.machine.purge(4, "q", delete=False)
+    bench.machine.purge(4, Purge("q", delete=False), NOW)
     answers = bench.store()
     assert [status(answers[token]) for token in (2, 3, 4)] == [201, 201, 200]
     assert bench.acked == 2, "the first message and its mark"

@@ -174,8 +174,8 @@ def test_the_last_attempt_of_a_batch_ends_with_its_lease() -> None:
 def test_a_purge_ends_leased_batches_too() -> None:
     sut = machine()
     take(sut)
-    dots, waiting = sut.purge("q")
-    assert (sorted(dots), waiting) == (list(range(1, COUNT + 1)), None)
+    spans, waiting, _ = sut.purge("q", COUNT, 1000)
+    assert (spans, waiting) == ([(1, COUNT)], None)
     sut.tick(100)
     assert take(sut, now=100) == []
     sut.gone_all([(1, COUNT)], 100)

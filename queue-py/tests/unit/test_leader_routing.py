@@ -21,6 +21,7 @@ from message_queue.core.operations import (
     OnReply,
     Operation,
     Produce,
+    Purge,
 )
 from message_queue.metrics import Metrics
 from message_queue.routing import Router
@@ -204,6 +205,17 @@ async def test_time_spent_in_waiting_for_a_leader_is_missing_for_the_answer(
         done(Answer(201))
     await turns(cluster)
     assert cluster.answers == {1: 503}, "what comes too late is told to nobody"
+
+
+async def test_a_purge_is_waited_for_as_long_as_its_leader_is_heard_of(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("message_queue.routing.ANSWER_S", 0.0)
+    cluster = Cluster()
+    routes = [THERE, THERE, THERE, None]
+    cluster.leader = lambda _partition: routes.pop(0)
+    answer = await asyncio.wait_for(cluster.router.ask(Purge("q")), 20)
+    assert (answer.status, routes) == (503, [])
 
 
 @pytest.mark.parametrize("route", [HERE, THERE])

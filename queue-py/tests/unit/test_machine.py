@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import msgspec
+import pytest
 
 from message_queue.core.delivery import machine as spans
 from message_queue.core.delivery.in_flight import encode_leases, singly
-from message_queue.core.delivery.machine import INTAKE_BYTES, SETTINGS_KEY, PartitionMachine
+from message_queue.core.delivery.invariants import check
+from message_queue.core.delivery.machine import (
+    INTAKE_BYTES,
+    SETTINGS_KEY,
+    PartitionMachine,
+)
 from message_queue.core.delivery.message import Entry, Receipt, dead_letter_queue
+from message_queue.core.delivery.partition_queues import SLICE
 from message_queue.core.ids import message_id, pack_dot, parse_id
 from message_queue.core.operations import (
     Answer,
@@ -19,6 +26,7 @@ from message_queue.core.operations import (
     Nack,
     NewMessage,
     Produce,
+    Purge,
     Settle,
     results_decoder,
 )
@@ -353,7 +361,7 @@ def test_settings_survive_a_failover_and_deletion_forgets_them() -> None:
     assert later.machine.queues.settings("q").visibility_ms == 77
     assert later.machine.queues.settings("q").max_deliveries == 5
     later.settings = dict(bench.settings)
-    assert later.machine.purge(7, "q", delete=True) is None
+    later.machine.purge(7, Purge("q", delete=True), later.now)
     later.store()
     assert later.body(7) == {"http": 200, "status": "deleted", "queue": "q", "messages": 1}
     assert later.settings[SETTINGS_KEY + "q"] == b""
@@ -366,7 +374,7 @@ def test_a_purge_ends_everything_and_opens_the_dedupe_window() -> None:
     bench.produce("other", text("x"))
     bench.store()
     bench.take("q")
-    assert bench.machine.purge(7, "q", delete=False) is None
+    bench.machine.purge(7, Purge("q", delete=False), bench.now)
     bench.store()
     assert bench.body(7)["messages"] == 3
     assert len(bench.held) == 1
@@ -375,6 +383,79 @@ def test_a_purge_ends_everything_and_opens_the_dedupe_window() -> None:
     again = bench.produce("q", text("a", dedupe_id="d"))
     bench.store()
     assert bench.body(again)["http"] == 201
+
+
+MANY = 5 * SLICE
+KINDS: dict[str, Callable[[int], dict[str, Any]]] = {
+    "mortal": lambda _: {"ttl_ms": 10**6},
+    "delayed": lambda _: {"delay_ms": 10**6},
+    "grouped": lambda n: {"group_id": f"g{n % 7}"},
+    "backlog": lambda n: {"priority": n // 2 % 3},
+    "deduplicated": lambda n: {"dedupe_id": f"d{n}", "priority": n // 2 % 2},
+}
+
+
+def filled(kind: str) -> Bench:
+    bench = Bench()
+    bench.produce("q", *[text("old", **KINDS[kind](n)) for n in range(MANY)], batch=True)
+    bench.store()
+    return bench
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_large_purge_goes_in_slices_and_spares_what_comes_meanwhile(kind: str) -> None:
+    bench = filled(kind)
+    bench.take("q", 40)
+    bench.machine.purge(77, Purge("q"), bench.now)
+    late = bench.produce("q", text("new"))
+    assert bench.take("q") == []
+    bench.machine.queues.wait(78, "q", 10, None)
+    while 77 not in bench.answers:
+        before = len(bench.held)
+        bench.propose()
+        bench.commit()
+        assert 0 <= before - len(bench.held) < MANY
+        check(bench.machine.queues)
+    assert bench.body(77)["messages"] == MANY
+    [grant] = bench.machine.grants
+    assert [entry.dot for entry in singly(grant.entries)] == list(bench.held) == [bench.dot(late)]
+    assert bench.machine.queues.counts("q").bytes == len(text("new").body)
+
+
+@pytest.mark.parametrize("kind", ["mortal", "backlog"])
+@pytest.mark.parametrize("stored", [0, 1])
+def test_a_purge_that_is_refused_midway_is_in_doubt(kind: str, stored: int) -> None:
+    bench = filled(kind)
+    bench.machine.purge(77, Purge("q"), bench.now)
+    for _ in range(stored):
+        bench.propose()
+        bench.commit()
+    bench.machine.refused(bench.machine.gather(1 << 20)[1], bench.now)
+    bench.drain()
+    assert bench.body(77)["definite"] is False if stored else bench.answers[77] is None
+    check(bench.machine.queues)
+    assert sorted(entry.dot for entry in bench.take("q", MANY)) == list(bench.held) != []
+
+
+@pytest.mark.parametrize("kind", ["mortal", "delayed", "grouped", "backlog"])
+def test_a_new_retention_ends_a_slice_a_tick_and_delivers_none_of_the_rest(kind: str) -> None:
+    bench = filled(kind)
+    queues = bench.machine.queues
+    bench.now += 100
+    bench.machine.configure(77, Configure("q", b'{"retention_ms":50}'))
+    late = bench.produce("q", text("new"))
+    bench.store()
+    taken = bench.take("q")
+    queues.wait(78, "q", 10, None)
+    while bench.machine.due(bench.now):
+        assert queues.counts("q").in_flight < 2 * SLICE
+        bench.propose()
+        bench.commit()
+        bench.machine.tick(bench.now)
+    bench.store()
+    taken += [entry for grant in bench.machine.grants for entry in singly(grant.entries)]
+    assert [entry.dot for entry in taken] == list(bench.held) == [bench.dot(late)]
+    check(queues)
 
 
 def test_leases_that_were_passed_on_are_honoured_by_the_successor() -> None:

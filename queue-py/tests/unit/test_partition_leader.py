@@ -114,12 +114,43 @@ async def test_a_purge_ends_what_lies_only_on_disk_for_the_next_owner_too(node: 
     assert node.store.figures()["stored_records"] == 0
 
 
+async def test_a_consumer_gets_what_lies_behind_a_purge_under_way(
+    node: SoloNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("message_queue.core.delivery.machine.SLICE", 2)
+    monkeypatch.setattr("message_queue.partition_leader.CLEARING_MS", 60_000)
+    await fill(node, "q", 50, group_id="g")
+    (await node.leader("q")).begin(Purge("q"), lambda _: None)
+    late = await fill(node, "q", 1)
+    assert [message["id"] for message in await consume(node, "q", 1)] == late
+
+
+async def test_a_purge_is_overdue_only_when_its_last_slice_is(
+    node: SoloNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("message_queue.core.delivery.machine.SLICE", 2)
+    await fill(node, "q", 10, group_id="g")
+    leader, loop = await node.leader("q"), asyncio.get_running_loop()
+    answers: list[Answer | None] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "flush_soon", lambda _: None)
+        patch.setattr(loop, "time", lambda: 0.0)
+        leader.begin(Purge("q"), answers.append)
+        leader.machine.proposed(leader.machine.gather(1 << 20)[1], 11, node.now_ms)
+        patch.setattr(loop, "time", lambda: 1.0)
+        leader.committed(11, node.now_ms)
+        leader.tick(2.0, node.now_ms)
+        assert answers == []
+        leader.tick(3.0, node.now_ms)
+    assert [answer and answer.status for answer in answers] == [503]
+
+
 async def test_an_ack_of_what_is_being_purged_waits_for_the_purge(node: SoloNode) -> None:
     leader = await node.leader("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     name = parse_id((await fill(node, "q", 3))[1])
     assert name is not None
-    leader.machine.purge(99, "q", delete=False)
+    leader.machine.purge(99, Purge("q", delete=False), node.now_ms)
     assert leader.machine.settle(98, Settle(name.partition, (name.dot,), (None,))) is None
     node.flush(leader)
     await until(lambda: not leader.machine.in_flight)

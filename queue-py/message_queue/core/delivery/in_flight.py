@@ -255,10 +255,12 @@ class Timers:
     """(due_ms, dot), a heap, lazily invalid: whoever is told looks whether it still means
     anything."""
 
-    __slots__ = ("_heap",)
+    __slots__ = ("_heap", "_peak")
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int]] = []
+        self._peak = 0
+        """The most things that were held since the last `replace`."""
 
     def add(self, due_ms: int, dot: int) -> None:
         """Something may be due then. O(log n)."""
@@ -276,12 +278,16 @@ class Timers:
 
     def crowded(self, count: int) -> bool:
         """Whether most of them must be stale, if `count` things are held, with two moments each at
-        most: time to `replace` them, which then is O(1) amortised."""
-        return len(self._heap) > 4 * count + 1024
+        most: time to `replace` them, which then is O(1) amortised. While many end, that waits
+        until few are left and it is quick."""
+        if count > self._peak:
+            self._peak = count
+        return len(self._heap) > 4 * (count if count <= 1024 else self._peak) + 1024
 
     def replace(self, moments: Iterable[tuple[int, int]]) -> None:
         """These are all that matter. O(moments)."""
         self._heap = list(moments)
+        self._peak = 0
         heapify(self._heap)
 
     def all(self) -> list[tuple[int, int]]:

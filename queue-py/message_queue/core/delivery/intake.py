@@ -79,15 +79,18 @@ class DedupeWindow:
                 closed.append(mark.mark_dot)
         return closed
 
-    def purge(self, queue: str, upto: int) -> list[int]:
-        """Forget the ids of a queue's messages up to that dot; the dots of their marks.
-        O(marks)."""
-        keys = [
-            key
-            for key, mark in self._marks.items()
-            if key[0] == queue and 0 < mark.message_dot <= upto
+    def keys(self) -> list[Key]:
+        """All that are in use, the oldest first."""
+        return list(self._marks)
+
+    def purge(self, keys: list[Key], queue: str, upto: int) -> list[int]:
+        """Of these ids, forget those of a queue's messages up to a dot; the dots of their marks."""
+        marks = self._marks
+        return [
+            marks.pop(key).mark_dot
+            for key in keys
+            if key[0] == queue and key in marks and 0 < marks[key].message_dot <= upto
         ]
-        return [self._marks.pop(key).mark_dot for key in keys]
 
     def __len__(self) -> int:
         return len(self._marks)

@@ -73,7 +73,8 @@ def _check_queue(queues: PartitionQueues, queue: Queue, waiting: set[int]) -> No
     # Nobody waits while something is ready for him.
     ready = queue.line.peek() is not None
     served = ready or bool(waiting)
-    assert queues.paused or not (served and queue.waiters), "a waiter beside a ready message"
+    held_up = queues.paused or queues.clearing(queue.name)
+    assert held_up or not (served and queue.waiters), "a waiter beside a ready message"
     assert ready == bool(counted[State.READY]), "a ready message outside the line"
     # At most one member of a group is in play, and it is the first.
     for name, group in queue.groups.items():

@@ -24,6 +24,7 @@ from message_queue.core.delivery.in_flight import Grant, decode_leases, encode_l
 from message_queue.core.delivery.intake import (
     DedupeWindow,
     Intake,
+    Key,
     Mark,
     Metas,
     ProduceRequest,
@@ -41,7 +42,7 @@ from message_queue.core.delivery.message import (
     entry_of,
     parse_receipt,
 )
-from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.delivery.partition_queues import SLICE, PartitionQueues
 from message_queue.core.delivery.waiting import IndexChunk, IndexView, PurgedBacklog
 from message_queue.core.ids import id_bytes, ids_of, message_id, pack_dot, unpack_dot
 from message_queue.core.messages import Spans
@@ -52,6 +53,7 @@ from message_queue.core.operations import (
     Extend,
     Nack,
     Produce,
+    Purge,
     Results,
     Settle,
     SettledRuns,
@@ -68,11 +70,28 @@ INTAKE_BYTES = 64 * 1024
 """Produces join each other up to so much; batches are cut between intakes."""
 MARK_BYTES = 500
 """About what an id in the dedupe window takes in memory (measured)."""
+MARKS_PER_ENTRY = 2
+"""So many ids of the dedupe window are purged in the time of one entry."""
+_IN_DOUBT = unknown_outcome("Owner changed before the answer")
 _json = msgspec.json.Encoder()
 _msgpack = msgspec.msgpack.Encoder()
 _settings_decoder = msgspec.json.Decoder(Settings)
 DotSpans = Iterable[tuple[int, int]]
 """(first, last) of dots that follow each other."""
+
+
+class Purging(Struct, eq=False):
+    """A purge. Each slice is a record, and the next is cut when it is stored, so that neither the
+    leader nor a follower has much to do in one step."""
+
+    token: int
+    op: Purge
+    upto: int
+    """The last dot that was stored when it began. A message that was on its way to the disks stays,
+    and so does its mark."""
+    keys: list[Key]
+    """Of the dedupe window, yet to be looked at."""
+    messages: int = 0
 
 
 class Settling(Struct, eq=False):
@@ -84,6 +103,8 @@ class Settling(Struct, eq=False):
     """By token, for when it is stored."""
     purged: PurgedBacklog | None = None
     """Messages of a backlog that end with it."""
+    purging: Purging | None = None
+    """Goes on when it is stored."""
 
     def drafts(self) -> list[Draft]:
         self.spans = joined(self.spans)
@@ -150,6 +171,8 @@ class PartitionMachine:
         """Each with the seq at which it is done, in that order."""
         self._storing: dict[str, int] = {}
         """Messages gathered or proposed, by queue (for `max_length`)."""
+        self.half_done: set[int] = set()
+        """Tokens of purges of which a slice is stored: nobody may say that nothing was done."""
         self._upto = 0
         self._leases_sent = 0
 
@@ -329,25 +352,38 @@ class PartitionMachine:
             return refusal(400, "Invalid field", detail=str(e))
         answer = Answer(200, _json.encode({"queue": op.queue, "settings": after}))
         draft = SetDraft(SETTINGS_KEY + op.queue, _json.encode(after))
-        self._set(Configuring(token, answer, draft, op.queue, after))
+        self._add(Configuring(token, answer, draft, op.queue, after))
         return None
 
-    def purge(self, token: int, queue: str, delete: bool) -> Answer | None:
+    def purge(self, token: int, op: Purge, now_ms: int) -> None:
         """End every message of a queue and clear its dedupe window; `delete`: its settings too."""
-        dots, waiting = self.queues.purge(queue)
-        purged = len(dots) + (waiting.messages if waiting is not None else 0)
-        # A message that is on its way to the disks stays, and so does its mark.
-        dots += self.window.purge(queue, pack_dot(self.epoch, self._upto))
-        word = "deleted" if delete else "purged"
-        answer = Answer(200, _json.encode({"status": word, "queue": queue, "messages": purged}))
-        if not delete:
-            if not dots and waiting is None:
-                return answer
-            self._end(token, singly(dots), answer, waiting)
-            return None
-        self._end(0, singly(dots), None, waiting)
-        self._set(Configuring(token, answer, SetDraft(SETTINGS_KEY + queue, b""), queue))
-        return None
+        self.queues.begin_purge(op.queue)
+        upto = pack_dot(self.epoch, self._upto)
+        self._purge_slice(Purging(token, op, upto, self.window.keys()), now_ms)
+
+    def _purge_slice(self, purging: Purging, now_ms: int) -> None:
+        token, queue, keys = purging.token, purging.op.queue, purging.keys
+        spans, waiting, left = self.queues.purge(queue, purging.upto, SLICE)
+        purging.messages += sum([last + 1 - first for first, last in spans])
+        purging.messages += waiting.messages if waiting is not None else 0
+        if left > 0:
+            some = slice(-MARKS_PER_ENTRY * left, None)
+            spans += singly(self.window.purge(keys[some], queue, purging.upto))
+            del keys[some]
+        item = Settling(spans, purged=waiting)
+        self._add(item)
+        if left <= 0 or keys:
+            item.purging = purging
+            return
+        self.queues.end_purge(queue, now_ms)
+        word = "deleted" if purging.op.delete else "purged"
+        body = _json.encode({"status": word, "queue": queue, "messages": purging.messages})
+        if purging.op.delete:
+            self._add(
+                Configuring(token, Answer(200, body), SetDraft(SETTINGS_KEY + queue, b""), queue)
+            )
+        else:
+            item.answers.append((token, Answer(200, body)))
 
     def remove(self, dots: Sequence[int], note: str | None = None) -> None:
         """End messages that are already SETTLING (they are stored at their target), and with them
@@ -358,22 +394,16 @@ class PartitionMachine:
 
     def keep_note(self, token: int, key: str, value: bytes) -> None:
         """Remember something about the partition for the next leader; empty: forget it."""
-        self._set(Configuring(token, Answer(200), SetDraft(key, value)))
+        self._add(Configuring(token, Answer(200), SetDraft(key, value)))
 
-    def _set(self, item: Configuring) -> None:
+    def _add(self, item: Proposal) -> None:
         self._gathered.append(item)
         self.gathered += 1
 
-    def _end(
-        self,
-        token: int,
-        messages: DotSpans,
-        answer: Answer | None,
-        purged: PurgedBacklog | None = None,
-    ) -> None:
+    def _end(self, token: int, messages: DotSpans, answer: Answer | None) -> None:
         item = self._gathered[-1] if self._gathered else None
-        if type(item) is not Settling or purged is not None:
-            item = Settling(purged=purged)
+        if type(item) is not Settling:
+            item = Settling()
             self._gathered.append(item)
         item.spans += messages
         if token:
@@ -472,6 +502,8 @@ class PartitionMachine:
                 self.queues.unsettle_all(item.spans, now_ms)
                 if item.purged is not None:
                     self.queues.unpurge(item.purged, now_ms)
+                if item.purging is not None:
+                    self.queues.end_purge(item.purging.op.queue, now_ms)
             self._finish(item, None)
 
     def committed(self, upto: int, now_ms: int) -> None:
@@ -487,6 +519,11 @@ class PartitionMachine:
                 if item.purged is not None:
                     self.queues.purged(item.purged)
                 self.finished += item.answers
+                if self.half_done:
+                    self.half_done -= {token for token, _ in item.answers}
+                if item.purging is not None:
+                    self.half_done.add(item.purging.token)
+                    self._purge_slice(item.purging, now_ms)
             else:
                 if item.queue is not None and item.settings is not None:
                     self.queues.configure(item.queue, item.settings, now_ms)
@@ -516,9 +553,7 @@ class PartitionMachine:
         for item in self._gathered:
             self._finish(item, None)
         for _, item in self._proposed:
-            self._finish(
-                item, None if clean else unknown_outcome("Owner changed before the answer")
-            )
+            self._finish(item, None if clean else _IN_DOUBT)
         self._gathered.clear()
         self.gathered = self.gathered_bytes = 0
         self._proposed.clear()
@@ -529,9 +564,13 @@ class PartitionMachine:
             tokens = [request.token for request in item.requests]
         elif isinstance(item, Settling):
             tokens = [token for token, _ in item.answers]
+            tokens += [item.purging.token] if item.purging is not None else []
         else:
             tokens = [item.token]
-        self.finished += [(token, answer) for token in tokens if token]
+        for token in filter(None, tokens):
+            in_doubt = answer is None and token in self.half_done
+            self.half_done.discard(token)
+            self.finished.append((token, _IN_DOUBT if in_doubt else answer))
 
     def collect(self) -> None:
         """Take over what the queues decided; call after using `queues` directly."""

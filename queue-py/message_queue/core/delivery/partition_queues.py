@@ -14,9 +14,10 @@ out meanwhile.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import groupby, islice
+from operator import itemgetter
 from typing import NamedTuple
 
 from message_queue.core.delivery.in_flight import (
@@ -50,6 +51,7 @@ from message_queue.core.delivery.message import (
 from message_queue.core.delivery.waiting import (
     SLOT_BYTES,
     Backlog,
+    IndexEntry,
     IndexView,
     PurgedBacklog,
     ReadyList,
@@ -65,6 +67,11 @@ QUEUE_BYTES = 3200
 """About what a queue takes in memory besides its messages (measured)."""
 MAX_IDLE_QUEUES = 1000
 """Of one partition; beyond it, queues that fall empty are forgotten at once."""
+SLICE = 1000
+"""Entries that one step of a purge, or of time, works on: a few milliseconds of the node's loop."""
+CHUNK_COST = 50
+SPAN_COST = 3
+"""Purging a chunk of a backlog, and each span in it or batch in flight, in entries."""
 RECALLED_AT_LEAST = 64
 RECALLED_AT_ONCE = 256
 DRAWN_AT_LEAST = 16
@@ -108,7 +115,7 @@ class Queue:
     are in the `backlog`."""
 
     __slots__ = ("arrivals", "arrived", "backlog", "bytes", "configured", "counts", "groups",
-                 "line", "name", "recalled", "settings", "used", "waiters")  # fmt: skip
+                 "line", "name", "purges", "recalled", "settings", "used", "waiters")  # fmt: skip
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -116,6 +123,8 @@ class Queue:
         self.configured = False
         self.used = False
         """It held a message in this epoch: it stays listed, empty or not."""
+        self.purges = 0
+        """Under way, with slices to come: until then nothing is delivered."""
         self.line = ReadyList()
         self.backlog = Backlog()
         self.counts = [0] * len(State)
@@ -148,7 +157,7 @@ class Queue:
         if len(self.arrivals) + len(self.recalled) > 2 * held + 64:
             self.arrivals = deque(e for e in self.arrivals if e.state is not State.GONE)
             self.recalled = deque(e for e in self.recalled if e.state is not State.GONE)
-            self.line.trim(held)
+        self.line.trim(held)
 
     def exhausted(self, entry: Entry, more: int = 0) -> bool:
         """Whether another delivery of `entry` would be too many; `more`: after so many others."""
@@ -177,13 +186,13 @@ class Queue:
 
 
 class PartitionQueues:
-    """No operation costs more than O(log n) amortised, except `browse`, `configure` with a
-    retention, and `purge` (O(messages in play)).
+    """No operation costs more than O(log n) amortised, except `browse`. What may concern all
+    messages at once (a purge, a new retention, timers) is done a `SLICE` at a time.
 
     Invariants: a message is in one place, an entry, a batch in flight or a backlog; every DELAYED
     and LEASED entry and every LEASED batch has a timer at its `due_ms` or earlier, and every entry
-    that can expire one at its expiry or earlier; every queue with a retention and a backlog is in
-    `_retained`.
+    that can expire one at its expiry or earlier, unless it is in `_untimed`; every queue with a
+    retention and a backlog is in `_retained`.
     """
 
     def __init__(self, epoch: int, index_view: IndexView | None = None) -> None:
@@ -208,6 +217,10 @@ class PartitionQueues:
         self.timers = Timers()
         self._retained: dict[str, int] = {}
         """Queue -> when the oldest message of its backlog may expire."""
+        self._untimed: dict[str, deque[Entry]] = {}
+        """Queue -> entries that have no timer for its new retention yet."""
+        self._expiring: dict[str, Queue] = {}
+        """Queues in which a consumer met a whole slice of expired messages: `tick` looks on."""
         self._waiting_in: dict[int, Queue] = {}
         self._endings: list[Ending] = []
         self._grants: list[Grant] = []
@@ -275,8 +288,9 @@ class PartitionQueues:
 
     def _drop_if_idle(self, queue: Queue) -> None:
         """A queue that nobody configured, used or waits for leaves no trace."""
-        if not (queue.used or queue.waiters or queue.configured):
+        if not (queue.used or queue.waiters or queue.configured or queue.purges):
             self.by_name.pop(queue.name, None)
+            self._retained.pop(queue.name, None)
 
     # ── what is stored ──────────────────────────────────────────────────────────────────────────
 
@@ -403,10 +417,8 @@ class PartitionQueues:
         queue.configured = settings is not None
         retention_ms = queue.settings.retention_ms
         queue.settings = settings or default_settings(queue_name)
-        if queue.settings.retention_ms not in (None, retention_ms):
-            for entry in queue.entries():
-                if entry.state is not State.GONE:
-                    self.timers.add(queue.expires_ms(entry), entry.dot)
+        if queue.settings.retention_ms not in (None, retention_ms) and any(queue.counts):
+            self._untimed[queue_name] = queue.recalled + queue.arrivals
         self._watch_retention(queue)
         self._drop_if_idle(queue)
 
@@ -495,7 +507,7 @@ class PartitionQueues:
     ) -> list[Taken]:
         lease_ms = queue.settings.visibility_ms if visibility_ms is None else visibility_ms
         taken: list[Taken] = []
-        left, room_bytes = most, MAX_ANSWER_BYTES
+        left, room_bytes = 0 if queue.purges else most, MAX_ANSWER_BYTES
         while left and room_bytes > 0:
             if left >= DRAWN_AT_LEAST and (drawn := self._draw(queue, left, room_bytes)):
                 left -= self._lease_drawn(queue, drawn, now_ms, now_ms + lease_ms, prefetch)
@@ -506,6 +518,9 @@ class PartitionQueues:
             if entry is None:
                 break
             if queue.expired(entry, now_ms):
+                if len(self._endings) >= SLICE or queue.name in self._expiring:
+                    self._expiring[queue.name] = queue
+                    break
                 self._end(queue, entry, Ended.EXPIRED)
                 continue
             entry.epoch = self.epoch
@@ -517,6 +532,11 @@ class PartitionQueues:
             left -= 1
             room_bytes -= entry.body_bytes
         return taken
+
+    def clearing(self, queue_name: str) -> bool:
+        """Whether ready messages may lie behind others that are being purged or expire."""
+        queue = self.by_name.get(queue_name)
+        return queue is not None and (queue.purges > 0 or queue_name in self._expiring)
 
     def wait(
         self, token: int, queue_name: str, most: int, visibility_ms: int | None,
@@ -725,28 +745,63 @@ class PartitionQueues:
 
     # ── purges ──────────────────────────────────────────────────────────────────────────────────
 
-    def purge(self, queue_name: str) -> tuple[list[int], PurgedBacklog | None]:
-        """Move every message of a queue to SETTLING; returns those that were not already: in play,
-        and waiting in the backlog (`purged` or `unpurge` follows)."""
+    def purge(
+        self, queue_name: str, upto: int, most: int
+    ) -> tuple[list[tuple[int, int]], PurgedBacklog | None, int]:
+        """Begin to end a queue's messages up to a dot, at about the cost of `most` entries. Returns
+        (first, last) of those in play, which are SETTLING now; those of the backlog (`purged` or
+        `unpurge` follows); and what is left of `most`: if anything, there are no more."""
         queue = self.by_name.get(queue_name)
         if queue is None:
-            return [], None
-        settling = State.SETTLING
-        ending = [entry for entry in queue.entries() if entry.state < settling]
-        for entry in ending:  # as `_move`, for hundreds of thousands in one step
-            queue.counts[entry.state] -= 1
-            entry.state = settling
-        queue.counts[settling] += len(ending)
-        self.deliveries_changed += 1
-        dots = [entry.dot for entry in ending]
+            return [], None, most
+        held = (e for e in queue.entries() if e.state < State.SETTLING and e.dot <= upto)
+        spans: list[tuple[int, int]] = []
+        for entry in islice(held, most):
+            self._move(queue, entry, State.SETTLING)
+            spans.append((entry.dot, entry.dot))
+        most -= len(spans)
         for batch in self.in_flight:
-            if batch.queue == queue_name and not batch.settling:
+            if most <= 0:
+                break
+            if batch.queue == queue_name and not batch.settling and batch.first <= upto:
                 self._settling(batch, settling=True)
-                dots += range(batch.first, batch.last + 1)
-        purged = queue.backlog.end_all(queue.name)
-        if purged is not None:
-            self.ending.update(purged.all())
-        return dots, purged
+                spans.append((batch.first, batch.last))
+                most -= SPAN_COST + (CHUNK_COST * batch.count >> CHUNK_BITS)
+        return spans, *self._purge_backlog(queue, upto, most)
+
+    def _purge_backlog(
+        self, queue: Queue, upto: int, most: int
+    ) -> tuple[PurgedBacklog | None, int]:
+        levels: defaultdict[int, SequenceSet] = defaultdict(SequenceSet)
+        body_bytes = 0
+        for base, chunks in groupby(queue.backlog.chunks(upto), itemgetter(0)):
+            if most <= 0:
+                break
+            bits = 0
+            for _, priority, its in chunks:
+                levels[priority].add_chunk(base, its)
+                bits |= its
+            self.ending.add_chunk(base, bits)
+            body_bytes += self.waiting_batches.body_bytes(base, bits)
+            spans = (bits & ~(bits << 1)).bit_count()
+            most -= CHUNK_COST + SPAN_COST * spans + self.waiting_batches.in_chunk(base) // 2
+        if not levels:
+            return None, most
+        purged = PurgedBacklog(queue.name, tuple(levels.items()), body_bytes)
+        queue.backlog.end(purged)
+        return purged, most
+
+    def begin_purge(self, queue_name: str) -> None:
+        """It may take several slices: what a later one will end is not delivered meanwhile."""
+        self._queue(queue_name).purges += 1
+
+    def end_purge(self, queue_name: str, now_ms: int) -> None:
+        """No slice follows."""
+        queue = self.by_name[queue_name]
+        queue.purges -= 1
+        self._watch_retention(queue)
+        self._serve(queue, now_ms)
+        self._drop_if_idle(queue)
 
     def purged(self, purged: PurgedBacklog) -> None:
         """The end of these is durable."""
@@ -768,6 +823,8 @@ class PartitionQueues:
 
     def next_due_ms(self) -> int | None:
         """When `tick` next has something to do (or a little earlier); None: never."""
+        if self._untimed or self._expiring:
+            return 0
         due_ms = self.timers.next_ms()
         if not self._retained:
             return due_ms
@@ -775,14 +832,24 @@ class PartitionQueues:
         return kept_ms if due_ms is None else min(due_ms, kept_ms)
 
     def tick(self, now_ms: int) -> None:
-        """Let delays, leases and lifetimes end whose time has come."""
-        for queue, expired in self._expired(now_ms):
-            self._end(queue, expired, Ended.EXPIRED)
-        while (dot := self.timers.pop(now_ms)) is not None:
+        """Let delays, leases and lifetimes end whose time has come: a slice of them, and the
+        rest is due again."""
+        self._time_retained()
+        self._recall_expired(now_ms)
+        self._fire_timers(now_ms)
+        expiring, self._expiring = self._expiring, {}
+        for queue in expiring.values():
+            self._serve(queue, now_ms)
+
+    def _fire_timers(self, now_ms: int) -> None:
+        left = SLICE
+        while left > 0 and (dot := self.timers.pop(now_ms)) is not None:
+            left -= 1
             entry = self.entries.get(dot)
             if entry is None:
                 batch = self.in_flight.holding(dot)
                 if batch is not None and not batch.settling and batch.due_ms <= now_ms:
+                    left -= batch.count
                     self._lease_over(batch, now_ms)
                 continue
             queue = self.by_name[entry.queue]
@@ -841,24 +908,32 @@ class PartitionQueues:
         for batch in self.in_flight:
             yield batch.due_ms, batch.first
 
-    def _expired(self, now_ms: int) -> Iterator[tuple[Queue, Entry]]:
-        """Messages of backlogs whose retention is over, called into play; some at a time, so that
-        the rest is due again."""
+    def _time_retained(self) -> None:
+        """Entries that were there before their queue's retention get their timers."""
+        left = SLICE
+        for name, entries in list(self._untimed.items()):
+            while entries and left:
+                entry, left = entries.popleft(), left - 1
+                if entry.state is not State.GONE and (
+                    at_ms := self.by_name[name].expires_ms(entry)
+                ):
+                    self.timers.add(at_ms, entry.dot)
+            if not entries:
+                del self._untimed[name]
+
+    def _recall_expired(self, now_ms: int) -> None:
+        """Messages of backlogs whose retention is over come into play, where timers end them."""
+        left = SLICE // 2  # each is worked on twice
         for name in [name for name, due_ms in self._retained.items() if due_ms <= now_ms]:
             queue = self.by_name[name]
-            for _ in range(RECALLED_AT_ONCE):
-                self._watch_retention(queue)
-                dot = queue.backlog.oldest()
-                if dot is None or self._retained.get(name, now_ms + 1) > now_ms:
+            while left > 0 and (oldest := self._watch_retention(queue)) is not None:
+                if self._retained[name] > now_ms:
                     break
-                entry = self._find(dot)
-                if entry is None:
-                    break
-                if queue.expired(entry, now_ms):
-                    yield queue, entry
+                self._recall_first(queue, oldest.priority, RECALLED_AT_LEAST)
+                left -= RECALLED_AT_LEAST
 
-    def _watch_retention(self, queue: Queue) -> None:
-        """Look at the backlog again when its oldest message expires."""
+    def _watch_retention(self, queue: Queue) -> IndexEntry | None:
+        """Look at the backlog again when its oldest message expires. That one, if it ever does."""
         kept_ms = queue.settings.retention_ms
         dot = queue.backlog.oldest() if kept_ms is not None else None
         waiting = self.waiting_batches.entry(dot) if dot is not None else None
@@ -866,6 +941,7 @@ class PartitionQueues:
             self._retained.pop(queue.name, None)
         else:
             self._retained[queue.name] = waiting.enqueued_ms + kept_ms
+        return waiting
 
     # ── states ──────────────────────────────────────────────────────────────────────────────────
 

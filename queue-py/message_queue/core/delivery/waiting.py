@@ -13,7 +13,7 @@ from bisect import bisect_right, insort
 from collections import deque
 from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush, merge
-from itertools import accumulate
+from itertools import accumulate, compress
 from operator import attrgetter
 from sys import maxsize
 from typing import Final, NamedTuple, Protocol
@@ -23,7 +23,7 @@ from msgspec import Struct
 from message_queue.core.delivery.in_flight import InFlightBatch
 from message_queue.core.delivery.message import PRIORITIES, Entry, MessageMeta, State
 from message_queue.core.ids import pack_dot, unpack_dot
-from message_queue.core.sequence_sets import SequenceSet
+from message_queue.core.sequence_sets import SequenceSet, mask
 
 SLOT_BYTES: Final = 48
 """About what a waiting message takes in memory besides the bytes of its body."""
@@ -137,9 +137,14 @@ class ReadyList:
         return list(found.values())
 
     def trim(self, live: int) -> None:
-        """Drop lazily removed entries when they outnumber the `live` ones. Amortised O(1)."""
-        for level in range(PRIORITIES):
+        """Drop lazily removed entries: those in front, and all when they outnumber the `live` ones.
+        Amortised O(1)."""
+        for level in range(self._levels.bit_length()):
             fresh, returned = self._fresh[level], self._returned[level]
+            while fresh and fresh[0].state is not State.READY:
+                fresh.popleft()
+            while returned and returned[0][1].state is not State.READY:
+                heappop(returned)
             if fresh is not None and len(fresh) > 2 * live + 64:
                 self._fresh[level] = deque(e for e in fresh if e.state is State.READY)
             if returned is not None and len(returned) > 2 * live + 64:
@@ -152,7 +157,7 @@ class ReadyList:
 
 
 class PurgedBacklog(NamedTuple):
-    """What a purge took out of a backlog; its end is being stored."""
+    """What a slice of a purge took out of a backlog; its end is being stored."""
 
     queue: str
     levels: tuple[tuple[int, SequenceSet], ...]
@@ -290,18 +295,25 @@ class Backlog:
         firsts = [self.first(p)[0] for p, level in enumerate(self._levels) if level]
         return min(firsts, default=None)
 
-    def end_all(self, queue: str) -> PurgedBacklog | None:
-        """A purge: all that wait begin to end."""
-        if not self.count:
-            return None
-        levels = tuple((p, level) for p, level in enumerate(self._levels) if level is not None)
-        purged = PurgedBacklog(queue, levels, self.bytes)
-        self.ending += self.count
-        self.ending_bytes += self.bytes
-        self._levels = [None] * PRIORITIES
-        self._head = None
-        self.count = self.bytes = 0
-        return purged
+    def chunks(self, upto: int) -> Iterator[tuple[int, int, int]]:
+        """(first dot of a chunk, priority, bits) of what waits up to a dot, in order."""
+
+        def of(priority: int, level: SequenceSet) -> Iterator[tuple[int, int, int]]:
+            for epoch, number, bits in level.numbered():
+                base = pack_dot(epoch, number << _BLOCK_BITS)
+                if base <= upto and (wanted := bits & mask(0, min(upto - base, _LOW))):
+                    yield base, priority, wanted
+
+        return merge(*[of(priority, level) for priority, level in enumerate(self._levels) if level])
+
+    def end(self, purged: PurgedBacklog) -> None:
+        """These, which wait here, begin to end."""
+        for priority, dots in purged.levels:
+            self._levels[priority] = self._level(priority).minus(dots)
+            self._left(priority, len(dots))
+        self.bytes -= purged.bytes
+        self.ending += purged.messages
+        self.ending_bytes += purged.bytes
 
     def gone(self, purged: PurgedBacklog) -> None:
         """The end of these is stored."""
@@ -384,7 +396,7 @@ class WaitingBatches:
             if self.holding(last) is not None:
                 if self.on_disk(last) is None:
                     return
-                self.forget(first, last)
+                self.drop(SequenceSet([(*unpack_dot(first), unpack_dot(last)[1])]))
             self._lent.popleft()
 
     def add(self, first: int, meta: MessageMeta, bodies: Sequence[bytes]) -> None:
@@ -446,6 +458,22 @@ class WaitingBatches:
         batch = self.holding(dot)
         return batch.first + len(batch.bodies) if batch is not None else self.next_first(dot)
 
+    def in_chunk(self, dot: int) -> int:
+        """How many batches lie in a dot's chunk."""
+        return len(self._blocks.get(dot >> _BLOCK_BITS, ()))
+
+    def body_bytes(self, base: int, bits: int) -> int:
+        """Of the messages of a chunk whose bits are set."""
+        wanted = f"{bits:b}"[::-1].encode().replace(b"0", b"\0")
+        view = self._index_view
+        sizes = view.sizes(base, len(wanted)) if view is not None else [0] * len(wanted)
+        known = list(compress(sizes, wanted))
+        if all(known):
+            return sum(known)
+        # Committed by the others before this node's own disk has them.
+        found = map(self.entry, compress(range(base, base + _BLOCK), wanted))
+        return sum([its.body_bytes for its in found if its is not None])
+
     def dots(self) -> Iterator[int]:
         """All whose bodies are here."""
         for block in self._blocks.values():
@@ -501,21 +529,8 @@ class WaitingBatches:
             ]  # fmt: skip
         return entries
 
-    def take(self, batch: WaitingBatch, dot: int) -> bytes:
-        """A message leaves the batch that holds it. Its body."""
-        offset = dot - batch.first
-        body = batch.bodies[offset]
-        if body is None:
-            raise AssertionError("a message left twice")
-        batch.bodies[offset] = None
-        batch.left -= 1
-        self.bytes -= len(body) + SLOT_BYTES
-        if not batch.left:
-            self._remove(batch)
-        return body
-
     def _take_run(self, batch: WaitingBatch, first: int, count: int) -> list[bytes]:
-        """`take` for consecutive messages of one batch. O(1) for all of it, but for the sizes."""
+        """Consecutive messages leave the batch that holds them. Their bodies."""
         low = first - batch.first
         bodies = [body for body in batch.bodies[low : low + count] if body is not None]
         if len(bodies) < count:
@@ -541,17 +556,25 @@ class WaitingBatches:
         """Messages that ended; those that are not here are passed over."""
         for epoch, number, bits in dots.numbered():
             base = pack_dot(epoch, number << _BLOCK_BITS)
-            for batch in tuple(self._blocks.get(base >> _BLOCK_BITS, ())):
-                for offset, body in enumerate(batch.bodies):
-                    if body is not None and bits >> (batch.first + offset - base) & 1:
-                        self.take(batch, batch.first + offset)
-
-    def forget(self, first: int, last: int) -> None:
-        """Those of these messages that are here lie elsewhere as well, and need not be here."""
-        for dot in range(first, last + 1):
-            batch = self.holding(dot)
-            if batch is not None:
-                self.take(batch, dot)
+            kept: list[WaitingBatch] = []
+            for batch in self._blocks.pop(base >> _BLOCK_BITS, ()):
+                bodies = batch.bodies
+                ended = bits >> (batch.first - base) & (1 << len(bodies)) - 1
+                if ended.bit_count() == len(bodies):
+                    self.bytes -= sum(map(len, filter(None, bodies))) + SLOT_BYTES * batch.left
+                    batch.left = 0
+                elif ended:
+                    for offset, body in enumerate(bodies):
+                        if body is not None and ended >> offset & 1:
+                            bodies[offset] = None
+                            batch.left -= 1
+                            self.bytes -= len(body) + SLOT_BYTES
+                if batch.left:
+                    kept.append(batch)
+                else:
+                    self.bytes -= _shared_bytes(batch.meta)
+            if kept:
+                self._blocks[base >> _BLOCK_BITS] = kept
 
 
 def _shared_bytes(meta: MessageMeta) -> int:
