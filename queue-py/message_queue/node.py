@@ -16,7 +16,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Coroutine, Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -104,6 +104,7 @@ class Node:
         self.config = config
         self.position = config.position
         self._loop = asyncio.get_running_loop()
+        self.wall_ms = wall_ms
         self.metrics = metrics
         self.events = events
         self.incarnation = data_dir.next_incarnation(wall_ms())
@@ -291,19 +292,17 @@ class Node:
             self.spawn(self._read(read))
         if fx.lost or fx.gained or fx.ring is not None:
             self._stir()
-        for lost in fx.lost:
-            self._lost(lost)
-        for gained in fx.gained:
-            if gained.partition == RING_PARTITION:
-                continue  # no queue lives there
-            self.spawn(self._gained(gained))
-        now_ms = self.cluster_ms() if fx.committed else 0
+            for lost in fx.lost:
+                self._lost(lost)
+            for gained in fx.gained:
+                if gained.partition != RING_PARTITION:  # no queue lives there
+                    self.spawn(self._gained(gained))
         for committed in fx.committed:
             if self.commentary.on:
                 self.commentary.committed(committed)
             leader = self.leaders.get(committed.partition)
             if leader is not None and leader.machine.epoch == committed.epoch:
-                leader.committed(committed.upto, now_ms)
+                leader.committed(committed.upto, self.cluster_ms())
         for partition, spans in fx.forget:
             self.store.forget(partition, spans)
         for partition in fx.pausing:
@@ -389,10 +388,6 @@ class Node:
         """Cluster time."""
         return self.replicator.cluster_ms(monotonic_ms())
 
-    def wall_ms(self) -> int:
-        """For people."""
-        return wall_ms()
-
     def may_serve(self, partition: int) -> bool:
         """This node holds the partition's lease now."""
         return self.replicator.may_serve(partition, monotonic_ms())
@@ -410,17 +405,20 @@ class Node:
 
     def _flush(self) -> None:
         leaders, self._proposing = self._proposing, []
+        if len(leaders) == 1:
+            self._propose(leaders[0])
+            return
         # Batches of several partitions leave as one frame a peer.
-        with self.links.together() if len(leaders) > 1 else nullcontext():
+        with self.links.together():
             for leader in leaders:
-                if leader.batching.goes_on(leader.machine.gathered, leader.machine.gathered_bytes):
-                    self._line_up(leader)
-                else:
-                    leader.flushing = False
-                    self._propose(leader)
+                self._propose(leader)
 
     def _propose(self, leader: PartitionLeader) -> None:
         machine = leader.machine
+        if leader.batching.goes_on(machine.gathered, machine.gathered_bytes):
+            self._line_up(leader)
+            return
+        leader.flushing = False
         if leader.ended or not machine.gathered:
             return
         now_ms = self.cluster_ms()
@@ -480,7 +478,7 @@ class Node:
                 for_core.append(message)
         if for_core:
             now_ms = monotonic_ms()
-            self.apply(self.replicator.receive_all(position, incarnation, tuple(for_core), now_ms))
+            self.apply(self.replicator.receive_all(position, incarnation, for_core, now_ms))
 
     def on_up(self, hello: Hello) -> None:
         """This node's link to a peer stands."""

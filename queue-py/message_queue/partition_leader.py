@@ -150,14 +150,14 @@ class PartitionLeader:
         node, machine = self.node, self.machine
         answer: Answer | None
         token = self._token = self._token + 1
-        if isinstance(op, Produce):
+        if type(op) is Produce:
             now_ms = node.cluster_ms()
             answer = self._cannot_store()
             if answer is None or repeats(op, machine.window, now_ms):
                 answer = machine.produce(token, op, now_ms, node.wall_ms())
-        elif isinstance(op, (Settle, SettleRuns)):
+        elif type(op) is Settle or type(op) is SettleRuns:
             answer = machine.settle(token, op)
-        elif isinstance(op, Consume):
+        elif type(op) is Consume:
             return self._consume(Poll(token, op, done))
         elif isinstance(op, Nack):
             answer = machine.nack(op, node.cluster_ms())
@@ -311,14 +311,14 @@ class PartitionLeader:
         self.after()
 
     def _cannot_store(self) -> Answer | None:
-        trouble = self.store.trouble
+        trouble = self.store.log.trouble
         if trouble is not None:
             if trouble is Trouble.FULL:
                 return refusal(507, str(trouble.value), 5)
             return refusal(503, str(trouble.value), 1, definite=True)
         if self.node.memory.full:
             return refusal(429, "Node's memory is full of messages", 5)
-        if self.store.queued_bytes + self.machine.storing_bytes > QUEUED_BYTES:
+        if self.store.log.queued_bytes + self.machine.storing_bytes > QUEUED_BYTES:
             return refusal(429, "Node is busy storing", 1)
         return None
 
@@ -331,7 +331,8 @@ class PartitionLeader:
     def after(self) -> None:
         """Pass on what the leader decided since the last call."""
         machine = self.machine
-        machine.collect()
+        if machine.queues.grants or machine.queues.endings:
+            machine.collect()
         if machine.finished:
             finished, machine.finished = machine.finished, []
             now_s = self._loop.time()

@@ -50,7 +50,7 @@ class Reader:
         """What was leased, ready to be rendered. None: some of it is on disk."""
         slices: list[Slice] = []
         for its in taken:
-            if isinstance(its, InFlightBatch):
+            if type(its) is InFlightBatch:
                 meta, bodies = its.meta, its.bodies
                 if meta is None or bodies is None:
                     self.at_hand = False
@@ -80,7 +80,7 @@ class Reader:
             return None
         slices = []
         for its in taken:
-            if isinstance(its, Entry):
+            if type(its) is Entry:
                 body = its.body
                 if body is None:
                     meta, body = read[its.dot]
@@ -101,7 +101,7 @@ class Reader:
     async def _read(self, taken: Sequence[Taken]) -> StoredPuts | None:
         wanted: list[int] = []
         for its in taken:
-            if isinstance(its, InFlightBatch):
+            if type(its) is InFlightBatch:
                 if its.bodies is None:
                     wanted += range(its.first, its.first + its.count)
             elif its.body is None:

@@ -23,7 +23,6 @@ from message_queue.core.operations import (
     Redrive,
     Show,
     refusal,
-    target_of,
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
@@ -49,7 +48,7 @@ class NodeService:
         self.queues_here = node.queues_here
 
     def consume_now(self, operation: Consume) -> Delivered | None:
-        leader = self._node.serving(target_of(operation))
+        leader = self._node.serving(partition_of(operation.queue))
         return leader.consume_now(operation) if leader is not None else None
 
     # ── operations on several partitions ────────────────────────────────────────────────────────
@@ -175,7 +174,7 @@ class NodeService:
             "peers_connected": node.metrics.peers_connected,
             "messages": sum(h.machine.queues.held for h in node.leaders.values()),
             "message_memory_bytes": node.memory.used,
-            "disk": node.store.trouble.value if node.store.trouble else "ok",
+            "disk": node.store.log.trouble.value if node.store.log.trouble else "ok",
             "storage": node.store.figures(),
         }
 

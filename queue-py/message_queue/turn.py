@@ -11,9 +11,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import islice
-from typing import ParamSpec, TypeVar
+from typing import TypeVar, TypeVarTuple
 
-P = ParamSpec("P")
+Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 AT_ONCE = 100
 
@@ -36,17 +36,18 @@ class Turn:
             self._loop.call_soon(self._end)
         self._calls.append(call)
 
-    def step(self, do: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+    def step(self, do: Callable[[*Ts], None], *args: *Ts) -> None:
         """Take one. What was asked for in it (and before it) is called, even if it fails."""
         if self._in_step:
-            do(*args, **kwargs)
+            do(*args)
             return
         self._in_step = True
         try:
-            do(*args, **kwargs)
+            do(*args)
         finally:
             self._in_step = False
-            self._end()
+            if self._calls:
+                self._end()
 
     def _end(self) -> None:
         while self._calls:

@@ -15,6 +15,7 @@ import asyncio
 import base64
 import binascii
 import hashlib
+import struct
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
@@ -31,6 +32,8 @@ PONG: Final = 10
 _KNOWN = frozenset((CONTINUATION, TEXT, BINARY, CLOSE, PING, PONG))
 _GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 _CONTROL_BYTES = 125
+_WHOLE_TEXT: Final = 0x80 | TEXT
+_SHORT, _MEDIUM, _LONG = (struct.Struct(head).pack for head in ("!BB", "!BBH", "!BBQ"))
 _NO_MASK: Final = b"\0\0\0\0"
 _CLOSE_WITHIN_S = 1.0
 _CLOSE_CODES: Final = frozenset((*range(1000, 1004), *range(1007, 1015)))
@@ -78,13 +81,15 @@ class FrameReader:
             first, second = data[at], data[at + 1]
             size, start = second & 0x7F, at + 6
             if size == 126:
-                size, start = int.from_bytes(data[at + 2 : at + 4], "big"), at + 8
+                size, start = data[at + 2] << 8 | data[at + 3] if end > at + 3 else 0, at + 8
             elif size == 127:
                 size, start = int.from_bytes(data[at + 2 : at + 10], "big"), at + 14
             if end < start:
                 self._need = start - at
                 break
-            self._check(first, second, size)
+            usual = first == _WHOLE_TEXT and second > 0x7F and self._opcode == CONTINUATION
+            if not usual or size > self._max_bytes:
+                self._check(first, second, size)
             if end < start + size:
                 self._need = start + size - at
                 break
@@ -93,6 +98,9 @@ class FrameReader:
             if mask != _NO_MASK:
                 payload = _unmasked(payload, mask)
             at = start + size
+            if usual and at == end:
+                found.append((TEXT, payload))
+                return found
             opcode = first & 0x0F
             if first & 0x80 and opcode != CONTINUATION:
                 if opcode == CLOSE:
@@ -158,10 +166,10 @@ def frame(payload: bytes, opcode: int) -> bytes:
     """One whole frame from a server."""
     size = len(payload)
     if size < 126:
-        return bytes((0x80 | opcode, size)) + payload
+        return _SHORT(0x80 | opcode, size) + payload
     if size < 65536:
-        return bytes((0x80 | opcode, 126)) + size.to_bytes(2, "big") + payload
-    return bytes((0x80 | opcode, 127)) + size.to_bytes(8, "big") + payload
+        return _MEDIUM(0x80 | opcode, 126, size) + payload
+    return _LONG(0x80 | opcode, 127, size) + payload
 
 
 def accept_key(given: Mapping[str, str]) -> str:

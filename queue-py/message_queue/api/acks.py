@@ -80,7 +80,7 @@ def settle(
     ack = acks[0]
     if len(acks) == len(ack.ids) == 1 and (name := parse_id(ack.ids[0])) and name[0] < PARTITIONS:
         operation = Settle(name[0], (name[1],), (ack.receipts[0],))  # most are: nothing to sort
-        service.begin(operation, partial(_settled, [(ack, 0)], metrics), forward)
+        service.begin(operation, partial(_settled_one, ack, metrics), forward)
         return
     shares: dict[int, _Share] = {}
     for ack in acks:
@@ -100,10 +100,17 @@ def settle(
             del dots[:MAX_BATCH], receipts[:MAX_BATCH], places[:MAX_BATCH]
 
 
+def _settled_one(ack: PendingAck, metrics: Metrics, reply: Answer) -> None:
+    if reply is ONE_ACKED:
+        metrics.acked += 1
+        ack.settled(0, 200)
+    else:
+        _settled([(ack, 0)], metrics, reply)
+
+
 def _settled(places: list[tuple[PendingAck, int]], metrics: Metrics, reply: Answer) -> None:
     """Never raises: the leader is in the middle of telling its answers."""
-    statuses: tuple[int, ...] = (200,)
-    if reply.status == 200 and reply is not ONE_ACKED:
+    if reply.status == 200:
         try:
             statuses = results_decoder.decode(reply.body).statuses
         except msgspec.MsgspecError:

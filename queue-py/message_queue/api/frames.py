@@ -7,7 +7,8 @@ item without `cid` is answered only if it fails (with `"cid":null`).
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from collections.abc import Sequence
+from typing import Annotated, Final, final
 
 import msgspec
 from msgspec import Meta
@@ -60,6 +61,7 @@ frame, 1009 a frame above `--max_body_bytes`.
 """
 
 
+@final
 class ProduceItem(
     ProduceBody, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="produce"
 ):
@@ -68,6 +70,7 @@ class ProduceItem(
     cid: Cid | None = None
 
 
+@final
 class AckItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="ack"):
     """As POST /ack; `receipts`, when given, has one for each of `message_ids`."""
 
@@ -117,6 +120,7 @@ class SubscribeItem(
     prefetch: bool = False
 
 
+@final
 class CreditItem(
     msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="credit"
 ):
@@ -148,6 +152,7 @@ Item = (
 )
 
 
+@final
 class Bad(msgspec.Struct, frozen=True):
     """An item that cannot be done, or a whole frame (then `cid` is None)."""
 
@@ -166,16 +171,16 @@ _named: Final = msgspec.json.Decoder(_Named)
 _json: Final = msgspec.json.Encoder()
 
 
-def parse(frame: bytes) -> list[Item | Bad]:
+def parse(frame: bytes) -> Sequence[Item | Bad]:
     """The items of a frame, in order. Never raises: what is wrong stands where it was found."""
     try:
         if not frame.isascii():
             frame.decode()
-        if not frame.lstrip(b" \t\r\n").startswith(b"["):
+        if frame.lstrip()[:1] != b"[":
             return [_one(frame)]
         items = _items.decode(frame)
         if len(items) <= MAX_ITEMS and not may_be_deep(frame):
-            return list(items)
+            return items
         raws = _raws.decode(frame)
     except msgspec.ValidationError:
         try:
@@ -207,7 +212,7 @@ def _cid_of(text: bytes) -> Cid | None:
 
 def answer(cid: Cid | None, reply: Answer) -> bytes:
     """An item's answer."""
-    name = b"%d" % cid if isinstance(cid, int) else _json.encode(cid)
+    name = _json.encode(cid)
     if reply.retry_after_s:
         return b'{"cid":%b,"status":%d,"retry_after_s":%d,"body":%b}' % (
             name, reply.status, reply.retry_after_s, reply.body or b"{}",
@@ -227,7 +232,7 @@ def done(body: object) -> Answer:
 
 def delivery(subscription: Cid, reply: Answer) -> bytes:
     """Messages, as /consume renders them (`{"messages":[…]}`), for a subscription."""
-    name = b"%d" % subscription if isinstance(subscription, int) else _json.encode(subscription)
+    name = _json.encode(subscription)
     if reply.receipt:
         name += b',"receipt":"%b"' % reply.receipt.encode()
     return b'{"subscription":%b,%b' % (name, reply.body[1:])

@@ -63,6 +63,8 @@ def message(partition: int, its: Slice, receipt: bool) -> bytes:
 
 def messages(partition: int, slices: Sequence[Slice], receipt: bool) -> bytes:
     """Several of them. What those of a slice have in common is rendered once."""
+    if len(slices) == 1 == len(slices[0].bodies):
+        return b'{"messages":[%b]}' % message(partition, slices[0], receipt)
     parts = [b'{"messages":[']
     for its in slices:
         count = len(its.bodies)

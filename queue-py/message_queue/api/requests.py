@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from message_queue.api.schemas import (
@@ -135,11 +136,11 @@ def extend_of(body: bytes) -> Extend:
 
 def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
     """The messages of a request, and whether it was a batch."""
-    if isinstance(body.messages, msgspec.UnsetType):
-        if isinstance(body.body, msgspec.UnsetType):
+    if body.messages is UNSET:
+        if body.body is UNSET:
             raise ApiError(400, "Missing field", field="body")
         return (_message(body, body.body),), False
-    if not isinstance(body.body, msgspec.UnsetType):
+    if body.body is not UNSET:
         raise ApiError(400, "Invalid field", field="body", detail="Not together with messages")
     for field in ("headers", "delay_ms", "priority", "ttl_ms", "dedupe_id", "group_id"):
         if getattr(body, field):

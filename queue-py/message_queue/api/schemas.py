@@ -226,8 +226,8 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
             except text.TextError as e:
                 raise ApiError(400, "Invalid JSON", detail=f"The body is {e}") from None
     value = bodies.decode(body, decoder)
-    batch = value.messages if isinstance(value, ProduceBody) else None
-    if may_be_deep(body, len(batch) - 1 if isinstance(batch, list) else 0):
+    batch = getattr(value, "messages", None)
+    if may_be_deep(body, len(batch) - 1 if type(batch) is list else 0):
         raise ApiError(400, "JSON nested too deeply")
     return value
 

@@ -88,8 +88,6 @@ class Streams:
         self.metrics = metrics
         self._max_bytes = max_bytes
         self._open: set[_Stream] = set()
-        self._talking: list[_Stream] = []
-        """Have something to send at the end of this step."""
         self._closed = False
 
     async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -112,24 +110,14 @@ class Streams:
         self._closed = True
         await asyncio.gather(*(stream.stop() for stream in list(self._open)))
 
-    def flush_soon(self, stream: _Stream) -> None:
-        """Have it send what it has when the step that is being taken is over: one frame for all."""
-        if not self._talking:
-            self.turn.at_end(self._flush)
-        self._talking.append(stream)
-
-    def _flush(self) -> None:
-        talking, self._talking = self._talking, []
-        for stream in talking:
-            stream.flush()
-
 
 class _Stream:
     """One connection. Everything runs on the event loop."""
 
     def __init__(self, streams: Streams) -> None:
         self._ws: WebSocket
-        self._streams = streams
+        self._loop = asyncio.get_running_loop()
+        self._turn = streams.turn
         self._service = streams.service
         self._metrics = streams.metrics
         self._unsent: list[bytes] = []
@@ -137,14 +125,15 @@ class _Stream:
         self._undelivered: dict[int, Delivered] = {}
         """Those of `_unsent`, by place, that leased something."""
         self._flushing = False
-        self._room = asyncio.Event()
-        self._room.set()
+        self._drained: asyncio.Event | None = None
+        """While too much is unsent: nothing is read or delivered until it is set."""
         self._under_way = 0
         self._subscriptions: dict[Cid, Subscriber] = {}
         self._acking = 0
         """Acks under way."""
         self._later: list[Subscriber] = []
         """Have credit, and wait for the answers to those; `PUT_OFF_S` at most."""
+        self._late_s = 0.0
         self._later_timer: asyncio.TimerHandle | None = None
         self._closed = False
         self._stopping = False
@@ -203,7 +192,7 @@ class _Stream:
         acks: list[PendingAck] = []
         for item in frames.parse(payload):
             self._metrics.requests += 1
-            if isinstance(item, Bad):
+            if type(item) is Bad:
                 self._fail(item.cid, item.error)
                 continue
             try:
@@ -219,10 +208,10 @@ class _Stream:
             raise ApiError(503, "Node is stopping", definite=True)
         if self._under_way >= MAX_UNDER_WAY:
             raise ApiError(429, "Too many items under way", limit=MAX_UNDER_WAY, definite=True)
-        if isinstance(item, ProduceItem):
+        if type(item) is ProduceItem:
             messages, batch = new_messages(item)
             self._begin(item.cid, Produce(check_name(item.queue, "queue"), messages, batch))
-        elif isinstance(item, AckItem):
+        elif type(item) is AckItem:
             if item.delivery is None:
                 acks.append(by_ids(item, partial(self._acked, item.cid)))
                 self._under_way += 1
@@ -233,11 +222,12 @@ class _Stream:
             self._service.begin(
                 operation, partial(self._acked_whole, item.cid, operation.partition)
             )
-        elif isinstance(item, CreditItem):
+        elif type(item) is CreditItem:
             found = self._subscription(item.subscription)
             found.add(item.credit)
-            self._answer(item.cid, _OK)
-            if self._acking and found.has_plenty:
+            if item.cid is not None:
+                self._answer(item.cid, _OK)
+            if self._acking and found.has_plenty():
                 self._put_off(found)
             elif found.waits and found.credit:
                 self._feed_now(found)
@@ -306,7 +296,7 @@ class _Stream:
     def _feed_now(self, subscription: Subscriber) -> None:
         """Its feeder waits for credit, which has come: what is ready leaves in this very turn, and
         the feeder sleeps on unless there is still credit."""
-        if self._room.is_set():
+        if self._drained is None:
             delivered = self._service.consume_now(subscription.next())
             if delivered is not None:
                 reply = delivered.answer
@@ -318,14 +308,19 @@ class _Stream:
     def _put_off(self, subscription: Subscriber) -> None:
         """What it has credit for leaves in one frame with the answers to the acks under way."""
         if subscription not in self._later:
+            if not self._later:
+                self._late_s = self._loop.time() + PUT_OFF_S
             self._later.append(subscription)
             if self._later_timer is None:
-                loop = asyncio.get_running_loop()
-                self._later_timer = loop.call_later(PUT_OFF_S, self._is_late)
+                self._later_timer = self._loop.call_at(self._late_s, self._is_late, self._late_s)
 
-    def _is_late(self) -> None:
-        self._later_timer = None
-        self._feed_later()
+    def _is_late(self, due_s: float) -> None:
+        """One timer serves many acks: what it was set for has mostly left long ago."""
+        if self._later and self._late_s > due_s:
+            self._later_timer = self._loop.call_at(self._late_s, self._is_late, self._late_s)
+        else:
+            self._later_timer = None
+            self._feed_later()
 
     def _feed_later(self) -> None:
         later, self._later = self._later, []
@@ -337,21 +332,20 @@ class _Stream:
     async def _feed(self, subscription: Subscriber) -> None:
         """Lease and send while there is credit. Leaders come and go meanwhile: the service finds
         the present one. Cancelling leaves nothing leased."""
-        loop = asyncio.get_running_loop()
         while True:
             await subscription.has_credit()
-            asked_s = loop.time()
+            asked_s = self._loop.time()
             delivered = await self._service.consume(subscription.next())
             reply = delivered.answer
             if reply.status == 200:
                 subscription.credit -= reply.messages
                 self._put(frames.delivery(subscription.cid, reply), delivered)
-                if not self._room.is_set():
-                    await self._room.wait()
+                if self._drained is not None:
+                    await self._drained.wait()
             elif reply.status != 204:
                 self._put(frames.trouble(subscription.cid, reply), None)
                 await asyncio.sleep(random.uniform(*_TROUBLE_S))  # noqa: S311 - jitter
-            elif loop.time() - asked_s < MAX_WAIT_MS / 2000:
+            elif self._loop.time() - asked_s < MAX_WAIT_MS / 2000:
                 # Too many stand in line there: that was no wait at all.
                 await asyncio.sleep(random.uniform(*_DRY_S))  # noqa: S311 - jitter
 
@@ -374,9 +368,9 @@ class _Stream:
         self._unsent_bytes += len(item)
         if not self._flushing:
             self._flushing = True
-            self._streams.flush_soon(self)
-        if self._unsent_bytes > UNSENT_BYTES and self._room.is_set():
-            self._room.clear()
+            self._turn.at_end(self.flush)
+        if self._unsent_bytes > UNSENT_BYTES and self._drained is None:
+            self._drained = asyncio.Event()
             self._ws.pause_reading()
 
     def flush(self) -> None:
@@ -390,7 +384,7 @@ class _Stream:
             part = self._unsent
             if self._unsent_bytes > FRAME_BYTES:
                 part = self._first(FRAME_BYTES)
-            if not ws.send(b"[" + b",".join(part) + b"]", TEXT):
+            if not ws.send(b"[%b]" % b",".join(part), TEXT):
                 return
             self._sent(part)
         self._flushing = False
@@ -408,17 +402,18 @@ class _Stream:
 
     def _sent(self, part: list[bytes]) -> None:
         """The connection has taken it."""
-        count = len(part)
         if part is self._unsent:
             self._unsent, self._unsent_bytes = [], 0
             if self._undelivered:
                 self._undelivered = {}
         else:
+            count = len(part)
             self._unsent = self._unsent[count:]
             self._unsent_bytes -= sum(map(len, part))
             self._undelivered = {n - count: d for n, d in self._undelivered.items() if n >= count}
-        if not self._room.is_set() and self._unsent_bytes <= UNSENT_BYTES // 2:
-            self._room.set()
+        if self._drained is not None and self._unsent_bytes <= UNSENT_BYTES // 2:
+            self._drained.set()
+            self._drained = None
             self._ws.resume_reading()
 
 
@@ -445,7 +440,6 @@ class Subscriber:
         self.task = asyncio.create_task(feed(self), name=f"feed of {queue}")
         self.task.add_done_callback(ended)
 
-    @property
     def has_plenty(self) -> bool:
         """The client, which gives back as credit what it is done with, has half of what it asked
         for at first, or more: it is not waiting for the next message. (As a receiver in TCP

@@ -7,6 +7,7 @@ somebody made up or mistyped: the causal context also covers records that are no
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -15,6 +16,10 @@ from zlib import crc32
 SEQ_BITS = 40
 _SEQ_MASK = (1 << SEQ_BITS) - 1
 MAX_EPOCH = 1 << 53
+_ID: Final = re.compile(
+    r"(0|[1-9a-f][0-9a-f]{0,2})-([1-9a-f][0-9a-f]{0,13})-([1-9a-f][0-9a-f]{0,9})-([0-9a-f]{4})"
+)
+"""Only one text names a message: small letters, no zeros in front."""
 
 
 class MessageName(NamedTuple):
@@ -39,22 +44,6 @@ def _head(partition: int, epoch: int) -> tuple[bytes, int]:
     """What the ids of a partition and an epoch begin with, and its CRC."""
     head = b"%x-%x-" % (partition, epoch)
     return head, crc32(head)
-
-
-@lru_cache(maxsize=1024)
-def _known_head(head: str) -> tuple[int, int, int] | None:
-    """(partition, epoch, CRC) of what an id begins with; None: no id does."""
-    parts = head.split("-")
-    if len(parts) != 3:
-        return None
-    try:
-        partition, epoch = int(parts[0], 16), int(parts[1], 16)
-    except ValueError:
-        return None
-    if not (0 <= partition < 4096 and 0 < epoch <= MAX_EPOCH):
-        return None
-    canonical, seed = _head(partition, epoch)
-    return (partition, epoch, seed) if canonical.decode() == head else None
 
 
 _PAIRS: Final = [b"%02x" % low for low in range(256)]
@@ -142,24 +131,14 @@ def id_bytes(partition: int, dot: int) -> bytes:
 
 def parse_id(text: str) -> MessageName | None:
     """What `message_id` gave, or None: such an id was never issued."""
-    if len(text) > 64:
+    found = _ID.fullmatch(text)
+    if found is None:
         return None
-    cut = text.rfind("-", 0, -5) + 1
-    known = _known_head(text[:cut])
-    if known is None:
+    partition, digits, seq, check = found.groups()
+    epoch = int(digits, 16)
+    if epoch > MAX_EPOCH or int(check, 16) != crc32(text[:-5].encode()) & 0xFFFF:
         return None
-    partition, epoch, seed = known
-    try:
-        seq = int(text[cut:-5], 16)
-    except ValueError:
-        return None
-    if not 0 < seq <= _SEQ_MASK:
-        return None
-    digits = b"%x" % seq
-    # Only one text names it: the canonical one, with its check.
-    if text[cut:] != (b"%b-%04x" % (digits, crc32(digits, seed) & 0xFFFF)).decode():
-        return None
-    return MessageName(partition, epoch << SEQ_BITS | seq)
+    return MessageName(int(partition, 16), epoch << SEQ_BITS | int(seq, 16))
 
 
 def delivery_text(partition: int, runs: Iterable[tuple[int, int, int, int]]) -> str:

@@ -27,7 +27,7 @@ from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from itertools import accumulate
-from typing import Annotated, Final
+from typing import Annotated, Final, final
 
 import msgspec
 from msgspec import Meta, Struct
@@ -91,6 +91,7 @@ def leader_of(epoch: int) -> int:
 # --- entries: what a leader appends and replicates -----------------------------------------------
 
 
+@final
 class Put(Struct, frozen=True, array_like=True, tag=1):
     """A message (or anything else that is held until acked, such as a dedupe mark) comes to be.
 
@@ -102,6 +103,7 @@ class Put(Struct, frozen=True, array_like=True, tag=1):
     body: bytes
 
 
+@final
 class Ack(Struct, frozen=True, array_like=True, tag=2):
     """The dots in ``targets`` are gone for ever: acknowledged, expired, purged or moved."""
 
@@ -117,6 +119,7 @@ class Set(Struct, frozen=True, array_like=True, tag=3):
     value: bytes
 
 
+@final
 class LeaveJoint(Struct, frozen=True, array_like=True, tag=4):
     """The seal of this epoch is on a majority of the old and of the new replicas: from here on the
     new ones decide alone."""
@@ -124,6 +127,7 @@ class LeaveJoint(Struct, frozen=True, array_like=True, tag=4):
     seq: Count
 
 
+@final
 class Puts(Struct, frozen=True, array_like=True, tag=5):
     """Consecutive puts ``seq``, ``seq`` + 1, ... that share a meta: a *run*.
 
@@ -180,6 +184,7 @@ class Summary(Struct, frozen=True, array_like=True):
 # --- what peers tell each other ------------------------------------------------------------------
 
 
+@final
 class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     """I am here, and I lead these partitions: renew my leases. One per pair of nodes and interval,
     whatever the partitions."""
@@ -194,6 +199,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     full_ms: Count = 0  # its cluster time, had it never stood still
 
 
+@final
 class HeartbeatReply(Struct, frozen=True, array_like=True, tag=2):
     """All partitions named are renewed for ``lease_ms`` from now, except the refused ones."""
 
@@ -285,6 +291,7 @@ class Seal(Struct, frozen=True, array_like=True, tag=10):
     summary: Summary
 
 
+@final
 class Append(Struct, frozen=True, array_like=True, tag=11):
     """Consecutive entries of one epoch, the first with ``seq``; stored all or none."""
 
@@ -293,6 +300,7 @@ class Append(Struct, frozen=True, array_like=True, tag=11):
     entries: tuple[LogEntry, ...]
 
 
+@final
 class AppendReply(Struct, frozen=True, array_like=True, tag=12):
     """The seal of ``epoch`` and its records 1..upto are durable here. ``gap``: later ones came,
     resend.
@@ -353,6 +361,7 @@ class Release(Struct, frozen=True, array_like=True, tag=18):
     replicas: tuple[Position, ...]
 
 
+@final
 class RingUpdate(Struct, frozen=True, array_like=True, tag=19):
     """A later ring than the receiver's, committed by a majority of the members before it."""
 
@@ -393,6 +402,7 @@ class Frame(Struct, frozen=True, array_like=True):
 # --- what storage keeps --------------------------------------------------------------------------
 
 
+@final
 class AppendRecord(Struct, frozen=True, array_like=True, tag=1):
     """Entries under an epoch. One checksummed frame, so that a batch is atomic on disk."""
 
@@ -442,6 +452,7 @@ class WithdrawRecord(Struct, frozen=True, array_like=True, tag=5):
     lost: Spans
 
 
+@final
 class ClockRecord(Struct, frozen=True, array_like=True, tag=6):
     """Cluster time had come this far, and this is what the node's own clocks showed: it goes on
     from here after a power cut of all nodes."""
@@ -508,12 +519,12 @@ def put_entry(seq: int, meta: bytes, bodies: Sequence[bytes]) -> Put | Puts:
 
 def count(entry: LogEntry) -> int:
     """How many seqs an entry takes."""
-    return len(entry.sizes) // SIZE_BYTES if isinstance(entry, Puts) else 1
+    return len(entry.sizes) // SIZE_BYTES if type(entry) is Puts else 1
 
 
 def last_seq(entry: LogEntry) -> int:
     """The seq of an entry's last record."""
-    if isinstance(entry, Puts):
+    if type(entry) is Puts:
         return entry.seq + len(entry.sizes) // SIZE_BYTES - 1
     return entry.seq
 
@@ -534,7 +545,7 @@ def bodies_of(puts: Puts) -> list[bytes]:
 def one_by_one(entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
     """The long form: entries of one seq each."""
     for entry in entries:
-        if isinstance(entry, Puts):
+        if type(entry) is Puts:
             for offset, body in enumerate(bodies_of(entry)):
                 yield Put(entry.seq + offset, entry.meta, body)
         else:

@@ -47,6 +47,7 @@ class NewMessage(Struct, frozen=True, array_like=True):
     """The service itself moves it: `dedupe_id` is the service's, no client's."""
 
 
+@final
 class Produce(Struct, frozen=True, array_like=True, tag=1):
     """Store messages, all or none."""
 
@@ -56,6 +57,7 @@ class Produce(Struct, frozen=True, array_like=True, tag=1):
     """Whether the client sent `messages` (and gets `ids`)."""
 
 
+@final
 class Consume(Struct, frozen=True, array_like=True, tag=2):
     """Lease up to `most` messages, waiting `wait_ms` for the first."""
 
@@ -70,6 +72,7 @@ class Consume(Struct, frozen=True, array_like=True, tag=2):
     that work had begun (see `Extend`)."""
 
 
+@final
 class Settle(Struct, frozen=True, array_like=True, tag=3):
     """Acknowledge messages of one partition. The answer's body is a `Results`."""
 
@@ -161,6 +164,7 @@ class Run(Struct, frozen=True, array_like=True):
     receipt: str
 
 
+@final
 class SettleRuns(Struct, frozen=True, array_like=True, tag=13):
     """Acknowledge whole deliveries. The answer's body is a `SettledRuns`."""
 
@@ -190,9 +194,9 @@ Operation = (
 
 def target_of(op: Operation) -> int:
     """The partition that an operation belongs to; the ring's, if it is about no queue."""
-    if isinstance(op, (Produce, Consume)):
+    if type(op) is Produce or type(op) is Consume:
         return partition_of(op.queue)
-    if isinstance(op, (Settle, SettleRuns, Nack, Extend)):
+    if type(op) is Settle or isinstance(op, (SettleRuns, Nack, Extend)):
         return op.partition
     return RING_PARTITION if isinstance(op, (ListQueues, ChangeRing)) else partition_of(op.queue)
 

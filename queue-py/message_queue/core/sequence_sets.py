@@ -22,8 +22,9 @@ _first = itemgetter(0)
 
 
 def mask(low: int, high: int) -> int:
-    """The bits low..high of a chunk, both included."""
-    return ((1 << (high - low + 1)) - 1) << low
+    """The bits low..high, both included, as far as they lie in a chunk."""
+    upto = (2 << high) - 1 if high < CHUNK else FULL
+    return upto >> low << low if low > 0 else upto
 
 
 class SequenceSet:
@@ -64,7 +65,7 @@ class SequenceSet:
             return False
         for number in range(first >> 10, (last >> 10) + 1):
             base = number << 10
-            wanted = mask(max(first - base, 0), min(last - base, CHUNK - 1))
+            wanted = mask(first - base, last - base)
             if chunks.get(number, 0) & wanted != wanted:
                 return False
         return True
@@ -109,7 +110,7 @@ class SequenceSet:
         chunks = self._epochs.setdefault(epoch, {})
         for number in range(first >> 10, (last >> 10) + 1):
             base = number << 10
-            wanted = mask(max(first - base, 0), min(last - base, CHUNK - 1))
+            wanted = mask(first - base, last - base)
             bits = chunks.get(number, 0)
             self._count += (wanted & ~bits).bit_count()
             chunks[number] = bits | wanted
@@ -125,7 +126,7 @@ class SequenceSet:
         for number in self._numbers(chunks, first, last):
             bits = chunks.get(number, 0)
             base = number << 10
-            hit = bits & mask(max(first - base, 0), min(last - base, CHUNK - 1))
+            hit = bits & mask(first - base, last - base)
             if hit:
                 gone.extend(runs_in(epoch, base, hit))
                 self._count -= hit.bit_count()
@@ -150,7 +151,7 @@ class SequenceSet:
         out: list[Span] = []
         for number in self._numbers(chunks, first, last):
             base = number << 10
-            hit = chunks.get(number, 0) & mask(max(first - base, 0), min(last - base, CHUNK - 1))
+            hit = chunks.get(number, 0) & mask(first - base, last - base)
             out.extend(runs_in(epoch, base, hit))
         return joined(out)
 

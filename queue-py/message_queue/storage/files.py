@@ -19,9 +19,9 @@ sync_data = sync
 
 def write_all(descriptor: int, data: bytes) -> None:
     """Write every byte of `data` (a disk that fills up writes a part and fails on the rest)."""
-    view = memoryview(data)
-    while view:
-        view = view[os.write(descriptor, view) :]
+    written = os.write(descriptor, data)
+    while written < len(data):
+        written += os.write(descriptor, memoryview(data)[written:])
 
 
 def cut(path: Path, size: int) -> None:

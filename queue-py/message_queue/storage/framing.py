@@ -53,9 +53,8 @@ def frame(payload: bytes) -> bytes:
     """The bytes that store one payload. Raises ValueError when it is empty or too long."""
     if not 0 < len(payload) <= MAX_PAYLOAD:
         raise ValueError(f"a payload has 1 to {MAX_PAYLOAD} bytes, this one {len(payload)}")
-    length = _LENGTH.pack(len(payload) + len(MARK))
-    crc = crc32(payload, crc32(MARK, crc32(length)))
-    return b"%b%b%b%b" % (length, _LENGTH.pack(crc), MARK, payload)
+    length = len(payload) + len(MARK)
+    return _HEAD.pack(length, crc32(payload, crc32(_LENGTH.pack(length) + MARK))) + MARK + payload
 
 
 def frame_at(data: bytes | memoryview, start: int) -> LogFrame | None:

@@ -82,6 +82,9 @@ class Fsync(StrEnum):
     NEVER = "never"
 
 
+ALWAYS, INTERVAL, NEVER = Fsync
+
+
 class Durable(Struct, Generic[T], frozen=True):
     """A record that reached the disk: what the caller gave, and where it lies."""
 
@@ -197,7 +200,7 @@ class SegmentLog(Generic[T]):
 
     async def synced(self) -> None:
         """Return when the open segment is on the medium, whatever `fsync` says."""
-        if self._fsync is not Fsync.ALWAYS:
+        if self._fsync is not ALWAYS:
             await self._sync_now()
 
     async def delete(self, segment: int) -> None:
@@ -255,7 +258,7 @@ class SegmentLog(Generic[T]):
             self._wake.set()
             return
         batch, self._waiting = self._waiting, []
-        data = b"".join([framed for framed, _ in batch])
+        data = batch[0][0] if len(batch) == 1 else b"".join([framed for framed, _ in batch])
         descriptor, before = self._descriptor, self.crcs[self._segment]
         if self._slow_for or len(data) > OWN_WRITE_BYTES:
             self._slow_for = max(0, self._slow_for - 1)
@@ -325,7 +328,7 @@ class SegmentLog(Generic[T]):
             batch = self._take()
             if not await self._commit(batch):
                 return
-        if self._fsync is not Fsync.NEVER and not self._halted:
+        if self._fsync is not NEVER and not self._halted:
             await self._sync_now()
 
     def _writer_ended(self, writer: asyncio.Task[None]) -> None:
@@ -362,7 +365,7 @@ class SegmentLog(Generic[T]):
                 break
             except _SyncFailed as failure:
                 failed_syncs += 1
-                if failed_syncs > 1 or self._fsync is not Fsync.ALWAYS:
+                if failed_syncs > 1 or self._fsync is not ALWAYS:
                     self._halt(f"fdatasync failed ({failure}); unsynced records cannot be trusted")
                     return False
                 await self._abandon()
@@ -387,7 +390,7 @@ class SegmentLog(Generic[T]):
             offset += len(framed)
         self.sizes[segment] = offset
         self.crcs[segment] = crc
-        if self._fsync is not Fsync.INTERVAL:
+        if self._fsync is not INTERVAL:
             self._synced_size = offset
         self.queued_bytes -= offset - before
         try:
@@ -404,7 +407,7 @@ class SegmentLog(Generic[T]):
     def _write_and_sync_blocking(self, descriptor: int, data: bytes, crc: int) -> int:
         """Returns the segment's CRC-32 with `data` after what gave `crc`."""
         files.write_all(descriptor, data)
-        if self._fsync is Fsync.ALWAYS:
+        if self._fsync is ALWAYS:
             try:
                 files.sync_data(descriptor)
             except OSError as failure:
@@ -415,7 +418,7 @@ class SegmentLog(Generic[T]):
     async def _next_segment(self) -> None:
         """Close the open segment and begin the next one, its name durable before any record."""
         if self._file is not None:
-            if self._fsync is Fsync.INTERVAL:
+            if self._fsync is INTERVAL:
                 await self._sync_now()
             await self._file.close()
             self._file = None
@@ -483,7 +486,7 @@ class SegmentLog(Generic[T]):
         """Sync on the interval, watch the free space, and win the reserve back."""
         looked_s, written = 0.0, -1
         while True:
-            if self._fsync is Fsync.INTERVAL:
+            if self._fsync is INTERVAL:
                 await asyncio.sleep(SYNC_INTERVAL_S)
                 await self._sync_now()
             else:

@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import accumulate
 from operator import attrgetter
-from typing import Final, assert_never
+from typing import Final, assert_never, final
 
 import msgspec
 from msgspec import Struct
@@ -45,6 +45,7 @@ _encoder = msgspec.msgpack.Encoder()
 _first = attrgetter("first")
 
 
+@final
 class Moved(Struct, frozen=True, array_like=True):
     """Puts that lie here now."""
 
@@ -78,10 +79,10 @@ def runs_in(record: LogRecord | Moved) -> Iterator[StoredRun]:
         case AppendRecord():
             partition, epoch = record.partition, record.epoch
             for entry in record.entries:
-                if isinstance(entry, Puts):
+                if type(entry) is Puts:
                     dot = pack_dot(epoch, entry.seq)
                     yield StoredRun(partition, dot, entry.meta, sizes_of(entry), entry.bodies)
-                elif isinstance(entry, Put):
+                elif type(entry) is Put:
                     size = array("I", (len(entry.body),))
                     yield StoredRun(
                         partition, pack_dot(epoch, entry.seq), entry.meta, size, entry.body
@@ -103,18 +104,17 @@ def runs_in(record: LogRecord | Moved) -> Iterator[StoredRun]:
 def replay_cost(record: LogRecord | Moved) -> int:
     """What a start pays to replay a record, about 20 us each: as many as it has entries, and more
     where those are runs."""
-    match record:
-        case AppendRecord():
-            return len(record.entries) + sum(map(count, record.entries)) // RUN_PUTS
-        case CopyRecord(_, _, copies) | Moved(_, copies):
-            return len(copies)
-        case _:
-            return 1
+    if type(record) is AppendRecord:
+        puts = 0
+        for entry in record.entries:
+            puts += count(entry)
+        return len(record.entries) + puts // RUN_PUTS
+    return len(record.copies) if isinstance(record, (CopyRecord, Moved)) else 1
 
 
 def encode(record: LogRecord | Moved) -> bytes:
     """The payload that stores a record."""
-    return (_MOVED if isinstance(record, Moved) else _CORE) + _encoder.encode(record)
+    return (_MOVED if type(record) is Moved else _CORE) + _encoder.encode(record)
 
 
 def decode(payload: bytes | memoryview) -> LogRecord | Moved:
@@ -123,9 +123,9 @@ def decode(payload: bytes | memoryview) -> LogRecord | Moved:
     try:
         if kind == _CORE:
             record = record_decoder.decode(rest)
-            if isinstance(record, AppendRecord):
+            if type(record) is AppendRecord:
                 for entry in record.entries:
-                    if isinstance(entry, Puts) and not well_formed_run(entry):
+                    if type(entry) is Puts and not well_formed_run(entry):
                         raise UnreadableRecord("a run whose sizes do not add up")
             return record
         if kind == _MOVED:

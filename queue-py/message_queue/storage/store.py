@@ -21,10 +21,12 @@ from msgspec.structs import replace
 from message_queue.clocks import monotonic_ms, wall_ms
 from message_queue.core.ids import pack_dot, unpack_dot
 from message_queue.core.messages import (
+    Ack,
     AppendRecord,
     ClockRecord,
     CopyRecord,
     LogRecord,
+    Put,
     Spans,
     leader_of,
 )
@@ -105,7 +107,7 @@ class Store:
         self._index = recovered.index
         self._clock = recovered.clock
         self._on_durable = on_durable
-        self._log: SegmentLog[_Ticket] = SegmentLog(
+        self.log: SegmentLog[_Ticket] = SegmentLog(
             directory,
             segment_bytes=segment_bytes,
             fsync=fsync,
@@ -122,10 +124,10 @@ class Store:
         self.on_damage: Callable[[int, Spans], None] = lambda _partition, _lost: None
         """Told of puts that compaction found unreadable."""
         self.compactor = Compactor(
-            self._log,
+            self.log,
             self._index,
             self.states,
-            append=lambda record: self._log.append(encode(record), _Ticket(0, record)),
+            append=lambda record: self.log.append(encode(record), _Ticket(0, record)),
             barrier=self.flushed,
             replay=lambda: self._replay,
             clock=lambda: self._clock,
@@ -158,9 +160,9 @@ class Store:
             on_halt=on_halt,
             on_trouble=on_trouble,
         )
-        await store._log.start(recovered.sizes, recovered.crcs)
+        await store.log.start(recovered.sizes, recovered.crcs)
         for record in recovered.withdrawn:
-            store._log.append(encode(record), _Ticket(0, record))
+            store.log.append(encode(record), _Ticket(0, record))
         if recovered.useless_snapshot:
             # What a snapshot ahead of its segments knew is on disk again before it goes.
             await store.flushed()
@@ -183,7 +185,7 @@ class Store:
                         await self.compactor.snapshot()
                 except (OSError, TimeoutError) as failure:
                     log.warning("no snapshot of the index: %s", failure)
-        await self._log.close()
+        await self.log.close()
 
     async def compact(self) -> None:
         """One round of compaction, now."""
@@ -194,12 +196,13 @@ class Store:
     def persist(self, batch: int, records: Sequence[LogRecord]) -> None:
         """Hand records to the log; `on_durable(batch)` follows when they and all before them are
         on disk."""
-        last = len(records) - 1
-        for number, record in enumerate(records):
-            if isinstance(record, ClockRecord):
+        left = len(records)
+        for record in records:
+            left -= 1
+            if type(record) is ClockRecord:
                 record = replace(record, monotonic_ms=monotonic_ms(), wall_ms=wall_ms())
             self._replay += replay_cost(record)
-            self._log.append(encode(record), _Ticket(batch if number == last else 0, record))
+            self.log.append(encode(record), _Ticket(0 if left else batch, record))
 
     def _written(self, written: list[Durable[_Ticket]]) -> None:
         newest = 0
@@ -208,11 +211,14 @@ class Store:
             batch, record, waiting = item.token.batch, item.token.record, item.token.waiting
             if batch:
                 newest = batch
-            if isinstance(record, AppendRecord) and self._is_anothers(record):
+            if type(record) is AppendRecord and self.position not in (
+                None,
+                leader_of(record.epoch),
+            ):
                 later.append((item.locator, record))
             elif isinstance(record, (AppendRecord, CopyRecord, Moved)):
                 self._place(item.locator, record)
-            elif isinstance(record, ClockRecord):
+            elif type(record) is ClockRecord:
                 self._clock = record
             if waiting is not None and not waiting.done():
                 waiting.set_result(None)
@@ -222,13 +228,18 @@ class Store:
         for locator, record in later:
             self._place(locator, record)
 
-    def _is_anothers(self, record: AppendRecord) -> bool:
-        return self.position is not None and leader_of(record.epoch) != self.position
-
     def _place(self, locator: int, record: AppendRecord | CopyRecord | Moved) -> None:
         state = self.states.get(record.partition)
         if state is None:
             return
+        if type(record) is AppendRecord and len(record.entries) == 1:  # of a lone client
+            entry, epoch = record.entries[0], record.epoch
+            if type(entry) is Ack:
+                return
+            if type(entry) is Put and state.records.held.has(epoch, entry.seq):
+                dot = pack_dot(epoch, entry.seq)
+                self._index.put(record.partition, dot, locator, entry.meta, len(entry.body))
+                return
         for run in runs_in(record):
             epoch, first = unpack_dot(run.first)
             if len(run.sizes) > 1 and state.held.covers(epoch, first, first + len(run.sizes) - 1):
@@ -289,7 +300,7 @@ class Store:
         """Frames from disk (and into the cache); None: unreadable, or its segment is gone."""
         if not locators:
             return {}
-        payloads = await self._log.read(locators)
+        payloads = await self.log.read(locators)
         frames: dict[int, Bodies | None] = {}
         for locator in locators:
             # Another reader of the same frame may have been quicker.
@@ -307,20 +318,10 @@ class Store:
     async def flushed(self) -> None:
         """Return when everything handed over so far is durable (and indexed)."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._log.append(encode(self._clock), _Ticket(0, waiting=done))
+        self.log.append(encode(self._clock), _Ticket(0, waiting=done))
         await done
 
     # ── figures ─────────────────────────────────────────────────────────────────────────────────
-
-    @property
-    def trouble(self) -> Trouble | None:
-        """Why new messages must be refused, if they must."""
-        return self._log.trouble
-
-    @property
-    def queued_bytes(self) -> int:
-        """Bytes handed over and not yet durable."""
-        return self._log.queued_bytes
 
     @property
     def index_bytes(self) -> int:
@@ -330,10 +331,10 @@ class Store:
     def figures(self) -> dict[str, int]:
         """For /status and /metrics."""
         return {
-            "segments": len(self._log.sizes),
-            "log_bytes": sum(self._log.sizes.values()),
+            "segments": len(self.log.sizes),
+            "log_bytes": sum(self.log.sizes.values()),
             "stored_records": self._index.count(),
-            "syncs": self._log.syncs,
+            "syncs": self.log.syncs,
             "compactions": self.compactor.compactions,
             "snapshots": self.compactor.snapshots,
             "index_bytes": self.index_bytes,

@@ -308,7 +308,7 @@ async def test_without_room_messages_are_refused_and_acks_are_taken(
     await fill(node, "q", 3)
     once = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
     assert (await node.ask(once)).status == 201
-    node.store._log.trouble = trouble
+    node.store.log.trouble = trouble
     node.memory.full = trouble is None
     answer = await node.ask(Produce("q", (NewMessage(b"1"),)))
     assert answer.status == status

@@ -173,7 +173,7 @@ async def test_a_full_disk_takes_no_snapshot_and_keeps_none(tmp_path: Path) -> N
     async def no_room(size: int) -> bool:
         return size < 0
 
-    bench.store._log.has_room = no_room  # type: ignore[method-assign]
+    bench.store.log.has_room = no_room  # type: ignore[method-assign]
     assert not await bench.store.compactor.snapshot()
     assert not path_in(tmp_path).exists()
     await bench.store.close()

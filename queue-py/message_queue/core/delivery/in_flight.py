@@ -16,12 +16,20 @@ from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import accumulate, islice
 from operator import attrgetter
-from typing import Annotated, Final
+from typing import Annotated, Final, final
 
 import msgspec
 from msgspec import Meta, Struct
 
-from message_queue.core.delivery.message import Entry, MessageMeta, Receipt, State, entry_of
+from message_queue.core.delivery.message import (
+    LEASED,
+    SETTLING,
+    Entry,
+    MessageMeta,
+    Receipt,
+    State,
+    entry_of,
+)
 
 MAX_LEASES = 20_000
 """What is beyond is redelivered early after a failover; it would cost more to tell than to do."""
@@ -31,6 +39,7 @@ _BLOCK_BITS: Final = 10
 _first = attrgetter("first")
 
 
+@final
 class InFlightBatch(Struct, eq=False, gc=False):
     """Messages with consecutive dots, delivered once (attempt 1), together; never across a multiple
     of 1,024. LEASED, or all SETTLING. Times are cluster time."""
@@ -62,7 +71,7 @@ class InFlightBatch(Struct, eq=False, gc=False):
     @property
     def state(self) -> State:
         """Of all of them."""
-        return State.SETTLING if self.settling else State.LEASED
+        return SETTLING if self.settling else LEASED
 
     def part(self, first: int, last: int) -> InFlightBatch:
         """Some of them, as a batch of their own."""
@@ -89,12 +98,13 @@ class Grant(Struct, frozen=True):
 
 def receipts_of(taken: Sequence[Taken]) -> Spanned:
     """What a consumer was given, and with which receipts."""
-    return [
-        (its.first, its.last, Receipt(its.epoch, 1))
-        if isinstance(its, InFlightBatch)
-        else (its.dot, its.dot, Receipt(its.epoch, its.attempt))
-        for its in taken
-    ]
+    spans = []
+    for its in taken:
+        if type(its) is Entry:
+            spans.append((its.dot, its.dot, Receipt(its.epoch, its.attempt)))
+        else:
+            spans.append((its.first, its.last, Receipt(its.epoch, 1)))
+    return spans
 
 
 def singles(batch: InFlightBatch) -> list[Entry]:
@@ -116,9 +126,7 @@ def singles(batch: InFlightBatch) -> list[Entry]:
 
 def singly(taken: Iterable[Taken]) -> list[Entry]:
     """What was taken, message by message."""
-    return [
-        e for its in taken for e in (singles(its) if isinstance(its, InFlightBatch) else (its,))
-    ]
+    return [e for its in taken for e in (singles(its) if type(its) is InFlightBatch else (its,))]
 
 
 class InFlight:
@@ -230,7 +238,7 @@ def encode_leases(delivered: Iterable[Entry], batches: Iterable[InFlightBatch]) 
             (batch.first, batch.epoch, 1, due_ms, batch.leased_ms, 0, batch.count, batch.prefetched)
         )
     for e in islice(delivered, max(0, MAX_LEASES - messages)):
-        due_ms = e.due_ms if e.state is State.LEASED else 0
+        due_ms = e.due_ms if e.state is LEASED else 0
         told.append((e.dot, e.epoch, e.attempt, due_ms, e.leased_ms, e.unseen, 1, e.prefetched))
     return _encoder.encode(told)
 

@@ -4,7 +4,7 @@ the dedupe window, which knows what was produced within the last five minutes.""
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
+from typing import Final, final
 
 import msgspec
 from msgspec import Struct
@@ -151,6 +151,7 @@ class ProduceRequest(Struct, frozen=True, gc=False):
     """By their place in the request: messages that repeat an earlier one."""
 
 
+@final
 class Intake(Struct, eq=False):
     """Produces for one queue that came one after the other. They are stored, and enter the queue,
     as if one client had sent them all."""
@@ -165,8 +166,9 @@ class Intake(Struct, eq=False):
 
     def add(
         self, token: int, op: Produce, window: DedupeWindow, metas: Metas, now_ms: int, wall_ms: int
-    ) -> None:
-        """One more request. Its dedupe ids are in use from now on."""
+    ) -> tuple[int, int]:
+        """One more request. Its dedupe ids are in use from now on. How many messages are new, and
+        the bytes of their bodies."""
         queue, runs = self.queue, self.runs
         offset = count = self.messages
         size = 0
@@ -194,6 +196,7 @@ class Intake(Struct, eq=False):
         self.messages = count
         self.body_bytes += size
         self.requests.append(ProduceRequest(token, op.batch, offset, count - offset, repeated))
+        return count - offset, size
 
     def drafts(self) -> list[Draft]:
         drafts: list[Draft] = [RunDraft(run.encoded, tuple(run.bodies)) for run in self.runs]

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import assert_never
+from typing import assert_never, final
 
 import msgspec
 from msgspec import Struct
@@ -32,8 +32,10 @@ from message_queue.core.delivery.intake import (
 )
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
+    DONE,
+    EXHAUSTED,
+    EXPIRED,
     DedupeMark,
-    Ended,
     Entry,
     MessageMeta,
     Settings,
@@ -72,6 +74,7 @@ MARK_BYTES = 500
 """About what an id in the dedupe window takes in memory (measured)."""
 MARKS_PER_ENTRY = 2
 """So many ids of the dedupe window are purged in the time of one entry."""
+_CREATED = b'{"id":"%b","queue":%b,"status":"created"%b}'
 _IN_DOUBT = unknown_outcome("Owner changed before the answer")
 _json = msgspec.json.Encoder()
 _msgpack = msgspec.msgpack.Encoder()
@@ -94,6 +97,7 @@ class Purging(Struct, eq=False):
     messages: int = 0
 
 
+@final
 class Settling(Struct, eq=False):
     """Ends of messages that came one after the other: one record for all of them."""
 
@@ -261,17 +265,16 @@ class PartitionMachine:
         if type(intake) is not Intake or intake.queue != queue or intake.body_bytes >= INTAKE_BYTES:
             intake = Intake(queue)
             self._gathered.append(intake)
-        messages, size = intake.messages, intake.body_bytes
-        intake.add(token, op, self.window, self._metas, now_ms, wall_ms)
-        self._storing[queue] = self._storing.get(queue, 0) + intake.messages - messages
+        new, size = intake.add(token, op, self.window, self._metas, now_ms, wall_ms)
+        self._storing[queue] = self._storing.get(queue, 0) + new
         self.gathered += 1
-        self.gathered_bytes += intake.body_bytes - size
-        self.storing_bytes += intake.body_bytes - size
+        self.gathered_bytes += size
+        self.storing_bytes += size
         return None
 
     def settle(self, token: int, op: Settle | SettleRuns) -> Answer | None:
         """Acknowledge. The answer's body is a `Results`, or a `SettledRuns`."""
-        answer, ending = self._settle(op) if isinstance(op, Settle) else self._settle_runs(op)
+        answer, ending = self._settle(op) if type(op) is Settle else self._settle_runs(op)
         if not ending:
             return answer
         self._end(token, ending, answer)
@@ -282,10 +285,7 @@ class PartitionMachine:
         dot = op.dots[0]
         if len(op.dots) == len(op.receipts) == 1 and dot in self.queues.entries:  # most are
             text = op.receipts[0]
-            if (
-                self.queues.settle(dot, None if text is None else parse_receipt(text))
-                is Verdict.DONE
-            ):
+            if self.queues.settle(dot, None if text is None else parse_receipt(text)) is DONE:
                 return ONE_ACKED, [(dot, dot)]
         statuses: list[int] = []
         ending: list[tuple[int, int]] = []
@@ -470,7 +470,7 @@ class PartitionMachine:
         drafts: list[Draft] = []
         size = count = 0
         for item in self._gathered:
-            its = item.body_bytes if isinstance(item, Intake) else 0
+            its = item.body_bytes if type(item) is Intake else 0
             if count and size + its > max_bytes:
                 break
             drafts += item.drafts()
@@ -485,7 +485,7 @@ class PartitionMachine:
         """The batch got the seqs from `first` on (0: it had no drafts)."""
         at = first or self.assigned + 1
         for item in gathered:
-            at += item.proposed(pack_dot(self.epoch, at)) if isinstance(item, Intake) else 1
+            at += item.proposed(pack_dot(self.epoch, at)) if type(item) is Intake else 1
             self._proposed.append((at - 1, item))
         self.assigned = at - 1
         if self._proposed and self._proposed[0][0] <= self._upto:  # repetitions store nothing
@@ -494,11 +494,11 @@ class PartitionMachine:
     def refused(self, gathered: list[Proposal], now_ms: int) -> None:
         """Not proposed: this node is not the leader. Everyone may ask elsewhere."""
         for item in gathered:
-            if isinstance(item, Intake):
+            if type(item) is Intake:
                 self._storing_ends(item)
                 for _, _, mark in item.marks:
                     mark.until_ms = 0  # closed: the id is free again
-            elif isinstance(item, Settling):
+            elif type(item) is Settling:
                 self.queues.unsettle_all(item.spans, now_ms)
                 if item.purged is not None:
                     self.queues.unpurge(item.purged, now_ms)
@@ -512,9 +512,9 @@ class PartitionMachine:
         proposed = self._proposed
         while proposed and proposed[0][0] <= upto:
             last, item = proposed.popleft()
-            if isinstance(item, Intake):
+            if type(item) is Intake:
                 self._stored(item, last + 1 - item.messages - len(item.marks), now_ms)
-            elif isinstance(item, Settling):
+            elif type(item) is Settling:
                 self.queues.gone_all(item.spans, now_ms)
                 if item.purged is not None:
                     self.queues.purged(item.purged)
@@ -560,9 +560,9 @@ class PartitionMachine:
 
     def _finish(self, item: Proposal, answer: Answer | None) -> None:
         """The same for all who wait for it."""
-        if isinstance(item, Intake):
+        if type(item) is Intake:
             tokens = [request.token for request in item.requests]
-        elif isinstance(item, Settling):
+        elif type(item) is Settling:
             tokens = [token for token, _ in item.answers]
             tokens += [item.purging.token] if item.purging is not None else []
         else:
@@ -578,10 +578,10 @@ class PartitionMachine:
         if grants:
             self.grants += grants
         if endings:
-            expired = [e.entry.dot for e in endings if e.reason is Ended.EXPIRED]
+            expired = [e.entry.dot for e in endings if e.reason is EXPIRED]
             if expired:
                 self._end(0, singly(expired), None)
-            self.dead_letters += [e.entry for e in endings if e.reason is Ended.EXHAUSTED]
+            self.dead_letters += [e.entry for e in endings if e.reason is EXHAUSTED]
 
 
 # --- spans of dots --------------------------------------------------------------------------------
@@ -631,6 +631,8 @@ def _runs(
 def created(partition: int, queue: bytes, request: ProduceRequest, stored: list[bytes]) -> Answer:
     """Messages are stored; `queue`: as JSON; `stored`: the ids of all that came with them."""
     new, tail = request.new, b""
+    if new == 1 and not (request.batch or request.repeated):
+        return Answer(201, _CREATED % (stored[request.offset], queue, tail), 0, 1)
     ids = stored[request.offset : request.offset + new]
     if request.repeated:
         for place, mark in request.repeated.items():
@@ -641,7 +643,7 @@ def created(partition: int, queue: bytes, request: ProduceRequest, stored: list[
     if request.batch:
         text = b'{"ids":["%b"],"queue":%b,"status":"created"%b}' % (b'","'.join(ids), queue, tail)
     else:
-        text = b'{"id":"%b","queue":%b,"status":"created"%b}' % (ids[0], queue, tail)
+        text = _CREATED % (ids[0], queue, tail)
     return Answer(201 if new else 200, text, 0, new)
 
 

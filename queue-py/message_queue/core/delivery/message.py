@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from enum import IntEnum, StrEnum
 from functools import lru_cache
-from typing import Final
+from typing import Final, final
 
 import msgspec
 from msgspec import Struct
@@ -57,13 +57,16 @@ class State(IntEnum):
     GONE = 5
 
 
+# Looking a member up in its class costs as much as three calls (Python 3.11).
+BEHIND, DELAYED, READY, LEASED, SETTLING, GONE = State
+
 ALLOWED: dict[State, frozenset[State]] = {
-    State.BEHIND: frozenset({State.DELAYED, State.READY, State.SETTLING}),
-    State.DELAYED: frozenset({State.DELAYED, State.READY, State.SETTLING}),
-    State.READY: frozenset({State.DELAYED, State.LEASED, State.SETTLING}),
-    State.LEASED: frozenset({State.LEASED, State.DELAYED, State.READY, State.SETTLING}),
-    State.SETTLING: frozenset({State.READY, State.LEASED, State.DELAYED, State.BEHIND, State.GONE}),
-    State.GONE: frozenset(),
+    BEHIND: frozenset({DELAYED, READY, SETTLING}),
+    DELAYED: frozenset({DELAYED, READY, SETTLING}),
+    READY: frozenset({DELAYED, LEASED, SETTLING}),
+    LEASED: frozenset({LEASED, DELAYED, READY, SETTLING}),
+    SETTLING: frozenset({READY, LEASED, DELAYED, BEHIND, GONE}),
+    GONE: frozenset(),
 }
 """From each state, the states that may follow. A record of another node's ack (takeover) goes
 through SETTLING like any other."""
@@ -99,6 +102,7 @@ def dead_letter_queue(queue: str) -> str:
     return kept + tail
 
 
+@final
 class Entry(msgspec.Struct, eq=False, gc=False):
     """One held message. Mutable, owned by exactly one `PartitionQueues`.
 
@@ -123,7 +127,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     expires_ms: int = 0
     """0: never (the queue's retention may still end it)."""
 
-    state: State = State.GONE
+    state: State = GONE
     attempt: int = 0
     """How often it was delivered."""
     unseen: int = 0
@@ -191,6 +195,9 @@ class Verdict(StrEnum):
     """The extension would pass `MAX_LEASE_MS` in total."""
 
 
+DONE: Final = Verdict.DONE
+
+
 class Ended(StrEnum):
     """Why the machine itself ends a message."""
 
@@ -198,7 +205,10 @@ class Ended(StrEnum):
     EXHAUSTED = "max_deliveries"
 
 
-class Ending(msgspec.Struct, frozen=True):
+EXPIRED, EXHAUSTED = Ended
+
+
+class Ending(msgspec.Struct, frozen=True, gc=False):
     """A message that the machine decided to end; already SETTLING. The node makes it durable
     (for EXHAUSTED: stores it in the dead letter queue first), then calls `gone`."""
 
@@ -344,16 +354,7 @@ def complete(entry: Entry, raw: bytes) -> None:
 def entry_of(dot: int, meta: MessageMeta, body: bytes | None, body_bytes: int) -> Entry:
     """The leader's view of a stored message."""
     return Entry(
-        dot=dot,
-        queue=meta.queue,
-        body=body,
-        body_bytes=body_bytes,
-        enqueued_ms=meta.enqueued_ms,
-        wall_ms=meta.wall_ms,
-        headers=meta.headers,
-        origin=meta.origin,
-        group=meta.group,
-        priority=min(max(meta.priority, 0), 9),
-        ready_at_ms=meta.ready_at_ms,
-        expires_ms=meta.expires_ms,
-    )
+        dot, meta.queue, body, body_bytes, meta.enqueued_ms, meta.wall_ms, meta.headers,
+        meta.origin, meta.group, meta.priority and min(max(meta.priority, 0), 9), meta.ready_at_ms,
+        meta.expires_ms,
+    )  # fmt: skip

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -32,8 +32,17 @@ from message_queue.core.delivery.in_flight import (
 )
 from message_queue.core.delivery.message import (
     ALLOWED,
+    BEHIND,
+    DELAYED,
+    DONE,
+    EXHAUSTED,
+    EXPIRED,
+    GONE,
+    LEASED,
     MAX_LEASE_MS,
     PRIORITIES,
+    READY,
+    SETTLING,
     Counts,
     Ended,
     Ending,
@@ -106,7 +115,7 @@ class Group:
         """One that waits behind the head is gone. A head may stay for months: amortised O(1)."""
         self.gone += 1
         if self.gone > len(self.behind) // 2 + 64:
-            self.behind = deque(e for e in self.behind if e.state is not State.GONE)
+            self.behind = deque(e for e in self.behind if e.state is not GONE)
             self.gone = 0
 
 
@@ -145,18 +154,17 @@ class Queue:
 
     def entries(self) -> Iterator[Entry]:
         """All that have an object, ended ones too."""
-        yield from self.arrivals
-        yield from self.recalled
+        return chain(self.arrivals, self.recalled)
 
     def tidy(self) -> None:
         """Something is gone. Amortised O(1)."""
         for entries in (self.arrivals, self.recalled):
-            while entries and entries[0].state is State.GONE:
+            while entries and entries[0].state is GONE:
                 entries.popleft()
         held = sum(self.counts)
         if len(self.arrivals) + len(self.recalled) > 2 * held + 64:
-            self.arrivals = deque(e for e in self.arrivals if e.state is not State.GONE)
-            self.recalled = deque(e for e in self.recalled if e.state is not State.GONE)
+            self.arrivals = deque(e for e in self.arrivals if e.state is not GONE)
+            self.recalled = deque(e for e in self.recalled if e.state is not GONE)
         self.line.trim(held)
 
     def exhausted(self, entry: Entry, more: int = 0) -> bool:
@@ -182,6 +190,8 @@ class Queue:
         return min(entry.expires_ms, kept_until) if entry.expires_ms else kept_until
 
     def expired(self, entry: Entry, now_ms: int) -> bool:
+        if self.settings.retention_ms is None:
+            return 0 < entry.expires_ms <= now_ms
         return 0 < self.expires_ms(entry) <= now_ms
 
 
@@ -222,8 +232,8 @@ class PartitionQueues:
         self._expiring: dict[str, Queue] = {}
         """Queues in which a consumer met a whole slice of expired messages: `tick` looks on."""
         self._waiting_in: dict[int, Queue] = {}
-        self._endings: list[Ending] = []
-        self._grants: list[Grant] = []
+        self.endings: list[Ending] = []
+        self.grants: list[Grant] = []
 
     # ── figures ─────────────────────────────────────────────────────────────────────────────────
 
@@ -258,9 +268,9 @@ class PartitionQueues:
         if oldest is not None and (waiting := self.waiting_batches.entry(oldest)) is not None:
             times.append(waiting.enqueued_ms)
         return Counts(
-            ready=at[State.READY] + at[State.BEHIND] + backlog.count,
-            in_flight=at[State.LEASED] + at[State.SETTLING] + backlog.ending,
-            delayed=at[State.DELAYED],
+            ready=at[READY] + at[BEHIND] + backlog.count,
+            in_flight=at[LEASED] + at[SETTLING] + backlog.ending,
+            delayed=at[DELAYED],
             bytes=queue.bytes + backlog.bytes + backlog.ending_bytes,
             oldest_ms=min(times, default=None),
             waiters=len(queue.waiters),
@@ -308,18 +318,18 @@ class PartitionQueues:
                 group = queue.groups[entry.group] = Group()
             if group.head is not None:
                 group.behind.append(entry)
-                entry.state = State.BEHIND
-                queue.counts[State.BEHIND] += 1
+                entry.state = BEHIND
+                queue.counts[BEHIND] += 1
                 return
             group.head = entry
         if entry.ready_at_ms > now_ms:
-            entry.state = State.DELAYED
-            queue.counts[State.DELAYED] += 1
+            entry.state = DELAYED
+            queue.counts[DELAYED] += 1
             entry.due_ms = entry.ready_at_ms
             self.timers.add(entry.due_ms, entry.dot)
             return
-        entry.state = State.READY
-        queue.counts[State.READY] += 1
+        entry.state = READY
+        queue.counts[READY] += 1
         queue.line.push(entry)
         if queue.waiters:
             self._serve(queue, now_ms)
@@ -363,7 +373,7 @@ class PartitionQueues:
         other."""
         touched: dict[str, Queue] = {}
         for part in self._parts(spans):
-            if isinstance(part, InFlightBatch):
+            if type(part) is InFlightBatch:
                 queue = touched[part.queue] = self.by_name[part.queue]
                 self._leave(queue, part)
                 queue.counts[part.state] -= part.count
@@ -380,7 +390,7 @@ class PartitionQueues:
             if entry.body is not None:
                 self.resident_bytes -= entry.body_bytes
                 entry.body = None
-            entry.state = State.GONE
+            entry.state = GONE
             if entry.group is not None:
                 self._advance(queue, entry.group, entry, now_ms)
         for queue in touched.values():
@@ -398,11 +408,11 @@ class PartitionQueues:
             return
         while group.behind:
             head = group.behind.popleft()
-            if head.state is State.GONE:
+            if head.state is GONE:
                 group.gone -= 1
                 continue
             group.head = head
-            if head.state is State.SETTLING:
+            if head.state is SETTLING:
                 return
             if head.ready_at_ms > now_ms:
                 self._delay_until(queue, head, head.ready_at_ms)
@@ -466,7 +476,7 @@ class PartitionQueues:
 
     def _restore_one(self, dot: int, lease: Lease, now_ms: int) -> None:
         entry = self._find(dot)
-        if entry is None or entry.state is not State.READY:
+        if entry is None or entry.state is not READY:
             return
         queue = self.by_name[entry.queue]
         entry.epoch, entry.attempt, entry.unseen = lease.epoch, lease.attempt, lease.unseen
@@ -478,16 +488,16 @@ class PartitionQueues:
             due_ms = min(lease.due_ms, entry.leased_ms + MAX_LEASE_MS)
             self._lease_until(queue, entry, due_ms)
         elif queue.lapsed(entry) if lease.due_ms else queue.exhausted(entry):
-            self._end(queue, entry, Ended.EXHAUSTED)
+            self._end(queue, entry, EXHAUSTED)
 
     def exhaust(self, dot: int, attempts: int) -> None:
         """Its last delivery was one too many already."""
         entry = self._find(dot)
-        if entry is not None and entry.state in (State.READY, State.DELAYED, State.LEASED):
+        if entry is not None and entry.state in (READY, DELAYED, LEASED):
             entry.attempt = max(entry.attempt, attempts)
             self.delivered[dot] = entry  # so it was, and its next leader should know
             self.deliveries_changed += 1
-            self._end(self.by_name[entry.queue], entry, Ended.EXHAUSTED)
+            self._end(self.by_name[entry.queue], entry, EXHAUSTED)
 
     # ── consumers ───────────────────────────────────────────────────────────────────────────────
 
@@ -518,10 +528,10 @@ class PartitionQueues:
             if entry is None:
                 break
             if queue.expired(entry, now_ms):
-                if len(self._endings) >= SLICE or queue.name in self._expiring:
+                if len(self.endings) >= SLICE or queue.name in self._expiring:
                     self._expiring[queue.name] = queue
                     break
-                self._end(queue, entry, Ended.EXPIRED)
+                self._end(queue, entry, EXPIRED)
                 continue
             entry.epoch = self.epoch
             entry.attempt += 1
@@ -572,12 +582,12 @@ class PartitionQueues:
             if not taken:
                 return
             del queue.waiters[token], self._waiting_in[token]
-            self._grants.append(Grant(token, taken))
+            self.grants.append(Grant(token, taken))
 
     def drain(self) -> tuple[list[Grant], list[Ending]]:
         """What was decided since the last call: messages for waiters, and ends to make durable."""
-        grants, self._grants = self._grants, []
-        endings, self._endings = self._endings, []
+        grants, self.grants = self.grants, []
+        endings, self.endings = self.endings, []
         return grants, endings
 
     # ── acks, nacks, extensions ─────────────────────────────────────────────────────────────────
@@ -585,10 +595,10 @@ class PartitionQueues:
     def settle(self, dot: int, receipt: Receipt | None) -> Verdict:
         """Begin to end a message for a consumer: DONE moves it to SETTLING."""
         entry = self._named(dot, receipt)
-        if isinstance(entry, Verdict):
+        if type(entry) is not Entry:
             return entry
-        self._move(self.by_name[entry.queue], entry, State.SETTLING)
-        return Verdict.DONE
+        self._move(self.by_name[entry.queue], entry, SETTLING)
+        return DONE
 
     def settle_span(self, first: int, last: int, text: str | None) -> list[SpanVerdict]:
         """`settle` for messages that follow each other, with one receipt, as its text: a verdict
@@ -615,7 +625,7 @@ class PartitionQueues:
         if self._stale(receipt, Receipt(batch.epoch, 1)):
             return Verdict.OVERTAKEN
         self._settling(self._cut(batch, first, last), settling=True)
-        return Verdict.DONE
+        return DONE
 
     def _settling(self, batch: InFlightBatch, settling: bool) -> None:
         counts = self.by_name[batch.queue].counts
@@ -627,7 +637,7 @@ class PartitionQueues:
     def unsettle_all(self, spans: Iterable[tuple[int, int]], now_ms: int) -> None:
         """`unsettle` for many: (first, last) of what follows each other."""
         for part in self._parts(spans):
-            if not isinstance(part, InFlightBatch):
+            if type(part) is not InFlightBatch:
                 self.unsettle(part, now_ms)
             elif part.settling and part.due_ms <= now_ms:
                 self._ready_all(self.by_name[part.queue], self._apart(part), now_ms)
@@ -637,11 +647,11 @@ class PartitionQueues:
     def unsettle(self, dot: int, now_ms: int) -> None:
         """The end was refused for certain: the message stands where it stood."""
         entry = self.entries.get(dot)
-        if entry is None or entry.state is not State.SETTLING:
+        if entry is None or entry.state is not SETTLING:
             return
         queue = self.by_name[entry.queue]
         if entry.group is not None and queue.groups[entry.group].head is not entry:
-            self._move(queue, entry, State.BEHIND)
+            self._move(queue, entry, BEHIND)
             if expires_ms := queue.expires_ms(entry):
                 self.timers.add(expires_ms, dot)
         elif entry.due_ms > now_ms and entry.attempt:
@@ -653,7 +663,7 @@ class PartitionQueues:
         """`release` for many: (first, last, receipt) of what follows each other."""
         for first, last, receipt in spans:
             for part in self._parts([(first, last)]):
-                if not isinstance(part, InFlightBatch):
+                if type(part) is not InFlightBatch:
                     self.release(part, receipt, now_ms)
                 elif not part.settling and receipt == Receipt(part.epoch, 1):
                     entries = self._apart(part)
@@ -665,30 +675,30 @@ class PartitionQueues:
     def release(self, dot: int, receipt: Receipt, now_ms: int) -> Verdict:
         """Undo a delivery that never reached its consumer: it was no attempt."""
         entry = self._named(dot, receipt)
-        if isinstance(entry, Verdict):
+        if type(entry) is not Entry:
             return entry
-        if entry.state is State.LEASED and receipt == Receipt(entry.epoch, entry.attempt):
+        if entry.state is LEASED and receipt == Receipt(entry.epoch, entry.attempt):
             entry.unseen += 1
             entry.given_back()
             self._ready(self.by_name[entry.queue], entry, now_ms)
-        return Verdict.DONE
+        return DONE
 
     def nack(self, dot: int, receipt: Receipt | None, delay_ms: int, now_ms: int) -> Verdict:
         """Give a message back, to be delivered again after `delay_ms`."""
         entry = self._named(dot, receipt)
-        if isinstance(entry, Verdict):
+        if type(entry) is not Entry:
             return entry
         queue = self.by_name[entry.queue]
-        if entry.state is State.LEASED and queue.exhausted(entry):
-            self._end(queue, entry, Ended.EXHAUSTED)
-        elif entry.state in (State.LEASED, State.READY):
+        if entry.state is LEASED and queue.exhausted(entry):
+            self._end(queue, entry, EXHAUSTED)
+        elif entry.state in (LEASED, READY):
             entry.suspect = False  # its consumer lives
             entry.given_back()
             if delay_ms > 0:
                 self._delay_until(queue, entry, now_ms + delay_ms)
-            elif entry.state is State.LEASED:
+            elif entry.state is LEASED:
                 self._ready(queue, entry, now_ms)
-        return Verdict.DONE
+        return DONE
 
     def extend(
         self, dot: int, receipt: Receipt | None, visibility_ms: int, now_ms: int,
@@ -697,25 +707,25 @@ class PartitionQueues:
         """Let a lease end `visibility_ms` from now. A lease that ended while nobody else took
         the message is taken up again: its holder still is the only one. `begun`: see `Extend`."""
         entry = self._named(dot, receipt)
-        if isinstance(entry, Verdict):
+        if type(entry) is not Entry:
             return entry
-        if entry.state is State.READY and not entry.attempt and receipt is not None:
+        if entry.state is READY and not entry.attempt and receipt is not None:
             # An earlier leader had leased it, and could not pass that on.
             entry.epoch, entry.attempt = receipt.epoch, receipt.attempt
             entry.leased_ms = entry.due_ms = now_ms
-        if entry.state not in (State.LEASED, State.READY) or not entry.due_ms:
+        if entry.state not in (LEASED, READY) or not entry.due_ms:
             return Verdict.NOT_LEASED
         if now_ms + visibility_ms > entry.leased_ms + MAX_LEASE_MS:
             return Verdict.TOO_LONG
         if visibility_ms == 0:
             return self.nack(dot, receipt, 0, now_ms)
-        if entry.state is State.READY and entry.prefetched:
+        if entry.state is READY and entry.prefetched:
             entry.unseen -= 1
         if begun:
             entry.prefetched = False
         self._lease_until(self.by_name[entry.queue], entry, now_ms + visibility_ms)
         self._trim_timers()
-        return Verdict.DONE
+        return DONE
 
     def _named(self, dot: int, receipt: Receipt | None) -> Entry | Verdict:
         """The message that a consumer means, or why it has no say about it."""
@@ -729,7 +739,7 @@ class PartitionQueues:
             entry = self._find(dot)
         if entry is None:
             return Verdict.SETTLING if self.ending.has(*unpack_dot(dot)) else Verdict.UNKNOWN
-        if entry.state is State.SETTLING:
+        if entry.state is SETTLING:
             return Verdict.SETTLING
         stale = receipt is not None and self._stale(receipt, Receipt(entry.epoch, entry.attempt))
         return Verdict.OVERTAKEN if stale else entry
@@ -754,10 +764,10 @@ class PartitionQueues:
         queue = self.by_name.get(queue_name)
         if queue is None:
             return [], None, most
-        held = (e for e in queue.entries() if e.state < State.SETTLING and e.dot <= upto)
+        held = (e for e in queue.entries() if e.state < SETTLING and e.dot <= upto)
         spans: list[tuple[int, int]] = []
         for entry in islice(held, most):
-            self._move(queue, entry, State.SETTLING)
+            self._move(queue, entry, SETTLING)
             spans.append((entry.dot, entry.dot))
         most -= len(spans)
         for batch in self.in_flight:
@@ -853,20 +863,17 @@ class PartitionQueues:
                     self._lease_over(batch, now_ms)
                 continue
             queue = self.by_name[entry.queue]
-            match entry.state:
-                case State.DELAYED if entry.due_ms <= now_ms:
-                    entry.due_ms = 0
+            if entry.state is DELAYED and entry.due_ms <= now_ms:
+                entry.due_ms = 0
+                self._ready(queue, entry, now_ms)
+            elif entry.state is LEASED and entry.due_ms <= now_ms:
+                if queue.lapsed(entry):
+                    self._end(queue, entry, EXHAUSTED)
+                else:
                     self._ready(queue, entry, now_ms)
-                case State.LEASED if entry.due_ms <= now_ms:
-                    if queue.lapsed(entry):
-                        self._end(queue, entry, Ended.EXHAUSTED)
-                    else:
-                        self._ready(queue, entry, now_ms)
-                case State.READY | State.DELAYED | State.BEHIND:
-                    if queue.expired(entry, now_ms):
-                        self._end(queue, entry, Ended.EXPIRED)
-                case _:
-                    pass  # LEASED: its consumer may finish; SETTLING: already leaving.
+            # LEASED: its consumer may finish; SETTLING: already leaving.
+            elif entry.state not in (LEASED, SETTLING) and queue.expired(entry, now_ms):
+                self._end(queue, entry, EXPIRED)
 
     def _lease_over(self, batch: InFlightBatch, now_ms: int) -> None:
         """Nobody settled these in time."""
@@ -874,7 +881,7 @@ class PartitionQueues:
         back: list[Entry] = []
         for entry in self._apart(batch):
             if queue.lapsed(entry):
-                self._end(queue, entry, Ended.EXHAUSTED)
+                self._end(queue, entry, EXHAUSTED)
             else:
                 back.append(entry)
         self._ready_all(queue, back, now_ms)
@@ -887,7 +894,7 @@ class PartitionQueues:
             batch.due_ms += by_ms
             self.timers.add(batch.due_ms, batch.first)
         for entry in self.delivered.values():
-            if entry.state is State.LEASED or entry.state is State.SETTLING:
+            if entry.state is LEASED or entry.state is SETTLING:
                 entry.leased_ms += by_ms
                 entry.due_ms += by_ms
                 self.timers.add(entry.due_ms, entry.dot)
@@ -901,7 +908,7 @@ class PartitionQueues:
     def _moments(self) -> Iterator[tuple[int, int]]:
         """What there must be a timer for. One that is SETTLING may be refused its end."""
         for entry in self.entries.values():
-            if entry.state is State.DELAYED or entry.state is State.LEASED:
+            if entry.state is DELAYED or entry.state is LEASED:
                 yield entry.due_ms, entry.dot
             if expires_ms := self.by_name[entry.queue].expires_ms(entry):
                 yield expires_ms, entry.dot
@@ -914,9 +921,7 @@ class PartitionQueues:
         for name, entries in list(self._untimed.items()):
             while entries and left:
                 entry, left = entries.popleft(), left - 1
-                if entry.state is not State.GONE and (
-                    at_ms := self.by_name[name].expires_ms(entry)
-                ):
+                if entry.state is not GONE and (at_ms := self.by_name[name].expires_ms(entry)):
                     self.timers.add(at_ms, entry.dot)
             if not entries:
                 del self._untimed[name]
@@ -950,10 +955,10 @@ class PartitionQueues:
             raise AssertionError(f"{entry.state.name} to {state.name}")
         queue.counts[entry.state] -= 1
         queue.counts[state] += 1
-        if state is State.LEASED:
+        if state is LEASED:
             self.delivered[entry.dot] = entry
             self.deliveries_changed += 1
-        elif entry.state is State.LEASED:
+        elif entry.state is LEASED:
             self.deliveries_changed += 1
         entry.state = state
 
@@ -963,27 +968,27 @@ class PartitionQueues:
     def _ready_all(self, queue: Queue, entries: Iterable[Entry], now_ms: int) -> None:
         """All first, so that who waits for several of them gets several."""
         for entry in entries:
-            self._move(queue, entry, State.READY)
+            self._move(queue, entry, READY)
             if queue.expired(entry, now_ms):
-                self._end(queue, entry, Ended.EXPIRED)
+                self._end(queue, entry, EXPIRED)
             else:
                 queue.line.push(entry)
         if queue.waiters:
             self._serve(queue, now_ms)
 
     def _delay_until(self, queue: Queue, entry: Entry, due_ms: int) -> None:
-        self._move(queue, entry, State.DELAYED)
+        self._move(queue, entry, DELAYED)
         entry.due_ms = due_ms
         self.timers.add(due_ms, entry.dot)
 
     def _lease_until(self, queue: Queue, entry: Entry, due_ms: int) -> None:
-        self._move(queue, entry, State.LEASED)
+        self._move(queue, entry, LEASED)
         entry.due_ms = due_ms
         self.timers.add(due_ms, entry.dot)
 
     def _end(self, queue: Queue, entry: Entry, reason: Ended) -> None:
-        self._move(queue, entry, State.SETTLING)
-        self._endings.append(Ending(entry, reason))
+        self._move(queue, entry, SETTLING)
+        self.endings.append(Ending(entry, reason))
 
     # ── into play ───────────────────────────────────────────────────────────────────────────────
 
@@ -1018,13 +1023,12 @@ class PartitionQueues:
 
     def _recall(self, queue: Queue, priority: int, first: int, last: int) -> None:
         """Messages that have just left the backlog get entries, and stand in line."""
-        ready = State.READY
         for entry in self.waiting_batches.draw_each(queue.name, priority, first, last):
             queue.backlog.bytes -= entry.body_bytes
             self._enter(queue, entry, queue.recalled)
-            entry.state = ready
+            entry.state = READY
             queue.line.push(entry)
-        queue.counts[ready] += last - first + 1
+        queue.counts[READY] += last - first + 1
 
     def _recall_first(self, queue: Queue, priority: int, most: int) -> None:
         """The first ones of a backlog come into play."""
@@ -1060,7 +1064,7 @@ class PartitionQueues:
         held = (entry for entry in queue.entries() if entry.state in states) if queue else ()
         found: list[Taken] = list(islice(held, most))
         messages = len(found)
-        for batch in self.in_flight if State.LEASED in states else ():
+        for batch in self.in_flight if LEASED in states else ():
             if messages >= most:
                 break
             if batch.queue == queue_name:
@@ -1110,7 +1114,7 @@ class PartitionQueues:
             self.timers.add(due_ms, batch.first)
         queue.backlog.bytes -= size
         queue.bytes += size
-        queue.counts[State.LEASED] += messages
+        queue.counts[LEASED] += messages
         self.deliveries_changed += 1
         return messages
 

@@ -21,7 +21,12 @@ from typing import Final, NamedTuple, Protocol
 from msgspec import Struct
 
 from message_queue.core.delivery.in_flight import InFlightBatch
-from message_queue.core.delivery.message import PRIORITIES, Entry, MessageMeta, State
+from message_queue.core.delivery.message import (
+    PRIORITIES,
+    READY,
+    Entry,
+    MessageMeta,
+)
 from message_queue.core.ids import pack_dot, unpack_dot
 from message_queue.core.sequence_sets import SequenceSet, mask
 
@@ -112,9 +117,9 @@ class ReadyList:
         while self._levels:
             level = self._levels.bit_length() - 1
             fresh, returned = self._fresh[level], self._returned[level]
-            while fresh and fresh[0].state is not State.READY:
+            while fresh and fresh[0].state is not READY:
                 fresh.popleft()
-            while returned and returned[0][1].state is not State.READY:
+            while returned and returned[0][1].state is not READY:
                 heappop(returned)
             if fresh and (not returned or fresh[0].dot <= returned[0][0]):
                 return fresh[0]
@@ -132,7 +137,7 @@ class ReadyList:
             for _, entry in merge(((e.dot, e) for e in fresh), returned):
                 if len(found) >= most:
                     return list(found.values())
-                if entry.state is State.READY:
+                if entry.state is READY:
                     found[entry.dot] = entry
         return list(found.values())
 
@@ -141,14 +146,14 @@ class ReadyList:
         Amortised O(1)."""
         for level in range(self._levels.bit_length()):
             fresh, returned = self._fresh[level], self._returned[level]
-            while fresh and fresh[0].state is not State.READY:
+            while fresh and fresh[0].state is not READY:
                 fresh.popleft()
-            while returned and returned[0][1].state is not State.READY:
+            while returned and returned[0][1].state is not READY:
                 heappop(returned)
             if fresh is not None and len(fresh) > 2 * live + 64:
-                self._fresh[level] = deque(e for e in fresh if e.state is State.READY)
+                self._fresh[level] = deque(e for e in fresh if e.state is READY)
             if returned is not None and len(returned) > 2 * live + 64:
-                kept = [item for item in returned if item[1].state is State.READY]
+                kept = [item for item in returned if item[1].state is READY]
                 heapify(kept)
                 self._returned[level] = kept
 
@@ -301,7 +306,7 @@ class Backlog:
         def of(priority: int, level: SequenceSet) -> Iterator[tuple[int, int, int]]:
             for epoch, number, bits in level.numbered():
                 base = pack_dot(epoch, number << _BLOCK_BITS)
-                if base <= upto and (wanted := bits & mask(0, min(upto - base, _LOW))):
+                if base <= upto and (wanted := bits & mask(0, upto - base)):
                     yield base, priority, wanted
 
         return merge(*[of(priority, level) for priority, level in enumerate(self._levels) if level])

@@ -34,14 +34,14 @@ def stopped_ms(kept: ClockRecord, monotonic_ms: int, wall_ms: int, *, alone: boo
 class ClusterClock:
     """Invariant: ``ms`` never falls."""
 
-    __slots__ = ("_jumped_ms", "_last_ms", "missed_ms", "ms")
+    __slots__ = ("jumped_ms", "last_ms", "missed_ms", "ms")
 
     def __init__(self, restored_ms: int, now_ms: int, missed_ms: int = 0) -> None:
         self.ms = restored_ms
         """0 while unknown: a node without a past keeps silent about time until it hears of it."""
         self.missed_ms = missed_ms if restored_ms else 0
-        self._last_ms = now_ms
-        self._jumped_ms = 0
+        self.last_ms = now_ms
+        self.jumped_ms = 0
 
     @property
     def full_ms(self) -> int:
@@ -50,10 +50,10 @@ class ClusterClock:
 
     def advance(self, now_ms: int) -> None:
         """Monotonic time went on."""
-        went_ms = now_ms - self._last_ms
+        went_ms = now_ms - self.last_ms
         if went_ms <= 0:
             return
-        self._last_ms = now_ms
+        self.last_ms = now_ms
         if self.ms:
             if went_ms > GAP_MS:
                 self.missed_ms += went_ms - GAP_MS
@@ -74,14 +74,14 @@ class ClusterClock:
         cluster_ms -= 1
         if cluster_ms > self.ms:
             if self.ms:
-                self._jumped_ms += cluster_ms - self.ms
+                self.jumped_ms += cluster_ms - self.ms
                 self.missed_ms = max(0, self.missed_ms - (cluster_ms - self.ms))
             self.ms = cluster_ms
 
     def take_jump(self) -> int:
         """By how much it jumped ahead of this node's own time since the last call; 0 while that is
         next to nothing."""
-        if self._jumped_ms < JUMP_MS:
+        if self.jumped_ms < JUMP_MS:
             return 0
-        jumped_ms, self._jumped_ms = self._jumped_ms, 0
+        jumped_ms, self.jumped_ms = self.jumped_ms, 0
         return jumped_ms

@@ -21,7 +21,7 @@ A failed write or fsync ends the node: the core is never told that something was
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, final
 
 from msgspec import Struct
 
@@ -69,6 +69,7 @@ class ReplicationConfig(Struct, frozen=True):
 # --- proposals ------------------------------------------------------------------------------------
 
 
+@final
 class PutDraft(Struct, frozen=True):
     """A put without its seq."""
 
@@ -76,6 +77,7 @@ class PutDraft(Struct, frozen=True):
     body: bytes
 
 
+@final
 class RunDraft(Struct, frozen=True):
     """Puts that share a meta, one after the other."""
 
@@ -83,6 +85,7 @@ class RunDraft(Struct, frozen=True):
     bodies: tuple[bytes, ...]
 
 
+@final
 class AckDraft(Struct, frozen=True):
     """Dots to be forgotten for ever. Dots that are not held are passed over."""
 

@@ -111,7 +111,7 @@ def on_seal(replica: Replica, sender: int, message: Seal) -> None:
         replica.catch_up.renew(message)
         replica.install_seal()
     elif _nothing_new(state, message):
-        replica.reply_stored(sender, gap=False)
+        replica.reply_stored(sender)
     else:
         agreed = replica.agreed_epoch == message.epoch
         replica.catch_up = CatchUp(step, state, message, agreed=agreed)
@@ -141,7 +141,7 @@ def on_append(replica: Replica, sender: int, message: Append) -> None:
     if context.without((message.epoch, first, last)):
         record = AppendRecord(state.partition, message.epoch, message.entries)
         replica.step.persist(record, state)
-    replica.reply_stored(sender, gap=context.contiguous(message.epoch) < last)
+    replica.reply_stored(sender, last)
 
 
 def on_leases(replica: Replica, epoch: int, leases: bytes) -> None:

@@ -91,7 +91,7 @@ class Leadership:
         self._left_joint_at = 0
         """The seq of this epoch's ``LeaveJoint``."""
         self._window: deque[tuple[int, Append, int]] = deque()
-        """(first seq, batch, bytes) of what some follower may have to be sent again."""
+        """(last seq, batch, bytes) of what some follower may have to be sent again."""
         self._window_bytes = 0
         self.leases = b""
         """The last leader's consumer leases, for ``Gained``; later the present ones."""
@@ -160,15 +160,15 @@ class Leadership:
         size = 0
         seq = self.last + 1
         for draft in drafts:
-            if isinstance(draft, RunDraft):
+            if type(draft) is RunDraft:
                 bodies = draft.bodies
                 entries.append(put_entry(seq, draft.meta, bodies))
                 size += len(draft.meta) + sum(map(len, bodies)) + 4 * len(bodies) + 32
                 seq += len(bodies) - 1
-            elif isinstance(draft, PutDraft):
+            elif type(draft) is PutDraft:
                 entries.append(Put(seq, draft.meta, draft.body))
                 size += len(draft.meta) + len(draft.body) + 32
-            elif isinstance(draft, AckDraft):
+            elif type(draft) is AckDraft:
                 entries.append(Ack(seq, draft.targets))
                 size += 16 * len(draft.targets) + 16
             else:
@@ -185,9 +185,12 @@ class Leadership:
         step.later(OwnWrite(partition, self.epoch, seq))
         self.last = seq
         if self.followers:
-            self._window.append((first, append, size))
+            self._window.append((seq, append, size))
             self._window_bytes += size
+            stored = seq
             for peer, follower in self.followers.items():
+                if follower.match < stored:
+                    stored = follower.match
                 if follower.match >= 0 and follower.sent == first - 1:
                     if seq - follower.match > IN_FLIGHT_MAX:
                         continue
@@ -195,20 +198,15 @@ class Leadership:
                         follower.asked_ms = step.now_ms
                     follower.sent = seq
                     step.send(peer, append)
-            self._trim()
+            self._trim(stored)
         return first
 
-    def _trim(self) -> None:
-        """Drops from the window what every follower has, and the oldest beyond the bound."""
-        window = self._window
-        stored = min([f.match for f in self.followers.values()])
-        limit = self._step.config.window_bytes
-        while window:
-            _, append, size = window[0]
-            if last_seq(append.entries[-1]) > stored and self._window_bytes <= limit:
-                return
-            window.popleft()
-            self._window_bytes -= size
+    def _trim(self, stored: int) -> None:
+        """Drops from the window what every follower has ``stored``, and the oldest beyond the
+        bound."""
+        window, limit = self._window, self._step.config.window_bytes
+        while window and (window[0][0] <= stored or self._window_bytes > limit):
+            self._window_bytes -= window.popleft()[2]
 
     def send_missing(self, peer: int) -> None:
         """Sends a follower what it was not sent yet; the seal again if the window no longer
@@ -220,11 +218,10 @@ class Leadership:
             return
         if follower.sent >= self.last:
             return
-        if not self._window or self._window[0][0] > follower.sent + 1:
+        if not self._window or self._window[0][1].entries[0].seq > follower.sent + 1:
             self.send_seal(peer)
             return
-        for _, append, _ in self._window:
-            last = last_seq(append.entries[-1])
+        for last, append, _ in self._window:
             # Not by the first: an ack that overtook its put covers it, so that an acknowledged
             # prefix may end within a batch.
             if last > follower.sent:
@@ -291,7 +288,8 @@ class Leadership:
             self.send_seal(peer)
 
     def own_stored(self, upto: int) -> None:
-        self.own = max(self.own, upto)
+        if upto > self.own:
+            self.own = upto
         self._commit(upto)
 
     def _commit(self, upto: int) -> None:
@@ -299,8 +297,9 @@ class Leadership:
         far somebody has just come."""
         if self.serving and upto <= self.committed:
             return
-        marks = {peer: follower.match for peer, follower in self.followers.items()}
-        marks[self._step.me] = self.own
+        marks = {self._step.me: self.own}
+        for peer, follower in self.followers.items():
+            marks[peer] = follower.match
         reached = self.quorum.reached(marks)
         if reached < 0:
             return

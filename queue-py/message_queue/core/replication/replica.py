@@ -232,11 +232,13 @@ class Replica:
         if catch_up is not None and catch_up.finish():
             self.catch_up = None
             self.step.note("sealed", self.partition, catch_up.epoch)
-            self.reply_stored(leader_of(catch_up.epoch), gap=False)
+            self.reply_stored(leader_of(catch_up.epoch))
 
-    def reply_stored(self, to: int, *, gap: bool) -> None:
+    def reply_stored(self, to: int, last: int = 0) -> None:
+        """``last``: the seq up to which records have just come."""
         state = self.state
         upto = state.records.context.contiguous(state.sealed)
+        gap = upto < last
         self.step.later(DeferredReply(to, AppendReply(state.partition, state.sealed, upto, gap)))
 
     def on_append_reply(self, sender: int, message: AppendReply) -> None:

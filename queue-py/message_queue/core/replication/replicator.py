@@ -7,7 +7,7 @@ blocks, reads a clock or draws a random number.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, assert_never
 
@@ -63,7 +63,6 @@ from message_queue.core.replication.membership import (
 from message_queue.core.replication.replica import Replica
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.replication.step import (
-    DeferredReply,
     OwnWrite,
     Peer,
     ReplicaPlacement,
@@ -165,8 +164,10 @@ class Replicator:
 
     def cluster_ms(self, now_ms: int) -> int:
         """Cluster time: never goes back, runs on monotonic clocks, bounded over gaps."""
-        self._clock.advance(now_ms)
-        return self._clock.ms
+        clock = self._clock
+        if now_ms > clock.last_ms:
+            clock.advance(now_ms)
+        return clock.ms
 
     # -- steps -----------------------------------------------------------------------------------
 
@@ -183,7 +184,7 @@ class Replicator:
         return self._end(fx)
 
     def receive_all(
-        self, sender: int, incarnation: int, messages: tuple[PeerMessage, ...], now_ms: int
+        self, sender: int, incarnation: int, messages: Sequence[PeerMessage], now_ms: int
     ) -> Effects:
         """A peer's frame in one step: one batch to persist, one reply a partition. Hostile or
         outdated messages change nothing. The sender is authentic."""
@@ -196,7 +197,9 @@ class Replicator:
             return fx
         if incarnation > peer.incarnation:
             self._reborn(sender, peer, incarnation)
-        peer.hear(now_ms, self.config.patience_ms)
+        if peer.heard_ms is None or now_ms - peer.heard_ms > self.config.patience_ms:
+            peer.alive_since_ms = now_ms
+        peer.heard_ms = now_ms
         for message in messages:
             if sender not in self.peers:
                 break  # it has left, as one of these said
@@ -239,7 +242,8 @@ class Replicator:
     def durable(self, batch: int, now_ms: int) -> Effects:
         """Everything persisted up to this batch number is on disk (fsynced)."""
         fx = self._begin(now_ms)
-        self._release(batch)
+        if batch > self._step.durable:
+            self._step.durable = batch
         return self._end(fx)
 
     def bodies_read(
@@ -269,7 +273,7 @@ class Replicator:
         """The delivery machine's leases, passed to the other replicas. Call at heartbeat pace, when
         changed.
         """
-        fx = self._step.begin()
+        fx = self._step.fx = Effects()
         replica = self.replicas.get(partition)
         leadership = None if replica is None else replica.leadership
         if leadership is not None and leadership.serving:
@@ -321,28 +325,38 @@ class Replicator:
         if clock.missed_ms > JUMP_MS:
             others = [peer.full_ms for peer in self.peers.values() if peer.full_ms]
             clock.agree(others, (len(self.peers) + 1) // 2 + 1)
-        return step.begin()
+        fx = step.fx = Effects()
+        return fx
 
     def _end(self, fx: Effects) -> Effects:
-        if self._step.due:
-            self._release(0)
+        step = self._step
+        if step.waiting and step.waiting[0][0] <= step.durable:
+            self._release()
         if fx.gained or fx.lost or (fx.committed and self._ring_changes.pending):
             self._ring_changes.after(fx)
         if fx.gained:
             self._heartbeats.soon()  # others forward to the new leader
-        fx.jumped_ms = self._clock.take_jump()
+        if self._clock.jumped_ms:
+            fx.jumped_ms = self._clock.take_jump()
         return fx
 
-    def _release(self, batch: int) -> None:
-        """Does what waited for the disk."""
-        for item in self._step.ready(batch):
-            match item:
-                case DeferredReply():
-                    self._step.send(item.to, item.message)
-                case OwnWrite():
-                    self.replicas[item.partition].own_durable(item.epoch, item.upto)
-                case _:
-                    assert_never(item)
+    def _release(self) -> None:
+        """Does what waited for the disk. Replies about how far a partition is stored are thinned
+        out to the last one each."""
+        step = self._step
+        waiting, send = step.waiting, step.fx.send
+        stored: dict[tuple[int, int], int] = {}
+        while waiting and waiting[0][0] <= step.durable:
+            item = waiting.popleft()[1]
+            if type(item) is OwnWrite:
+                self.replicas[item.partition].own_durable(item.epoch, item.upto)
+                continue
+            if type(item.message) is AppendReply:
+                at = stored.setdefault((item.to, item.message.partition), len(send))
+                if at < len(send):
+                    send[at] = item.to, item.message
+                    continue
+            send.append((item.to, item.message))
 
     def _keep_clock(self) -> None:
         """Cluster time goes to the log once a second while anything depends on it."""
@@ -353,7 +367,7 @@ class Replicator:
 
     # -- peers -----------------------------------------------------------------------------------
 
-    def _from_a_stranger(self, sender: int, messages: tuple[PeerMessage, ...]) -> None:
+    def _from_a_stranger(self, sender: int, messages: Sequence[PeerMessage]) -> None:
         """Only what it says about the ring: all whom this node knew may have been replaced while it
         was away, or before its disk was lost."""
         for message in messages:
@@ -386,25 +400,23 @@ class Replicator:
         self._leader_gone(sender)
 
     def _dispatch(self, sender: int, message: PeerMessage) -> None:
-        match message:
-            case Heartbeat():
-                self._heartbeats.on_heartbeat(sender, message)
-                return
-            case HeartbeatReply():
-                self._heartbeats.on_reply(sender, message)
-                return
-            case RingUpdate(ring):
-                self._adopt(ring)
-                return
-            case _:
-                replica = self.replicas.get(message.partition)
+        if type(message) is Heartbeat:
+            self._heartbeats.on_heartbeat(sender, message)
+            return
+        if type(message) is HeartbeatReply:
+            self._heartbeats.on_reply(sender, message)
+            return
+        if type(message) is RingUpdate:
+            self._adopt(message.ring)
+            return
+        replica = self.replicas.get(message.partition)
         if replica is None:
             return
         match message:
-            case Append():
-                follower.on_append(replica, sender, message)
             case AppendReply():
                 replica.on_append_reply(sender, message)
+            case Append():
+                follower.on_append(replica, sender, message)
             case PreVote():
                 follower.on_pre_vote(replica, sender, message)
             case PreVoteReply():

@@ -80,24 +80,21 @@ class RecordSet:
     def apply(self, epoch: int, entry: LogEntry) -> Spans:
         """One entry of ``epoch``; idempotent and in any order. Returns the dots no longer held."""
         seq = entry.seq
-        covered = self.context.has(epoch, seq)
+        if type(entry) is Puts:
+            last = last_seq(entry)
+            # All of them, or those that no ack has overtaken.
+            for _, first, end in self.context.without((epoch, seq, last)):
+                self.held.add_range(epoch, first, end)
+            self.context.add(epoch, seq, last)
+            return ()
+        if self.context.has(epoch, seq):
+            return ()
+        self.context.add(epoch, seq, seq)
         match entry:
             case Put():
-                if not covered:
-                    self.context.add(epoch, seq, seq)
-                    self.held.add(epoch, seq)
-                return ()
-            case Puts():
-                last = last_seq(entry)
-                # All of them, or those that no ack has overtaken.
-                for _, first, end in self.context.without((epoch, seq, last)):
-                    self.held.add_range(epoch, first, end)
-                self.context.add(epoch, seq, last)
+                self.held.add(epoch, seq)
                 return ()
             case Ack():
-                if covered:
-                    return ()
-                self.context.add(epoch, seq, seq)
                 gone: list[Span] = []
                 for target in entry.targets:
                     found = self.held.remove_range(*target)
@@ -107,9 +104,6 @@ class RecordSet:
                     gone.extend(found)
                 return joined(gone)
             case Set(_, key, value):
-                if covered:
-                    return ()
-                self.context.add(epoch, seq, seq)
                 old = self.settings.get(key)
                 if old is None or (old.epoch, old.seq) < (epoch, seq):
                     # An empty value stays until the next election, so that an earlier setting that
@@ -117,7 +111,6 @@ class RecordSet:
                     self.settings[key] = Setting(epoch, seq, key, value)
                 return ()
             case LeaveJoint():
-                self.context.add(epoch, seq, seq)
                 return ()
             case _:
                 assert_never(entry)
@@ -217,7 +210,7 @@ class PartitionState:
                 if epoch == self.sealed:
                     for entry in record.entries:
                         gone.extend(self.records.apply(epoch, entry))
-                        if isinstance(entry, LeaveJoint):
+                        if type(entry) is LeaveJoint:
                             self.before = ()
                 return tuple(gone)
             case CopyRecord(_, _, copies):

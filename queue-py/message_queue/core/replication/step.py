@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping
-from typing import Final
+from typing import Final, final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from message_queue.core.messages import (
-    AppendReply,
     LogRecord,
     Member,
     Membership,
@@ -78,8 +77,7 @@ class Quorum(Struct, frozen=True):
     def reached(self, marks: Mapping[int, int]) -> int:
         """The highest mark that a majority of each group has reached."""
         if not self.before:
-            found = sorted([marks[n] for n in self.replicas], reverse=True)
-            return found[len(found) // 2]
+            return sorted(map(marks.__getitem__, self.replicas))[(len(self.replicas) - 1) // 2]
         return min(sorted((marks[n] for n in g), reverse=True)[len(g) // 2] for g in self.groups)
 
     @property
@@ -195,12 +193,6 @@ class Peer:
     def alive(self, now_ms: int, within_ms: int) -> bool:
         return self.heard_ms is not None and now_ms - self.heard_ms <= within_ms
 
-    def hear(self, now_ms: int, gap_ms: int) -> None:
-        """Anything came from it."""
-        if self.heard_ms is None or now_ms - self.heard_ms > gap_ms:
-            self.alive_since_ms = now_ms
-        self.heard_ms = now_ms
-
     def reborn(self, incarnation: int) -> None:
         """It restarted: what it said before says nothing about now."""
         self.incarnation = incarnation
@@ -223,6 +215,7 @@ class DeferredReply(Struct, frozen=True):
     message: PeerMessage
 
 
+@final
 class OwnWrite(Struct, frozen=True):
     """This node's own vote (``upto`` -1), seal (0) or records up to ``upto`` count when they are
     durable."""
@@ -262,14 +255,9 @@ class Step:
         """Rounds of heartbeats sent."""
         self.leaving = False
         """This node hands over all that it leads, and stands for nothing."""
-        self._waiting: deque[tuple[int, DeferredReply | OwnWrite]] = deque()
+        self.waiting: deque[tuple[int, DeferredReply | OwnWrite]] = deque()
         """Each with the batch that it waits for."""
         self._chance = config.seed & WORD
-
-    def begin(self) -> Effects:
-        """A new step."""
-        self.fx = Effects()
-        return self.fx
 
     def persist(self, record: LogRecord, state: PartitionState | None = None) -> None:
         """Hands a record to the log, and applies it to the state that replaying it would change."""
@@ -288,29 +276,7 @@ class Step:
 
     def later(self, item: DeferredReply | OwnWrite) -> None:
         """To be done when all that was persisted so far is durable."""
-        self._waiting.append((self.batch, item))
-
-    @property
-    def due(self) -> bool:
-        """Something waits for nothing any more."""
-        return bool(self._waiting) and self._waiting[0][0] <= self.durable
-
-    def ready(self, batch: int) -> list[DeferredReply | OwnWrite]:
-        """What may be done now that ``batch`` is durable (0: what waits for nothing). Replies about
-        how far a partition is stored are thinned out to the last one each."""
-        self.durable = max(self.durable, batch)
-        items: list[DeferredReply | OwnWrite] = []
-        stored: dict[tuple[int, int], int] = {}
-        waiting = self._waiting
-        while waiting and waiting[0][0] <= self.durable:
-            item = waiting.popleft()[1]
-            if isinstance(item, DeferredReply) and isinstance(item.message, AppendReply):
-                at = stored.setdefault((item.to, item.message.partition), len(items))
-                if at < len(items):
-                    items[at] = item
-                    continue
-            items.append(item)
-        return items
+        self.waiting.append((self.batch, item))
 
     def note(self, name: str, partition: int, epoch: int, detail: str = "") -> None:
         self.fx.notes.append(Note(name, partition, epoch, detail))

@@ -14,13 +14,11 @@ from message_queue.core.messages import (
     Copies,
     Heartbeat,
     HeartbeatReply,
-    LeaveJoint,
     Membership,
     PeerMessage,
     PreVote,
     PreVoteReply,
     Pull,
-    Put,
     Puts,
     RecoveryReply,
     RecoveryRequest,
@@ -30,11 +28,10 @@ from message_queue.core.messages import (
     RequestVote,
     RingUpdate,
     Seal,
-    Set,
     Summary,
     TransferLeadership,
     Vote,
-    count,
+    last_seq,
     leader_of,
     well_formed_run,
 )
@@ -91,31 +88,26 @@ def _plausible_append(message: Append) -> bool:
     for entry in entries:
         if entry.seq != seq or seq < 1:
             return False
-        match entry:
-            case Ack(_, targets):
-                if not well_formed(targets):
-                    return False
-                if targets and (targets[-1][0], targets[-1][2]) >= (message.epoch, seq):
-                    return False
-            case Puts():
-                if not well_formed_run(entry):
-                    return False
-            case Put() | Set() | LeaveJoint():
-                pass
-            case _:
-                assert_never(entry)
-        seq += count(entry)
+        if type(entry) is Puts:
+            if not well_formed_run(entry):
+                return False
+            seq = last_seq(entry)
+        elif type(entry) is Ack and entry.targets:
+            epoch, _, last = entry.targets[-1]
+            if not well_formed(entry.targets) or (epoch, last) >= (message.epoch, seq):
+                return False
+        seq += 1
     return True
 
 
 def plausible(sender: int, message: PeerMessage) -> bool:
     """False: ignore the message. ``sender`` is the authenticated node."""
+    if type(message) is AppendReply:  # the most frequent first
+        return True
+    if type(message) is Append:
+        epoch = message.epoch
+        return epoch > 0 and leader_of(epoch) == sender and _plausible_append(message)
     match message:
-        case AppendReply():  # the most frequent first
-            return True
-        case Append():
-            epoch = message.epoch
-            return epoch > 0 and leader_of(epoch) == sender and _plausible_append(message)
         case Heartbeat(_, _, _, leads, stands):
             return all(leader_of(epoch) == sender and epoch > 0 for _, epoch in (*leads, *stands))
         case HeartbeatReply() | PreVote() | Refusal() | ReleaseRequest():
