@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from message_queue.core.placement.membership import MAX_MEMBERS
+from message_queue.core.messages import MAX_MEMBERS
 from message_queue.nodekit.addresses import Address, read_address, read_addresses
 from message_queue.nodekit.settings import (
     CLASSROOM_HELP,

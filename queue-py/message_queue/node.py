@@ -26,7 +26,7 @@ from message_queue.clocks import monotonic_ms, wall_ms
 from message_queue.config import Config
 from message_queue.core.delivery.machine import NOTE_KEY, SETTINGS_KEY, PartitionMachine
 from message_queue.core.ids import unpack_dot
-from message_queue.core.messages import RING_PARTITION, PeerMessage, Spans
+from message_queue.core.messages import RING_PARTITION, PeerMessage
 from message_queue.core.operations import (
     Answer,
     Cancel,
@@ -52,7 +52,7 @@ from message_queue.core.replication import (
     Replicator,
     stopped_ms,
 )
-from message_queue.core.sequence_sets import joined, runs_in
+from message_queue.core.sequence_sets import Spans, joined, runs_in
 from message_queue.lecture import Commentary, in_slow_motion
 from message_queue.membership import ClusterMembership
 from message_queue.memory import MessageMemory
@@ -63,11 +63,10 @@ from message_queue.nodekit.lecture import Lecture
 from message_queue.notes import Notes
 from message_queue.partition_leader import PartitionLeader, reply_when_done
 from message_queue.reading import read_page
-from message_queue.routing import Router
+from message_queue.routing import Router, Serving
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.log import Fsync, Trouble
 from message_queue.storage.store import Store
-from message_queue.transport.forwards import Serving
 from message_queue.transport.links import Hello, Links
 from message_queue.turn import Turn
 

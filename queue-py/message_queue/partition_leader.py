@@ -14,10 +14,8 @@ from msgspec.structs import replace
 
 from message_queue.api.rendering import Slice, delivery_receipt, message, messages
 from message_queue.core.delivery.in_flight import Spanned, Taken, receipts_of
-from message_queue.core.delivery.intake import repeats
-from message_queue.core.delivery.machine import PartitionMachine
+from message_queue.core.delivery.machine import PartitionMachine, repeats
 from message_queue.core.delivery.message import State
-from message_queue.core.messages import Spans
 from message_queue.core.operations import (
     MAX_ANSWER_BYTES,
     Answer,
@@ -41,6 +39,7 @@ from message_queue.core.operations import (
     refusal,
     unknown_outcome,
 )
+from message_queue.core.sequence_sets import Spans
 from message_queue.dead_letters import Mover, MovingNode
 from message_queue.memory import MessageMemory
 from message_queue.metrics import Metrics

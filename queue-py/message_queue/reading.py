@@ -15,8 +15,9 @@ from message_queue.core.delivery.in_flight import InFlightBatch, Taken
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import Entry, MessageMeta, complete, decode_meta
 from message_queue.core.ids import pack_dot, unpack_dot
-from message_queue.core.messages import Copy, Spans
+from message_queue.core.messages import Copy
 from message_queue.core.replication import Read
+from message_queue.core.sequence_sets import Spans
 from message_queue.memory import MessageMemory
 from message_queue.storage.store import Store
 

@@ -34,16 +34,6 @@ from message_queue.api.frames import STREAM_PROTOCOL
 from message_queue.api.overview import Overviews
 from message_queue.api.rendering import json_list
 from message_queue.api.requests import (
-    ack_of,
-    consume_of,
-    extend_of,
-    nack_of,
-    produce_of,
-    queue_name,
-    read_forward,
-    respond,
-)
-from message_queue.api.schemas import (
     ONE_ID_OR_MANY,
     ONE_OR_MANY,
     AckBody,
@@ -60,9 +50,17 @@ from message_queue.api.schemas import (
     RingQuery,
     RouteQuery,
     SettingsBody,
+    ack_of,
     check_name,
+    consume_of,
     decode_json,
+    extend_of,
+    nack_of,
+    produce_of,
+    queue_name,
+    read_forward,
     read_query,
+    respond,
 )
 from message_queue.api.service import Delivered, Service
 from message_queue.api.stream import Streams

@@ -13,8 +13,9 @@ from typing import Annotated, Final, Literal, final
 import msgspec
 from msgspec import Meta, Struct
 
-from message_queue.core.messages import RING_PARTITION, Count, PartitionId
+from message_queue.core.messages import RING_PARTITION, PartitionId
 from message_queue.core.placement.ring import partition_of
+from message_queue.core.sequence_sets import Count
 
 MAX_BATCH: Final = 1000
 MAX_RUNS: Final = 64

@@ -12,9 +12,21 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from operator import itemgetter
+from typing import Annotated
+
+from msgspec import Meta
 
 from message_queue.core.ids import unpack_dot
-from message_queue.core.messages import Chunk, Chunks, Span, Spans
+
+Count = Annotated[int, Meta(ge=0, le=2**53)]
+Span = tuple[Count, Count, Count]
+Spans = tuple[Span, ...]
+"""Sorted by epoch, then seq; never overlapping. The wire form of a set of dots."""
+
+Chunk = tuple[Count, Count, Annotated[bytes, Meta(min_length=1, max_length=128)]]
+Chunks = tuple[Chunk, ...]
+"""The wire form of a set of dots that may be full of holes: (epoch, n, bits), where bit i, lowest
+first, is seq n * 1024 + i. Sorted by epoch, then n. A million dots are 130 KB at most."""
 
 CHUNK = 1024
 FULL = (1 << CHUNK) - 1

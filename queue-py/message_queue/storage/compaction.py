@@ -20,14 +20,15 @@ import aiofiles
 from aiofiles.os import wrap
 
 from message_queue.core.ids import unpack_dot
-from message_queue.core.messages import ClockRecord, Copy, LogRecord, Spans
+from message_queue.core.messages import ClockRecord, Copy, LogRecord
 from message_queue.core.replication import PartitionState
+from message_queue.core.sequence_sets import Spans
 from message_queue.nodekit.files import replace, unlink
-from message_queue.storage import files
-from message_queue.storage.framing import segment_path
+from message_queue.storage import segments
 from message_queue.storage.index import BLOCK_BITS, FRAME_BYTES, Index
 from message_queue.storage.log import SegmentLog
 from message_queue.storage.records import Bodies, Moved, UnreadableRecord, decode
+from message_queue.storage.segments import segment_path
 from message_queue.storage.snapshot import MAGIC, End, Page, SnapshotState, encode, pages, path_in
 
 log = logging.getLogger(__name__)
@@ -161,9 +162,9 @@ class Compactor:
             clock = self._clock()
             end = End(frames, sys.byteorder, replay_from, marks, clock.cluster_ms, clock)
             await file.write(b"".join([*gathered, encode(end)]))
-            await wrap(files.sync_data)(file.fileno())
+            await wrap(segments.sync_data)(file.fileno())
         await wrap(scratch.replace)(self._path)
-        await wrap(files.sync_directory)(self._path.parent)
+        await wrap(segments.sync_directory)(self._path.parent)
         self._marked = frozenset(mark.segment for mark in marks)
         self._snapshot_at, self._replay_from = at, replay_from
         self.snapshots += 1
@@ -177,7 +178,7 @@ class Compactor:
     async def drop_snapshot(self) -> None:
         """Do without: the next start replays the log. Raises OSError."""
         await wrap(unlink)(self._path, missing_ok=True)
-        await wrap(files.sync_directory)(self._path.parent)
+        await wrap(segments.sync_directory)(self._path.parent)
         self._marked = frozenset()
 
     # ── compaction ──────────────────────────────────────────────────────────────────────────────
@@ -293,5 +294,5 @@ def _set_aside(directory: Path, segment: int) -> None:
     quarantine.mkdir(exist_ok=True)
     path = segment_path(directory, segment)
     replace(path, quarantine / path.name)
-    files.sync_directory(quarantine)
-    files.sync_directory(directory)
+    segments.sync_directory(quarantine)
+    segments.sync_directory(directory)

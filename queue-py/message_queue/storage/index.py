@@ -23,7 +23,7 @@ from msgspec import Struct
 from message_queue.core.delivery.message import PRIORITY_BITS, Plain, digest
 from message_queue.core.delivery.waiting import IndexChunk, IndexEntry
 from message_queue.core.ids import SEQ_BITS, pack_dot
-from message_queue.core.messages import Spans
+from message_queue.core.sequence_sets import Spans
 
 BLOCK_BITS: Final = 10
 BLOCK: Final = 1 << BLOCK_BITS

@@ -30,7 +30,7 @@ import asyncio
 import errno
 import os
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
@@ -44,8 +44,8 @@ from aiofiles.threadpool.binary import AsyncFileIO
 from msgspec import Struct
 
 from message_queue.nodekit.files import unlink
-from message_queue.storage import files
-from message_queue.storage.framing import (
+from message_queue.storage import segments
+from message_queue.storage.segments import (
     HEADER,
     SegmentEnd,
     frame,
@@ -55,8 +55,6 @@ from message_queue.storage.framing import (
     segment_path,
     span_of,
 )
-from message_queue.storage.space import RESERVE_BYTES, Space
-from message_queue.storage.space import Trouble as Trouble  # named here by those who write
 
 T = TypeVar("T")
 
@@ -72,6 +70,7 @@ _WEIGHT = 1 / 16
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 _RETRY_FIRST_S = 0.02
 _RETRY_MOST_S = 1.0
+RESERVE_BYTES = 8 * 1024 * 1024
 
 
 class Fsync(StrEnum):
@@ -181,7 +180,7 @@ class SegmentLog(Generic[T]):
         by_segment: dict[int, list[int]] = {}
         for locator in locators:
             by_segment.setdefault(segment_of(locator), []).append(locator)
-        read_at = wrap(files.read_at)
+        read_at = wrap(segments.read_at)
         found: dict[int, bytes] = {}
         for segment, its in by_segment.items():
             path = segment_path(self.directory, segment)
@@ -406,10 +405,10 @@ class SegmentLog(Generic[T]):
 
     def _write_and_sync_blocking(self, descriptor: int, data: bytes, crc: int) -> int:
         """Returns the segment's CRC-32 with `data` after what gave `crc`."""
-        files.write_all(descriptor, data)
+        segments.write_all(descriptor, data)
         if self._fsync is ALWAYS:
             try:
-                files.sync_data(descriptor)
+                segments.sync_data(descriptor)
             except OSError as failure:
                 raise _SyncFailed(str(failure)) from failure
             self.syncs += 1
@@ -427,7 +426,7 @@ class SegmentLog(Generic[T]):
         file = await aiofiles.open(path, "wb", buffering=0, executor=self._write_thread)
         try:
             crc = await self._write_and_sync(file.fileno(), HEADER, 0, executor=self._write_thread)
-            sync_directory = wrap(files.sync_directory)
+            sync_directory = wrap(segments.sync_directory)
             await sync_directory(self.directory, executor=self._write_thread)
         except (OSError, _SyncFailed) as failure:
             await file.close()
@@ -459,7 +458,7 @@ class SegmentLog(Generic[T]):
         if self._file is None or self._synced_size == self.sizes[self._segment]:
             return
         segment, size = self._segment, self.sizes[self._segment]
-        sync_data = wrap(files.sync_data)
+        sync_data = wrap(segments.sync_data)
         try:
             await sync_data(self._file.fileno(), executor=self._write_thread)
         except OSError as failure:
@@ -502,3 +501,79 @@ class SegmentLog(Generic[T]):
 
 class _SyncFailed(Exception):
     pass
+
+
+# --- room on the disk -----------------------------------------------------------------------------
+
+
+class Trouble(StrEnum):
+    """Why the node takes no new messages."""
+
+    FULL = "Disk full"
+    FAILING = "Disk failing"
+
+
+class Space:
+    """A file kept in reserve, so that acks (which free space) still fit on a disk that is full, and
+    what follows when it is. `on_trouble` is told when `trouble` changes."""
+
+    def __init__(
+        self,
+        directory: Path,
+        reserve_bytes: int,
+        write_thread: Executor,
+        read_thread: Executor,
+        on_trouble: Callable[[Trouble | None], None],
+    ) -> None:
+        self.trouble: Trouble | None = None
+        self._directory = directory
+        self._reserve = directory / "reserve"
+        self._reserve_bytes = reserve_bytes
+        self._write_thread = write_thread
+        self._read_thread = read_thread
+        self._on_trouble = on_trouble
+
+    async def start(self) -> None:
+        """Own the reserve; on a small disk it is a small part of it."""
+        free = await wrap(segments.free_bytes)(self._directory)
+        self._reserve_bytes = max(64 * 1024, min(self._reserve_bytes, free // 16))
+        await self._make_reserve()
+
+    async def has_room(self, size: int) -> bool:
+        """Whether `size` more bytes leave the disk with room to spare."""
+        free = await wrap(segments.free_bytes)(self._directory, executor=self._read_thread)
+        return free > 2 * size + self._reserve_bytes
+
+    async def check(self, *, more: bool) -> None:
+        """Look how much is free, and win the reserve back, unless `more` waits to be written."""
+        free_bytes = wrap(segments.free_bytes)
+        free = await free_bytes(self._directory, executor=self._read_thread)
+        if self.trouble is None:
+            if free < self._reserve_bytes:
+                self._set(Trouble.FULL)
+        elif not more and free >= 2 * self._reserve_bytes and await self._make_reserve():
+            self._set(None)
+
+    async def write_failed(self, failure: OSError) -> None:
+        """A full disk gets the reserve."""
+        full = failure.errno in (errno.ENOSPC, errno.EDQUOT)
+        # EFBIG is a limit on one file (RLIMIT_FSIZE, FAT): the next segment is another file.
+        if failure.errno != errno.EFBIG:
+            self._set(Trouble.FULL if full else Trouble.FAILING)
+        if full:
+            await wrap(unlink)(self._reserve, missing_ok=True, executor=self._write_thread)
+
+    async def _make_reserve(self) -> bool:
+        """False when the disk has no room for it."""
+        reserve = wrap(segments.reserve)
+        try:
+            await reserve(self._reserve, self._reserve_bytes, executor=self._read_thread)
+        except OSError:
+            self._set(Trouble.FULL)
+            return False
+        return True
+
+    def _set(self, trouble: Trouble | None) -> None:
+        if trouble is not self.trouble:
+            self.trouble = trouble
+            self._on_trouble(trouble)

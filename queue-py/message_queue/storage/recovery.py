@@ -26,16 +26,17 @@ from message_queue.core.messages import (
     EpochRecord,
     LogRecord,
     SealRecord,
-    Span,
-    Spans,
     WithdrawRecord,
 )
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import PartitionState
-from message_queue.core.sequence_sets import SequenceSet, joined, runs_in
+from message_queue.core.sequence_sets import SequenceSet, Span, Spans, joined, runs_in
 from message_queue.nodekit.files import unlink
-from message_queue.storage import files, snapshot
-from message_queue.storage.framing import (
+from message_queue.storage import segments, snapshot
+from message_queue.storage.index import BLOCK_BITS, Index
+from message_queue.storage.records import Moved, UnreadableRecord, decode, replay_cost
+from message_queue.storage.records import runs_in as runs_stored
+from message_queue.storage.segments import (
     HEADER,
     Damage,
     LogFrame,
@@ -45,9 +46,6 @@ from message_queue.storage.framing import (
     segment_path,
     segments_in,
 )
-from message_queue.storage.index import BLOCK_BITS, Index
-from message_queue.storage.records import Moved, UnreadableRecord, decode, replay_cost
-from message_queue.storage.records import runs_in as runs_stored
 from message_queue.storage.snapshot import Snapshot, SnapshotUnreadable
 
 
@@ -131,7 +129,7 @@ def _unlike(directory: Path, newest: Snapshot) -> list[int]:
 
     def differs(mark: SegmentEnd) -> bool:
         try:
-            seen = files.checksum(segment_path(directory, mark.segment), mark.size)
+            seen = segments.checksum(segment_path(directory, mark.segment), mark.size)
         except FileNotFoundError:
             return True
         return seen != (mark.size, mark.crc)
@@ -180,7 +178,7 @@ def _read_segment(
         found.cut_bytes += len(data)
         del found.crcs[number]
         unlink(path)
-        files.sync_directory(directory)
+        segments.sync_directory(directory)
         return
     for item in scan(data, offset):
         match item:
@@ -190,7 +188,7 @@ def _read_segment(
                 found.cut_bytes += end - start
                 if start < len(HEADER):
                     path.write_bytes(HEADER)
-                files.cut(path, max(start, len(HEADER)))
+                segments.cut(path, max(start, len(HEADER)))
                 data = data[:start] if start >= len(HEADER) else HEADER
                 found.crcs[number] = crc32(data)
             case Damage(start, end):

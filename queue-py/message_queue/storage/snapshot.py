@@ -26,12 +26,12 @@ import msgspec
 from msgspec import Struct
 
 from message_queue.core.ids import pack_dot, unpack_dot
-from message_queue.core.messages import CheckpointRecord, ClockRecord, Count, PartitionId
+from message_queue.core.messages import CheckpointRecord, ClockRecord, PartitionId
 from message_queue.core.replication import PartitionState
-from message_queue.core.sequence_sets import well_formed, well_formed_chunks
-from message_queue.storage import files
-from message_queue.storage.framing import SegmentEnd, frame, frame_at
+from message_queue.core.sequence_sets import Count, well_formed, well_formed_chunks
+from message_queue.storage import segments
 from message_queue.storage.index import BLOCK, BLOCK_BITS, Block, Index
+from message_queue.storage.segments import SegmentEnd, frame, frame_at
 
 MAGIC: Final = b"MQIDX\x00\x00\x01"
 NAME: Final = "index.snapshot"
@@ -130,7 +130,7 @@ def read(path: Path) -> Snapshot | None:
     """The snapshot, None if there is none. Raises SnapshotUnreadable and OSError. Blocks."""
     try:
         with path.open("rb", buffering=0) as file:
-            return parse(files.read_fully(file, path.stat().st_size))
+            return parse(segments.read_fully(file, path.stat().st_size))
     except FileNotFoundError:
         return None
 

@@ -27,11 +27,10 @@ from message_queue.core.messages import (
     CopyRecord,
     LogRecord,
     Put,
-    Spans,
     leader_of,
 )
+from message_queue.core.sequence_sets import Spans
 from message_queue.storage.compaction import Compactor
-from message_queue.storage.framing import span_of
 from message_queue.storage.index import Location, PartitionIndexView
 from message_queue.storage.log import Durable, Fsync, SegmentLog, Trouble
 from message_queue.storage.records import (
@@ -44,6 +43,7 @@ from message_queue.storage.records import (
     runs_in,
 )
 from message_queue.storage.recovery import Recovered, recover
+from message_queue.storage.segments import span_of
 
 log = logging.getLogger(__name__)
 

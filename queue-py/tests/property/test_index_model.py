@@ -14,8 +14,8 @@ from message_queue.core.delivery.message import DedupeMark, MessageMeta, Plain, 
 from message_queue.core.delivery.waiting import Backlog, PurgedBacklog
 from message_queue.core.ids import pack_dot, unpack_dot
 from message_queue.core.sequence_sets import SequenceSet
-from message_queue.storage.framing import locate, segment_of
 from message_queue.storage.index import FRAME_BYTES, Index, PartitionIndexView
+from message_queue.storage.segments import locate, segment_of
 from message_queue.storage.snapshot import MAGIC, End, encode, pages, parse
 
 DOTS = st.builds(

@@ -15,11 +15,11 @@ from message_queue.core.messages import (
     count,
     last_seq,
     one_by_one,
+    plausible,
     put_entry,
     well_formed_run,
 )
 from message_queue.core.replication.state import RecordSet
-from message_queue.core.replication.validation import plausible
 from message_queue.storage.records import Bodies, UnreadableRecord, decode, encode
 
 EPOCH = 65

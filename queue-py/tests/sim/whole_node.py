@@ -32,8 +32,8 @@ from message_queue.metrics import Metrics
 from message_queue.node import AnyMessage, Node
 from message_queue.nodekit.data_dir import DataDir
 from message_queue.nodekit.events import EventHub
-from message_queue.storage import files
 from message_queue.storage import log as log_module
+from message_queue.storage import segments
 from message_queue.storage import store as store_module
 from message_queue.storage.data_dir import Identity, open_data_dir
 from message_queue.transport.links import Hello
@@ -473,7 +473,7 @@ def played(loop: VirtualLoop, disks: Disks, rng: Random) -> Iterator[None]:
             patch.setattr(module, "monotonic_ms", clock_ms)
         for module in (node_module, store_module):
             patch.setattr(module, "wall_ms", wall_ms)
-        patch.setattr(files, "sync_data", disks.sync)
+        patch.setattr(segments, "sync_data", disks.sync)
         patch.setattr(log_module, "ThreadPoolExecutor", _Thread)
         patch.setattr(log_module, "perf_counter", stopwatch_s)
         yield

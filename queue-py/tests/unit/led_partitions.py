@@ -21,7 +21,6 @@ from message_queue.core.messages import (
     Put,
     SealRecord,
     Set,
-    Spans,
     last_seq,
     put_entry,
 )
@@ -46,6 +45,7 @@ from message_queue.core.replication import (
     RunDraft,
     SetDraft,
 )
+from message_queue.core.sequence_sets import Spans
 from message_queue.memory import MessageMemory
 from message_queue.metrics import Metrics
 from message_queue.partition_leader import PartitionLeader

@@ -9,9 +9,8 @@ from array import array
 import msgspec
 
 from message_queue.core.delivery.in_flight import InFlightBatch, singly
-from message_queue.core.delivery.intake import SHARED_MS
 from message_queue.core.delivery.invariants import check
-from message_queue.core.delivery.machine import PartitionMachine
+from message_queue.core.delivery.machine import SHARED_MS, PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, decode_meta
 from message_queue.core.delivery.partition_queues import QUEUE_BYTES, PartitionQueues
 from message_queue.core.delivery.waiting import IndexEntry

@@ -3,8 +3,7 @@ queue meanwhile: it stores nothing."""
 
 from __future__ import annotations
 
-from message_queue.core.delivery.intake import repeats
-from message_queue.core.delivery.machine import PartitionMachine
+from message_queue.core.delivery.machine import PartitionMachine, repeats
 from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
 from message_queue.core.ids import pack_dot
 from message_queue.core.operations import Answer, Configure, NewMessage, Produce, Purge

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from message_queue.storage.framing import HEADER, MAX_PAYLOAD, Damage, LogFrame, frame, scan
+from message_queue.storage.segments import HEADER, MAX_PAYLOAD, Damage, LogFrame, frame, scan
 
 PAYLOADS = [b"first", b"x", bytes(range(256)), b"last one"]
 LOG = HEADER + b"".join(frame(p) for p in PAYLOADS)

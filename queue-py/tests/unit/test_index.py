@@ -6,8 +6,8 @@ from array import array
 
 from message_queue.core.delivery.message import MessageMeta, encode_meta
 from message_queue.core.ids import pack_dot
-from message_queue.storage.framing import locate
 from message_queue.storage.index import Index
+from message_queue.storage.segments import locate
 
 EPOCH = 1025
 META = encode_meta(MessageMeta("q", 5, 6))

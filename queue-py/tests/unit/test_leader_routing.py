@@ -24,8 +24,7 @@ from message_queue.core.operations import (
     Purge,
 )
 from message_queue.metrics import Metrics
-from message_queue.routing import Router
-from message_queue.transport.forwards import Serving
+from message_queue.routing import Router, Serving
 
 HERE, THERE = 0, 1
 

@@ -12,8 +12,9 @@ from zlib import crc32
 
 import pytest
 
-from message_queue.storage import files
-from message_queue.storage.framing import (
+from message_queue.storage import segments
+from message_queue.storage.log import Durable, Fsync, SegmentLog, Trouble
+from message_queue.storage.segments import (
     HEADER,
     LogFrame,
     scan,
@@ -21,7 +22,6 @@ from message_queue.storage.framing import (
     segment_path,
     segments_in,
 )
-from message_queue.storage.log import Durable, Fsync, SegmentLog, Trouble
 
 
 class Bench:
@@ -116,7 +116,7 @@ async def test_what_comes_while_the_thread_writes_follows_in_order(
     bench = Bench(tmp_path, segment_bytes=400)
     await bench.log.start({}, {})
     bench.slow(True)
-    go, real = threading.Event(), files.sync_data
+    go, real = threading.Event(), segments.sync_data
     begun = threading.Event()
 
     def sync_data(descriptor: int) -> None:
@@ -124,7 +124,7 @@ async def test_what_comes_while_the_thread_writes_follows_in_order(
         assert go.wait(10)
         real(descriptor)
 
-    monkeypatch.setattr(files, "sync_data", sync_data)
+    monkeypatch.setattr(segments, "sync_data", sync_data)
     bench.log.append(b"first", 0)
     await bench.until(begun.is_set)
     bench.log.append(b"fits", 9)
@@ -176,7 +176,7 @@ async def test_a_write_that_fails_for_no_reason_of_the_disk_halts_the_node(
     def write_all(descriptor: int, data: bytes) -> None:
         raise ValueError(descriptor)
 
-    monkeypatch.setattr(files, "write_all", write_all)
+    monkeypatch.setattr(segments, "write_all", write_all)
     bench.log.append(b"never there", 0)
     await bench.until(lambda: bool(bench.halts))
     await bench.log.close()
@@ -233,7 +233,7 @@ async def test_a_full_disk_refuses_new_messages_keeps_acks_and_recovers(
     await bench.written(1)
     reserve = tmp_path / "reserve"
     assert reserve.exists()
-    real = files.write_all
+    real = segments.write_all
     full = True
 
     def write_all(descriptor: int, data: bytes) -> None:
@@ -242,7 +242,7 @@ async def test_a_full_disk_refuses_new_messages_keeps_acks_and_recovers(
             raise OSError(errno.ENOSPC, "No space left on device")
         real(descriptor, data)
 
-    monkeypatch.setattr(files, "write_all", write_all)
+    monkeypatch.setattr(segments, "write_all", write_all)
     bench.log.append(b"an ack", 1)
     await bench.written(2)
     assert bench.troubles == [Trouble.FULL]
@@ -262,14 +262,14 @@ async def test_a_limit_on_file_size_only_begins_another_segment(
 ) -> None:
     bench = Bench(tmp_path)
     await bench.log.start({}, {})
-    real = files.write_all
+    real = segments.write_all
 
     def write_all(descriptor: int, data: bytes) -> None:
         if os.fstat(descriptor).st_size + len(data) > 400:
             raise OSError(errno.EFBIG, "File too large")
         real(descriptor, data)
 
-    monkeypatch.setattr(files, "write_all", write_all)
+    monkeypatch.setattr(segments, "write_all", write_all)
     for n in range(10):
         bench.log.append(b"w" * 150, n)
         await bench.written(n + 1)
@@ -288,7 +288,7 @@ async def test_a_failed_sync_moves_the_batch_to_a_new_segment(
     bench.log.append(b"one", 0)
     await bench.written(1)
     first = bench.log.segment
-    real = files.sync_data
+    real = segments.sync_data
     failures = iter([True])
 
     def sync_data(descriptor: int) -> None:
@@ -296,7 +296,7 @@ async def test_a_failed_sync_moves_the_batch_to_a_new_segment(
             raise OSError(errno.EIO, "Input/output error")
         real(descriptor)
 
-    monkeypatch.setattr(files, "sync_data", sync_data)
+    monkeypatch.setattr(segments, "sync_data", sync_data)
     bench.log.append(b"two", 1)
     await bench.written(2)
     assert segment_of(bench.durable[1].locator) > first
@@ -315,7 +315,7 @@ async def test_two_failed_syncs_in_a_row_halt_the_node(
     bench.log.append(b"one", 0)
     await bench.written(1)
     headers = [0]
-    real = files.sync_data
+    real = segments.sync_data
 
     def sync_data(descriptor: int) -> None:
         if os.fstat(descriptor).st_size > len(HEADER):
@@ -323,7 +323,7 @@ async def test_two_failed_syncs_in_a_row_halt_the_node(
             raise OSError(errno.EIO, "Input/output error")
         real(descriptor)
 
-    monkeypatch.setattr(files, "sync_data", sync_data)
+    monkeypatch.setattr(segments, "sync_data", sync_data)
     bench.log.append(b"two", 1)
     await bench.until(lambda: bool(bench.halts))
     assert headers == [2]
@@ -340,7 +340,7 @@ async def test_a_failed_sync_after_the_report_halts_at_once(
     def sync_data(descriptor: int) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(files, "sync_data", sync_data)
+    monkeypatch.setattr(segments, "sync_data", sync_data)
     bench.log.append(b"reported early", 0)
     await bench.until(lambda: bool(bench.halts))
     assert len(bench.halts) == 1

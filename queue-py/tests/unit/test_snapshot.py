@@ -9,8 +9,8 @@ import pytest
 
 from message_queue.core.messages import EpochRecord, ReplicaStatus
 from message_queue.storage import compaction
-from message_queue.storage.framing import LogFrame, scan, segment_path, segments_in
 from message_queue.storage.recovery import Recovered, recover
+from message_queue.storage.segments import LogFrame, scan, segment_path, segments_in
 from message_queue.storage.snapshot import SnapshotUnreadable, parse, path_in, read
 
 sys.path.insert(0, str(Path(__file__).parent))

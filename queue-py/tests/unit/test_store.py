@@ -8,8 +8,8 @@ from pathlib import Path
 
 from message_queue.core.ids import unpack_dot
 from message_queue.core.messages import EpochRecord, ReplicaStatus
-from message_queue.storage.framing import HEADER, LogFrame, scan, segment_path, segments_in
 from message_queue.storage.recovery import recover
+from message_queue.storage.segments import HEADER, LogFrame, scan, segment_path, segments_in
 
 sys.path.insert(0, str(Path(__file__).parent))
 from queue_store import EPOCH, StoreBench, ack, plain_puts, puts, seal

@@ -130,10 +130,10 @@ class ReadyList:
         return None
 
     def browse(self, most: int) -> list[Entry]:
-        """Up to `most` messages in the order of delivery, all still in line. O(returned + most)."""
+        """Up to `most` messages in the order of delivery, all still in line."""
         found: dict[int, Entry] = {}
         for level in range(PRIORITIES - 1, -1, -1):
-            fresh, returned = self._fresh[level] or (), sorted(self._returned[level] or ())
+            fresh, returned = self._fresh[level] or (), _in_order(self._returned[level] or [])
             for _, entry in merge(((e.dot, e) for e in fresh), returned):
                 if len(found) >= most:
                     return list(found.values())
@@ -156,6 +156,13 @@ class ReadyList:
                 kept = [item for item in returned if item[1].state is READY]
                 heapify(kept)
                 self._returned[level] = kept
+
+
+def _in_order(heap: list[tuple[int, Entry]]) -> Iterator[tuple[int, Entry]]:
+    """Sorts no more of it than is asked for."""
+    rest = heap.copy()
+    while rest:
+        yield heappop(rest)
 
 
 # --- the backlog ----------------------------------------------------------------------------------

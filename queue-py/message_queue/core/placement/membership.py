@@ -10,7 +10,7 @@
 
 Every arrow is a new version, committed by a majority of the members of the version before it (in
 ``RING_PARTITION``). The ring only says where partitions *shall* be; who may decide for one is
-written in its own seal (``replication.quorum``), so no ring, late or early, can split a partition.
+written in its own seal (``Quorum``), so no ring, late or early, can split a partition.
 """
 
 from __future__ import annotations
@@ -20,11 +20,8 @@ from collections.abc import Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from message_queue.core.messages import MAX_NODES, RING_PARTITION, Member, Membership
+from message_queue.core.messages import MAX_MEMBERS, MAX_NODES, RING_PARTITION, Member, Membership
 from message_queue.core.placement.ring import HashRing
-
-MAX_MEMBERS = 64
-"""At a time; MAX_NODES bounds the positions ever given."""
 
 
 class Declined(Struct, frozen=True):

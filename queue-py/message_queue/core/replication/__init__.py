@@ -35,17 +35,15 @@ Raft's words. It differs from both in this:
 Reading on
 ==========
 
-    core/messages.py    what nodes say to each other, and what they store
-    effects.py          the boundary: proposals in, `Effects` out
+    core/messages.py    what nodes say to each other and store, and what no peer may say
     state.py            what a node durably knows of a partition
-    step.py             quorums, peers, and "durable before told"
-    replica.py          follower, candidate, leader, and the ways between them
+    step.py             the boundary: proposals in, `Effects` out; "durable before told"
     election.py         votes, and the new leader's state out of them
     leader.py           appending and committing
-    follower.py         what is accepted and answered when; catch_up.py: copying what is missing
+    replica.py          the follower, and its ways to candidate and leader
     heartbeats.py       leases, for all partitions at once; clock.py: cluster time
     membership.py       other replicas for a partition; nodes that join and leave
-    replicator.py       all partitions of a node; validation.py: what no peer may say
+    replicator.py       all partitions of a node
 
 `core/invariants.py` says what holds at any time, and runs in every simulation.
 
@@ -63,8 +61,12 @@ Using it
 The core is pure: no clock, no chance, no disk, no network. Time is passed in, chance is a seed.
 """
 
+from message_queue.core.messages import plausible_ring
 from message_queue.core.replication.clock import stopped_ms
-from message_queue.core.replication.effects import (
+from message_queue.core.replication.membership import Changed, Join, Leave
+from message_queue.core.replication.replicator import Replicator
+from message_queue.core.replication.state import PartitionState
+from message_queue.core.replication.step import (
     NEVER_MS,
     Accepted,
     AckDraft,
@@ -81,10 +83,6 @@ from message_queue.core.replication.effects import (
     RunDraft,
     SetDraft,
 )
-from message_queue.core.replication.membership import Changed, Join, Leave
-from message_queue.core.replication.replicator import Replicator
-from message_queue.core.replication.state import PartitionState
-from message_queue.core.replication.validation import plausible_ring
 
 __all__ = [
     "NEVER_MS",

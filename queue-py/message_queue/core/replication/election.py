@@ -21,20 +21,22 @@ more. With a ``target`` the seal names new replicas, and a majority of those mus
 from __future__ import annotations
 
 from enum import Enum
+from itertools import islice
 
 from message_queue.core.messages import (
     MAX_NODES,
     RING_PARTITION,
     Copies,
+    CopyRecord,
     EpochRecord,
     PreVote,
     PreVoteReply,
+    Pull,
     ReplicaStatus,
     RequestVote,
     Summary,
     Vote,
 )
-from message_queue.core.replication.catch_up import Fetch
 from message_queue.core.replication.state import PartitionState, RecordSet, merged
 from message_queue.core.replication.step import OwnWrite, Quorum, Step
 from message_queue.core.sequence_sets import SequenceSet
@@ -45,6 +47,7 @@ EAGER_MS = 30
 So is one that follows a start.
 """
 FETCH_PATIENCE_MS = 5_000
+PULL_SPANS = 2_048
 
 
 class Founding(Enum):
@@ -356,3 +359,71 @@ class Election:
 def voters(statuses: dict[int, ReplicaStatus]) -> set[int]:
     """Those whose word counts."""
     return {node for node, status in statuses.items() if status is ReplicaStatus.VOTER}
+
+
+class Fetch:
+    """Copies puts from peers that hold them, a page at a time, for a seal that needs them.
+
+    Stop and wait: one pull is in flight; each page is bounded by the source, and the next asks for
+    what is still missing. What was fetched is persisted before the seal, so the log's order makes
+    it durable in time.
+
+    Invariant: ``remaining`` only shrinks; a source is asked only for what it may have.
+    """
+
+    def __init__(self, step: Step, state: PartitionState, epoch: int, wanted: SequenceSet) -> None:
+        self.epoch = epoch
+        self.remaining = wanted
+        self._step = step
+        self._state = state
+        self._sources: dict[int, SequenceSet] = {}
+        self._source: int | None = None
+        self._asked_ms = 0
+
+    def add_source(self, peer: int, held: SequenceSet) -> None:
+        self._sources[peer] = held
+
+    @property
+    def done(self) -> bool:
+        return not self.remaining
+
+    def lost(self) -> SequenceSet:
+        """What no source has."""
+        left = self.remaining.copy()
+        for held in self._sources.values():
+            left = left.minus(held)
+        return left
+
+    def ask(self) -> None:
+        """Pulls the next page, from a source that has something of it."""
+        for peer, held in self._sources.items():
+            wanted = self.remaining.common(held)
+            if wanted:
+                self._source = peer
+                self._asked_ms = self._step.now_ms
+                spans = tuple(islice(wanted.runs(), PULL_SPANS))
+                self._step.send(peer, Pull(self._state.partition, self.epoch, spans))
+                return
+        self._source = None
+
+    def tick(self) -> None:
+        """An unanswered pull goes to the next source, or again to the only one."""
+        if self.done or self._step.now_ms - self._asked_ms < 2 * self._step.config.timeout_ms:
+            return
+        if self._source is not None and len(self._sources) > 1:
+            self._sources[self._source] = self._sources.pop(self._source)
+        self.ask()
+
+    def take(self, sender: int, message: Copies) -> None:
+        """A page came."""
+        held = self._sources.get(sender)
+        if held is None or message.for_epoch != self.epoch:
+            return
+        new = tuple(copy for copy in message.copies if self.remaining.discard(copy.epoch, copy.seq))
+        if new:
+            record = CopyRecord(self._state.partition, self.epoch, new)
+            self._step.persist(record, self._state)
+        for span in message.missing:
+            held.remove_range(*span)
+        if not self.done and (new or message.missing):
+            self.ask()

@@ -33,16 +33,18 @@ from message_queue.core.messages import (
     last_seq,
     put_entry,
 )
-from message_queue.core.replication.effects import (
+from message_queue.core.replication.state import PartitionState
+from message_queue.core.replication.step import (
     AckDraft,
     Committed,
     Draft,
     Gained,
+    OwnWrite,
     PutDraft,
+    Quorum,
     RunDraft,
+    Step,
 )
-from message_queue.core.replication.state import PartitionState
-from message_queue.core.replication.step import OwnWrite, Quorum, Step
 
 IN_FLIGHT_MAX = 16_384
 """Records sent to a replica and not yet acknowledged by it; beyond that it has to catch up first.

@@ -33,6 +33,7 @@ from message_queue.core.messages import (
     ReplicaStatus,
     RingUpdate,
     leader_of,
+    plausible_ring,
 )
 from message_queue.core.placement.membership import (
     Declined,
@@ -44,11 +45,9 @@ from message_queue.core.placement.membership import (
     named,
     nodes,
 )
-from message_queue.core.replication.effects import Effects, NotLeader, SetDraft
 from message_queue.core.replication.leader import Leadership
 from message_queue.core.replication.replica import Replica
-from message_queue.core.replication.step import Peer, Step
-from message_queue.core.replication.validation import plausible_ring
+from message_queue.core.replication.step import Effects, NotLeader, Peer, SetDraft, Step
 
 LEARNING_AT_ONCE = 4
 """Partitions of one leader that are copied at the same time."""

@@ -8,30 +8,50 @@
       └────────────────────────────────────────────────────┴──────────────────────────────────────┘
 ```
 
-What it answers as a follower is in `follower`, what it does in the other roles in `election` and
-`leader`; here are the ways between them.
+What it does as a candidate is in `election`, as a leader in `leader`. Here are the ways between the
+roles, and the follower, which accepts
+
+* a `RequestVote` if its epoch is not below the current one, no other node's lease runs, and this is
+  a voter (or the election unanimous). It answers when the epoch is durable.
+* a `Seal` of the same origin whose epoch is not below the current one. It answers when every held
+  put of its summary, and the seal, are durable (`CatchUp`).
+* an `Append` if its epoch is the current one and sealed here, and this is a voter. It answers when
+  the batch is durable, and acknowledges only a gapless prefix.
+
+Nothing is answered before what it says is durable (``Step.later``).
 """
 
 from __future__ import annotations
 
 from message_queue.core.messages import (
+    Append,
+    AppendRecord,
     AppendReply,
     Copies,
+    EpochRecord,
+    PreVote,
     PreVoteReply,
+    Pull,
+    RecoveryReply,
+    RecoveryRequest,
     Refusal,
+    Release,
+    ReleaseRecord,
+    ReplicaStatus,
+    RequestVote,
+    Seal,
     SealRecord,
-    Spans,
     TransferLeadership,
     Vote,
     WithdrawRecord,
+    last_seq,
     leader_of,
 )
-from message_queue.core.replication.catch_up import CatchUp
-from message_queue.core.replication.effects import Lost
-from message_queue.core.replication.election import Election, Phase
+from message_queue.core.replication.election import Election, Fetch, Phase
 from message_queue.core.replication.leader import Leadership
 from message_queue.core.replication.state import PartitionState
-from message_queue.core.replication.step import DeferredReply, OwnWrite, Step
+from message_queue.core.replication.step import DeferredReply, Lost, OwnWrite, Quorum, Read, Step
+from message_queue.core.sequence_sets import Intervals, SequenceSet, Spans, joined
 
 STAGGER_MS = 40
 """Better leaders stand for election this much earlier than the next."""
@@ -39,6 +59,8 @@ STARTING_MS = 2_000
 """After its start a node asks eagerly: the others may be starting as well (a power cut), and each
 gives its vote as soon as it has heard that the last leader leads nothing any more."""
 TRANSFER_TIMEOUT_MS = 1_000
+SUCCESSOR_FIRST_MS = 300
+"""After a transfer the others leave the chosen one this much time."""
 
 
 class Replica:
@@ -140,6 +162,151 @@ class Replica:
             self.election = None
         if self.catch_up is not None and self.catch_up.epoch < current_epoch:
             self.catch_up = None
+
+    # -- answering candidates ----------------------------------------------------------------------
+
+    def on_pre_vote(self, sender: int, message: PreVote) -> None:
+        state = self.state
+        self.step.send(
+            sender,
+            PreVoteReply(
+                state.partition,
+                message.epoch,
+                self.may_vote_for(sender),
+                state.current_epoch,
+                state.status,
+                state.sealed,
+                state.replicas if state.sealed else (),
+                state.before,
+            ),
+        )
+
+    def on_request_vote(self, sender: int, message: RequestVote) -> None:
+        """At most one vote an epoch, for an epoch names its candidate."""
+        step, state = self.step, self.state
+        if (
+            message.epoch < state.current_epoch
+            or message.ring < state.ring
+            or not self.may_vote_for(sender)
+            or (state.status is not ReplicaStatus.VOTER and not message.unanimous)
+        ):
+            self._refuse(sender, message.epoch)
+            return
+        if message.epoch > state.current_epoch:
+            step.persist(EpochRecord(state.partition, message.epoch, message.ring), state)
+            self.epoch_batch = step.batch
+        if message.unanimous:
+            self.agreed_epoch = message.epoch
+        self.grant(message.epoch, message.beat)
+        self.reset_timer()
+        vote = Vote(state.partition, message.epoch, state.status, state.summary())
+        step.later(DeferredReply(sender, vote))
+        self.follow()
+
+    def _refuse(self, to: int, epoch: int) -> None:
+        current_epoch = self.state.current_epoch
+        self.step.send(to, Refusal(self.partition, epoch, current_epoch))
+
+    # -- answering leaders -------------------------------------------------------------------------
+
+    def on_seal(self, sender: int, message: Seal) -> None:
+        """A new leader's state, or the present one's for a replica that fell behind."""
+        step, state = self.step, self.state
+        if message.epoch < state.current_epoch or message.ring < state.ring:
+            self._refuse(sender, message.epoch)
+            return
+        if state.origin and message.summary.origin != state.origin:
+            step.note("origin_conflict", state.partition, message.epoch)
+            return
+        if message.epoch > state.current_epoch:
+            # Whoever seals was elected by a majority: no earlier leader can have a lease any more.
+            step.persist(EpochRecord(state.partition, message.epoch, message.ring, True), state)
+            self.epoch_batch = step.batch
+        self.seen_epoch = max(self.seen_epoch, message.epoch)
+        if self.catch_up is not None and self.catch_up.epoch == message.epoch:
+            self.catch_up.renew(message)
+            self.install_seal()
+        elif _nothing_new(state, message):
+            self.reply_stored(sender)
+        else:
+            agreed = self.agreed_epoch == message.epoch
+            self.catch_up = CatchUp(step, state, message, agreed=agreed)
+            self.install_seal()
+        self.follow()
+
+    def on_append(self, sender: int, message: Append) -> None:
+        state = self.state
+        if (
+            message.epoch != state.sealed
+            or message.epoch != state.current_epoch
+            or state.status is not ReplicaStatus.VOTER
+        ):
+            self._refuse(sender, message.epoch)
+            return
+        context = state.records.context
+        first, last = message.entries[0].seq, last_seq(message.entries[-1])
+        if context.without((message.epoch, first, last)):
+            record = AppendRecord(state.partition, message.epoch, message.entries)
+            self.step.persist(record, state)
+        self.reply_stored(sender, last)
+
+    def on_leases(self, epoch: int, leases: bytes) -> None:
+        if self.leases_epoch <= epoch <= self.state.current_epoch:
+            self.leases_epoch = epoch
+            self.leases = leases
+
+    def on_transfer(self, message: TransferLeadership) -> None:
+        """The leader steps back: the lease ends, and the one it names stands first."""
+        step = self.step
+        if message.epoch != self.state.current_epoch:
+            return
+        if self.lease_epoch == message.epoch:
+            self.lease_until_ms = 0
+        elif message.to != step.me:
+            return  # a learner may be the successor, though it gave no lease yet
+        self.on_leases(message.epoch, message.leases)
+        if message.to == step.me:
+            self.called(message.target)
+        else:
+            self.election_ms = step.now_ms + SUCCESSOR_FIRST_MS * step.config.slowdown
+
+    def on_release(self, message: Release) -> None:
+        """Others replicate the partition by now: what is here is not needed."""
+        step, state = self.step, self.state
+        if step.me in message.replicas or message.epoch < state.current_epoch:
+            return
+        if state.status is ReplicaStatus.VOTER or state.copied:
+            release = ReleaseRecord(state.partition, message.epoch, message.ring, message.replicas)
+            step.persist(release, state)
+            self.epoch_batch = step.batch
+            self.catch_up = None
+            step.note("dismissed", state.partition, message.epoch)
+
+    # -- answering replicas that lack something ----------------------------------------------------
+
+    def on_recovery(self, sender: int, message: RecoveryRequest) -> None:
+        state = self.state
+        reply = RecoveryReply(state.partition, message.nonce, state.current_epoch, state.status)
+        self.step.later(DeferredReply(sender, reply))
+
+    def on_recovery_reply(self, sender: int, message: RecoveryReply) -> None:
+        if self.catch_up is not None:
+            if self.catch_up.overruled(sender, message):
+                self.catch_up = None
+            else:
+                self.install_seal()
+
+    def on_pull(self, sender: int, message: Pull) -> None:
+        """Bodies that this node has; what it has no more is said at once."""
+        step, partition = self.step, self.partition
+        bodies = self.state.bodies()
+        found = joined(part for span in message.wanted for part in bodies.within(span))
+        missing = bodies.outside(message.wanted)
+        if missing:
+            step.send(sender, Copies(partition, message.for_epoch, (), missing))
+        if found:
+            most = step.config.copy_bytes
+            step.fx.reads.append(Read(sender, partition, message.for_epoch, found, most))
 
     # -- standing for election -------------------------------------------------------------------
 
@@ -375,3 +542,126 @@ class Replica:
         if to == step.me:
             self.called(leadership.target)
             self._stand()
+
+
+# --- state transfer -------------------------------------------------------------------------------
+
+
+def _nothing_new(state: PartitionState, message: Seal) -> bool:
+    """A duplicate: this node is sealed under that epoch and knows all that the summary covers."""
+    if message.epoch != state.sealed or state.status is not ReplicaStatus.VOTER:
+        return False
+    known = state.records.context
+    return all(known.within(span) == (span,) for span in message.summary.context)
+
+
+class CatchUp:
+    """Takes over a leader's seal: fetches the bodies that are not here, then installs it.
+
+    A replica that lost its disk (or part of it) has forgotten its votes too. Before it counts
+    again, enough of the *other* replicas must say that they know of no higher epoch: had the lost
+    disk helped to elect a later leader, one of those would know. (If it agreed to this very epoch
+    in this life, it needs no witnesses: its vote is on its new disk.) This is the recovery of
+    Viewstamped Replication (§4.3), for a node that need not have lost everything.
+
+    Invariant: the record is written only when every held put of the summary is in this log.
+    """
+
+    def __init__(self, step: Step, state: PartitionState, seal: Seal, *, agreed: bool) -> None:
+        self._step = step
+        self._state = state
+        self._seal = seal
+        self._agreed = agreed
+        self._witnesses: set[int] = set()
+        self._nonce = step.word() % 2**53
+        self._asked_ms = step.now_ms
+        self._fetch = self._missing()
+        self._ask_witnesses()
+
+    @property
+    def epoch(self) -> int:
+        return self._seal.epoch
+
+    def renew(self, seal: Seal) -> None:
+        """A later summary of the same epoch: what was copied stays copied."""
+        self._seal = seal
+        self._fetch = self._missing()
+
+    def _missing(self) -> Fetch:
+        state, seal = self._state, self._seal
+        held = SequenceSet.of(seal.summary.held)
+        wanted = held.minus(state.bodies())
+        if seal.epoch == state.sealed:
+            # What this node has seen acked under the same seal after the summary was taken.
+            for span in wanted.spans():
+                for known in state.records.context.within(span):
+                    wanted.remove_range(*known)
+        fetch = Fetch(self._step, state, seal.epoch, wanted)
+        fetch.add_source(leader_of(seal.epoch), held)
+        if wanted:
+            fetch.ask()
+        return fetch
+
+    def _ask_witnesses(self) -> None:
+        if self._trusted:
+            return
+        for peer in self._deciders().others(self._step.me):
+            if peer not in self._witnesses:
+                self._step.send(peer, RecoveryRequest(self._state.partition, self._nonce))
+
+    def _deciders(self) -> Quorum:
+        """The replicas that the seal names. An election by others than these needs a majority of
+        them first, so the same witnesses know of it."""
+        return self._step.placement.named(self._state.partition, self._seal.summary.replicas)
+
+    @property
+    def _trusted(self) -> bool:
+        if self._agreed or self._state.status is ReplicaStatus.VOTER:
+            return True
+        deciders = self._deciders()
+        known = sum(node in self._witnesses for node in deciders.others(self._step.me))
+        return known >= deciders.witnesses
+
+    def overruled(self, peer: int, message: RecoveryReply) -> bool:
+        """A witness speaks. True: a higher epoch exists, this seal is not the last word."""
+        if message.nonce != self._nonce:
+            return False
+        if message.current_epoch > self._seal.epoch:
+            return True
+        self._witnesses.add(peer)
+        return False
+
+    def on_copies(self, sender: int, copies: Copies) -> None:
+        """What the leader has no more was acked meanwhile: its next seal says so."""
+        self._fetch.take(sender, copies)
+
+    def tick(self) -> None:
+        step = self._step
+        self._fetch.tick()
+        if step.now_ms - self._asked_ms >= step.config.timeout_ms:
+            self._asked_ms = step.now_ms
+            self._ask_witnesses()
+
+    def finish(self) -> bool:
+        """Installs the seal if everything is here; true if it did."""
+        step, state, seal = self._step, self._state, self._seal
+        if not self._fetch.done or not self._trusted:
+            return False
+        if seal.epoch < state.current_epoch:
+            return False  # overtaken while the bodies came
+        if state.status is not ReplicaStatus.VOTER:
+            step.note("copied", state.partition, seal.epoch)
+        void = self._void()
+        if void:
+            step.note("void_dropped", state.partition, seal.epoch, f"{void}")
+        step.persist(SealRecord(state.partition, seal.epoch, seal.ring, seal.summary), state)
+        return True
+
+    def _void(self) -> Spans:
+        """Puts of closed epochs that this node holds and the sealed union does not know: their
+        producers were refused or left in doubt, and may have retried since."""
+        if self._seal.epoch == self._state.sealed:
+            return ()
+        known = Intervals(self._seal.summary.context)
+        mine = self._state.held.minus(SequenceSet.of(self._seal.summary.held))
+        return tuple(span for span in mine.runs() if known.within(span) != (span,))

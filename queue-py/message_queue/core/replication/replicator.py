@@ -35,22 +35,13 @@ from message_queue.core.messages import (
     RequestVote,
     RingUpdate,
     Seal,
-    Spans,
     TransferLeadership,
     Vote,
     leader_of,
+    plausible,
 )
 from message_queue.core.placement.membership import Declined, changing, nodes
-from message_queue.core.replication import follower
 from message_queue.core.replication.clock import JUMP_MS, ClusterClock
-from message_queue.core.replication.effects import (
-    Accepted,
-    Draft,
-    Effects,
-    NotLeader,
-    Read,
-    ReplicationConfig,
-)
 from message_queue.core.replication.heartbeats import Heartbeats
 from message_queue.core.replication.membership import (
     Changed,
@@ -63,12 +54,18 @@ from message_queue.core.replication.membership import (
 from message_queue.core.replication.replica import Replica
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.replication.step import (
+    Accepted,
+    Draft,
+    Effects,
+    NotLeader,
     OwnWrite,
     Peer,
+    Read,
     ReplicaPlacement,
+    ReplicationConfig,
     Step,
 )
-from message_queue.core.replication.validation import plausible
+from message_queue.core.sequence_sets import Spans
 
 CLOCK_RECORD_MS = 1_000
 NOBODY: Final[Mapping[int, Member]] = MappingProxyType({})
@@ -416,34 +413,34 @@ class Replicator:
             case AppendReply():
                 replica.on_append_reply(sender, message)
             case Append():
-                follower.on_append(replica, sender, message)
+                replica.on_append(sender, message)
             case PreVote():
-                follower.on_pre_vote(replica, sender, message)
+                replica.on_pre_vote(sender, message)
             case PreVoteReply():
                 replica.on_pre_vote_reply(sender, message)
             case RequestVote():
-                follower.on_request_vote(replica, sender, message)
+                replica.on_request_vote(sender, message)
             case Vote():
                 replica.on_vote(sender, message)
             case Seal():
-                follower.on_seal(replica, sender, message)
+                replica.on_seal(sender, message)
             case Refusal():
                 replica.on_refusal(sender, message)
             case Pull():
-                follower.on_pull(replica, sender, message)
+                replica.on_pull(sender, message)
             case Copies():
                 replica.on_copies(sender, message)
             case RecoveryRequest():
-                follower.on_recovery(replica, sender, message)
+                replica.on_recovery(sender, message)
             case RecoveryReply():
-                follower.on_recovery_reply(replica, sender, message)
+                replica.on_recovery_reply(sender, message)
             case ConsumerLeases(_, epoch, leases):
-                follower.on_leases(replica, epoch, leases)
+                replica.on_leases(epoch, leases)
             case TransferLeadership():
-                follower.on_transfer(replica, message)
+                replica.on_transfer(message)
             case ReleaseRequest():
                 self._rebalancing.release(replica, sender)
             case Release():
-                follower.on_release(replica, message)
+                replica.on_release(message)
             case _:
                 assert_never(message)

@@ -32,13 +32,11 @@ from message_queue.core.messages import (
     SealRecord,
     Set,
     Setting,
-    Span,
-    Spans,
     Summary,
     WithdrawRecord,
     last_seq,
 )
-from message_queue.core.sequence_sets import Intervals, SequenceSet, joined
+from message_queue.core.sequence_sets import Intervals, SequenceSet, Span, Spans, joined
 
 
 class RecordSet:
