@@ -55,12 +55,12 @@ def calls(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Calls]]:
 
 
 @pytest.mark.parametrize("title", ["A produce", "A consume", "An ack"])
-def test_the_functions_of_a_table_are_called_in_its_order(
+def test_the_functions_of_a_list_are_called_in_its_order(
     calls: dict[str, list[Calls]], title: str
 ) -> None:
     section = DESIGN.partition(f"### {title}\n")[2].partition("\n#")[0]
-    shown = re.findall(r"^\| `(\S+)` \| `(\S+)` \|", section, re.MULTILINE)
-    assert len(shown) == section.count("\n|") - 2 > 0
+    shown = re.findall(r"^\d+\. `(\S+)` `(\S+)` ", section, re.MULTILINE)
+    assert len(shown) == len(section.strip().splitlines()) > 0
     for request in calls[title]:
         rest = iter(request)
         assert [step for step in shown if step not in rest] == []
