@@ -451,7 +451,8 @@ def test_a_new_retention_ends_a_slice_a_tick_and_delivers_none_of_the_rest(kind:
         assert queues.counts("q").in_flight < 2 * SLICE
         bench.propose()
         bench.commit()
-        bench.machine.tick(bench.now)
+        for _ in range(3):  # the disks are slower than the ticks
+            bench.machine.tick(bench.now)
     bench.store()
     taken += [entry for grant in bench.machine.grants for entry in singly(grant.entries)]
     assert [entry.dot for entry in taken] == list(bench.held) == [bench.dot(late)]

@@ -321,6 +321,8 @@ class Settling(Struct, eq=False):
     """Messages of a backlog that end with it."""
     purging: Purging | None = None
     """Goes on when it is stored."""
+    expired: int = 0
+    """How many of them time has ended."""
 
     def drafts(self) -> list[Draft]:
         self.spans = joined(self.spans)
@@ -612,12 +614,13 @@ class PartitionMachine:
         self._gathered.append(item)
         self.gathered += 1
 
-    def _end(self, token: int, messages: DotSpans, answer: Answer | None) -> None:
+    def _end(self, token: int, messages: DotSpans, answer: Answer | None, expired: int = 0) -> None:
         item = self._gathered[-1] if self._gathered else None
         if type(item) is not Settling:
             item = Settling()
             self._gathered.append(item)
         item.spans += messages
+        item.expired += expired
         if token:
             item.answers.append((token, answer))
         self.gathered += 1
@@ -625,8 +628,11 @@ class PartitionMachine:
     # ── time ────────────────────────────────────────────────────────────────────────────────────
 
     def tick(self, now_ms: int) -> None:
-        """Let time end what it ends."""
-        self.queues.tick(now_ms)
+        """Let time end what it ends. A slice is stored before the next is cut, or one commit would
+        have to forget many."""
+        under_way = [*self._gathered, *(item for _, item in self._proposed)]
+        if sum([item.expired for item in under_way if type(item) is Settling]) < SLICE:
+            self.queues.tick(now_ms)
         self.collect()
         closed = [dot for dot in self.window.expire(now_ms) if dot]
         if closed:
@@ -792,7 +798,7 @@ class PartitionMachine:
         if endings:
             expired = [e.entry.dot for e in endings if e.reason is EXPIRED]
             if expired:
-                self._end(0, singly(expired), None)
+                self._end(0, singly(expired), None, len(expired))
             self.dead_letters += [e.entry for e in endings if e.reason is EXHAUSTED]
 
 
