@@ -13,7 +13,7 @@ from typing import Annotated, Final, final
 import msgspec
 from msgspec import Meta
 
-from message_queue.api.requests import (
+from message_queue.api.schemas import (
     ExtendBody,
     IdText,
     NackBody,

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from message_queue.api.documented import Size
-from message_queue.api.requests import read_query
+from message_queue.api.schemas import read_query
 from message_queue.nodekit.calls import Call
 from message_queue.nodekit.neighbours import Neighbours, NoAnswer
 from message_queue.nodekit.routes import Route

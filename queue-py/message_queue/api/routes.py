@@ -33,7 +33,7 @@ from message_queue.api.documented import (
 from message_queue.api.frames import STREAM_PROTOCOL
 from message_queue.api.overview import Overviews
 from message_queue.api.rendering import json_list
-from message_queue.api.requests import (
+from message_queue.api.schemas import (
     ONE_ID_OR_MANY,
     ONE_OR_MANY,
     AckBody,

@@ -40,7 +40,7 @@ from message_queue.api.frames import (
     SubscribeItem,
     UnsubscribeItem,
 )
-from message_queue.api.requests import check_name, known_id, new_messages
+from message_queue.api.schemas import check_name, known_id, new_messages
 from message_queue.api.service import Delivered, Service
 from message_queue.core.operations import (
     MAX_WAIT_MS,

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from message_queue.api.frames import parse
-from message_queue.api.requests import ProduceBody, decode_json
+from message_queue.api.schemas import ProduceBody, decode_json
 from message_queue.client import QueueClient
 from message_queue.client_link import Reply, encode
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from message_queue.api.requests import MAX_JSON_DEPTH, ProduceBody, decode_json, may_be_deep
+from message_queue.api.schemas import MAX_JSON_DEPTH, ProduceBody, decode_json, may_be_deep
 from message_queue.nodekit.errors import ApiError
 
 _produce = msgspec.json.Decoder(ProduceBody)
