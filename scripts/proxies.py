@@ -87,8 +87,9 @@ def clear(service: Service) -> None:
 
 def serve(service: Service) -> None:
     """Until the conditions are forgotten."""
-    # The file alone: its package needs what only the tests install.
+    # These two files alone: their package needs what only the tests install.
     sys.path.append(str(KIT))
+    sys.modules["testkit.cluster.ports"] = importlib.import_module("ports")
     link_proxy = importlib.import_module("proxy").LinkProxy
     first = conditions.read(service)
     if first is None:
