@@ -20,6 +20,8 @@ MAIN = {
 
 def unpacked(commit: str, main: str, root: Path) -> Path:
     """A service's main.py as it was at `commit`, with all that it needs, below `root`."""
+    if shutil.which("git") is None:
+        pytest.skip("the history cannot be read without git")
     folder = main.partition("/")[0]
     command = ["git", "-C", ROOT, "archive", "--format=zip", "-o", root / "old.zip", commit, folder]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

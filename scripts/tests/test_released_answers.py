@@ -27,6 +27,7 @@ BETTER = {
 MOVING = {  # figures that every run has its own of
     "term", "commit_index", "last_index", "applied_index", "match_index", "next_index", "epoch",
     "messages",
+    "seq", "peer_anchor_seq",  # of the audit log, which gets anchors as time passes
 }  # fmt: skip
 
 

@@ -244,9 +244,12 @@ async def test_every_call_is_answered_within_five_seconds_by_the_truth_or_503(
 
 
 async def test_the_least_recently_used_line_goes_and_is_read_again_from_memory(
-    cluster: Cluster,
+    tmp_path: Path,
 ) -> None:
-    async with cluster.client(1) as b:
+    # A line also goes with its lease, which must not end on a machine that stalls.
+    lasting = Cluster(argv("--lease_ms=60000"), 3, root=tmp_path, proxied=("http",))
+    async with lasting as cluster, cluster.client(1) as b:
+        await linked(cluster)
         before = (await ok(await b.get("/metrics"))).json
 
         async def lines() -> list[str]:

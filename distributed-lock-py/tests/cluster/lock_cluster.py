@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from testkit.cluster import Cluster, HttpClient, NodeView, NoReply, Reply
+from testkit.cluster.waiting import PATIENCE
 from testkit.history import History
 
 MAIN = Path(__file__).resolve().parents[2] / "src" / "main.py"
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 
 
 def make_cluster(

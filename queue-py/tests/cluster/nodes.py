@@ -15,12 +15,13 @@ import msgspec
 import testkit.cluster
 from testkit.checkers import total_queue
 from testkit.cluster import Cluster, HttpClient, NodeView, Outcome, Reply
+from testkit.cluster.waiting import PATIENCE
 from testkit.history import History, Operation
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
 LATER = Path(__file__).with_name("later_release.py")
 REROUTED = Path(testkit.cluster.__file__).with_name("rerouted.py")
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 VISIBILITY_MS = 1_000
 CLOCK_SLACK_MS = 50
 """A lease is counted in cluster time, which may jump ahead by so much untold."""

@@ -11,8 +11,9 @@ import aiohttp
 import msgspec
 
 from testkit.cluster import Cluster
+from testkit.cluster.waiting import PATIENCE
 
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 
 
 class StreamClient:

@@ -18,11 +18,12 @@ from unittest import mock
 
 from secure_store import cli
 from testkit.cluster import Cluster, HttpClient, NodeView, Reply
+from testkit.cluster.waiting import PATIENCE
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
 ADMIN = {"Authorization": "Bearer token-admin-123"}
 USER = {"Authorization": "Bearer token-user-ABC"}
-DEADLINE_S = 20.0
+DEADLINE_S = 20.0 * PATIENCE
 
 
 class Pair(Cluster):
@@ -131,7 +132,7 @@ def command(root: Path, *words: str, **environment: str) -> subprocess.Completed
     if words[0].startswith("-"):
         return subprocess.run(
             [sys.executable, str(MAIN), *words],
-            cwd=root, capture_output=True, text=True, timeout=60, check=False,
+            cwd=root, capture_output=True, text=True, timeout=3 * DEADLINE_S, check=False,
         )  # fmt: skip
     out, err = io.StringIO(), io.StringIO()
     with mock.patch.dict(os.environ, environment), chdir(root):
