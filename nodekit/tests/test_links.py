@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from nodekit.settings import TlsFiles
 from nodekit.tests.nodes import Counts, ask, serving, until
 from nodekit.tests.test_tls import make, save
 from nodekit.tls import Tls
+from testkit.cluster import Reservation
 
 
 class Hello(msgspec.Struct, frozen=True):
@@ -194,16 +195,24 @@ async def test_neighbouring_releases_speak_the_newest_that_both_know() -> None:
         assert one.up[0].version == two.up[0].version == 2
 
 
+@pytest.fixture
+def nobody() -> Iterator[str]:
+    """Where nobody listens."""
+    reserved = Reservation()
+    yield f"http://{reserved.address}"
+    reserved.release()
+
+
 async def test_a_peer_that_is_away_or_somebody_else_is_named(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, nobody: str
 ) -> None:
     monkeypatch.setattr(module, "ABSENT_S", 0.0)
+    for limit in ("CONNECT_S", "GREETING_S"):  # a busy machine is no reason here
+        monkeypatch.setattr(module, limit, 60.0)
     one, two = Node("one"), Node("two")
-    async with Node("gone").serving() as gone:
-        pass
     async with pair(one, two):
         one.links.connect(
-            {"two": gone.url, "three": two.url, "four": two.url.replace("http", "https")}
+            {"two": nobody, "three": two.url, "four": two.url.replace("http", "https")}
         )
         await until(lambda: "not dialled yet" not in one.links.missing.values())
         assert one.links.missing["two"] == "nobody listens there"
@@ -212,10 +221,9 @@ async def test_a_peer_that_is_away_or_somebody_else_is_named(
         assert len([r for r in caplog.records if r.levelno == logging.WARNING]) == 3
 
 
-async def test_a_peer_is_looked_for_wherever_it_may_be() -> None:
+async def test_a_peer_is_looked_for_wherever_it_may_be(nobody: str) -> None:
     one, two, three = Node("one"), Node("two"), Node("three")
     async with pair(one, two), three.serving():
-        nobody = "http://localhost:1"
         one.links.connect({"two": (three.url, nobody, two.url)})
         await until(lambda: "two" in one.links.outgoing)
         assert one.links.dialled == {"two": two.url}
