@@ -66,7 +66,7 @@ def _add_archive(actions: Any) -> None:
         help="move the older part of the log away",
         description="Move every full segment (64 MiB) of the log to a folder. What stays is whole "
         "to `audit verify`, and so\nis the folder: --audit_file FOLDER/audit.log. The node may be "
-        "running.",
+        "running.\nA segment stays until writes or 10,000 more requests have followed it.",
         examples=[
             "main.py audit archive --id nodeA --to /archive/nodeA",
             "main.py audit verify --id nodeA --audit_file /archive/nodeA/audit.log",
