@@ -17,6 +17,7 @@ from testkit.cluster.http import Outcome
 
 KEYS = 10  # with homes on every node
 CLIENTS = 6
+MAX_UNKNOWN = 5  # changes of one key: each doubles the orders that the checker has to try
 PATIENT_S, HASTY_S = 8.0, 0.3  # most of the clients do not wait for an answer that is slow
 HOLD_S = LEASE_MS / 1000 + 0.2  # longer than a lease: what is tested is that time has passed
 BUSY_S = 120.0  # how long a node may take to start where others use the processor
@@ -43,6 +44,7 @@ class Load:
         self._keys = [
             f"{seed}-h{number}" for number in range(KEYS)
         ]  # a history begins with nothing
+        self._retired: list[str] = []  # these are only read
         self._stop = False
         self._names = 0
         self._versions: dict[str, int] = {}  # as somebody last heard, for compare-and-set
@@ -61,14 +63,23 @@ class Load:
             await asyncio.sleep(0.02)
             at = (at + 1) % self._cluster.size
 
+    def _key(self, rng: random.Random) -> str:
+        """A key to change. However long a fault lasts, its history can still be judged."""
+        place = rng.randrange(KEYS)
+        if self.recorder.unknown[self._keys[place]] >= MAX_UNKNOWN:
+            self._retired.append(self._keys[place])
+            self._keys[place] = f"{self._seed}-h{KEYS + len(self._retired)}"
+        return self._keys[place]
+
     async def _one(
         self, http: HttpClient, me: str, rng: random.Random, limit_s: float
     ) -> Reply | None:
-        recorder, key = self.recorder, rng.choice(self._keys)
+        recorder, key = self.recorder, self._key(rng)
         match rng.choices(
             ("read", "write", "incr", "cas", "delete", "again"), (60, 20, 10, 6, 2, 3)
         ):
             case ["read"]:
+                key = rng.choice(self._keys + self._retired)
                 reply = await recorder.read(http, me, key, limit_s)
                 if reply is not None and reply.status in (200, 404):
                     self._versions[key] = reply.json.get("version", 0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -65,6 +66,7 @@ class Recorder:
 
     def __init__(self) -> None:
         self.history = History()
+        self.unknown = Counter[str]()  # by key: changes whose outcome nobody has heard
         self._value = 0
 
     def fresh(self) -> int:
@@ -120,5 +122,8 @@ class Recorder:
                 self.history.ok(call, reply.json.get("version"))
             case Reply(status=409) if call.kind == "cas":
                 self.history.ok(call, False)
+            case _ if definite:
+                self.history.fail(call)
             case _:
-                (self.history.fail if definite else self.history.unknown)(call)
+                self.history.unknown(call)
+                self.unknown[call.key] += 1

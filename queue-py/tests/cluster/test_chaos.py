@@ -18,13 +18,14 @@ from pathlib import Path
 import pytest
 
 from testkit.cluster import Cluster
+from testkit.cluster.waiting import PATIENCE
 from testkit.history import History
 
 from .nodes import configure, consumer, drained, judged, producer, queue_cluster
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.timeout(60 + 90 * float(os.environ.get("SOAK", "0"))),
+    pytest.mark.timeout(120 * PATIENCE + 90 * float(os.environ.get("SOAK", "0"))),
 ]
 
 QUEUES = ("alpha", "beta")

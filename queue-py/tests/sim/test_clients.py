@@ -16,6 +16,7 @@ from aiohttp import web
 
 from message_queue import client_link
 from message_queue.client import LeaseLost, Message, QueueClient, QueueError
+from testkit.cluster.waiting import PATIENCE
 
 sys.path.insert(0, str(Path(__file__).parent))
 from client_play import Players
@@ -23,7 +24,10 @@ from client_world import Program, World, play
 
 from testkit.sim.coverage import Coverage
 
-pytestmark = [pytest.mark.sim, pytest.mark.timeout(3_600 if "CLIENT_SEEDS" in os.environ else 120)]
+pytestmark = [
+    pytest.mark.sim,
+    pytest.mark.timeout(3_600 if "CLIENT_SEEDS" in os.environ else 120 * PATIENCE),
+]
 
 SEEDS = int(os.environ.get("CLIENT_SEEDS", "2"))
 FIRST = int(os.environ.get("SIM_SEED_FROM", "1"))

@@ -12,12 +12,16 @@ from pathlib import Path
 
 import pytest
 
+from testkit.cluster.waiting import PATIENCE
 from testkit.sim.coverage import Coverage
 
 sys.path.insert(0, str(Path(__file__).parent))
 from whole_clients import play
 
-pytestmark = [pytest.mark.sim, pytest.mark.timeout(3_600 if "WHOLE_SEEDS" in os.environ else 120)]
+pytestmark = [
+    pytest.mark.sim,
+    pytest.mark.timeout(3_600 if "WHOLE_SEEDS" in os.environ else 120 * PATIENCE),
+]
 
 SEEDS = int(os.environ.get("WHOLE_SEEDS", "1"))
 FIRST = int(os.environ.get("SIM_SEED_FROM", "7"))

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from testkit.cluster import HttpClient, Reply
+from testkit.cluster.waiting import PATIENCE
 from testkit.sim.loading import load
 
 pytestmark = pytest.mark.cluster
@@ -107,7 +108,7 @@ async def test_fuzzed_tokens_headers_and_request_lines_get_an_answer_and_no_more
         assert "Traceback" not in cluster.nodes[0].output()
 
 
-@pytest.mark.timeout(120 + 90 * float(os.environ.get("SOAK", "0")))
+@pytest.mark.timeout(120 * PATIENCE + 90 * float(os.environ.get("SOAK", "0")))
 async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_path: Path) -> None:
     """SOAK=5 (minutes) goes on for longer."""
     acknowledged: list[str] = []

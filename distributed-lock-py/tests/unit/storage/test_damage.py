@@ -27,12 +27,13 @@ from lock_manager.core.raft import (
     Snapshot,
 )
 from lock_manager.storage import CorruptStore, Store
+from testkit.cluster.waiting import PATIENCE
 
 from .store_samples import MEMBERS, OWNER, entry
 
 DATABASE, WAL, COUNT = "raft.sqlite3", "raft.sqlite3-wal", "commits"
 EVERY = int(os.environ.get("DAMAGE_EVERY", "0"))
-pytestmark = pytest.mark.timeout(36_000 if EVERY else 120)
+pytestmark = pytest.mark.timeout(36_000 if EVERY else 120 * PATIENCE)
 PAGE, WAL_HEADER, FRAME_HEADER = 4096, 32, 24
 
 
