@@ -2,7 +2,8 @@
 
 Windows has no SIGTERM, but every console program ends in order by Ctrl-C. It reaches a process
 through its console only, and a program can be in one console at a time: hence a helper that may
-leave its own.
+leave its own. (Wine sends it to the caller's process group instead of the whole console: there it
+reaches only nodes that were started under the same `wine` command.)
 """
 
 from __future__ import annotations

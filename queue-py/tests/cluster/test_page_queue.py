@@ -97,7 +97,7 @@ async def test_the_fullest_queues_come_first_and_others_are_found_on_a_phone_as_
     await expect(rows).to_have_count(1)
     await page.get_by_role("searchbox", name="Search queues").fill("")
     await page.get_by_role("button", name="Queue", exact=True).click()  # by name
-    await expect(rows.nth(1)).to_contain_text("tenant/000")
+    await expect(rows.filter(has_text="tenant/").first).to_contain_text("tenant/000")
     assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
