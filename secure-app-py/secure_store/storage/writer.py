@@ -303,7 +303,9 @@ class Writer:
                         self._insist(partial(self._set_aside, op.begin))
                 if ops:
                     self._insist(partial(self._write, ops))
-                    self._tell(self._thread_did, 0, ops[-1].number, self._backlog.applied_seq)
+                    done = 0 if chores else pieces  # then one wake-up of the loop says it all
+                    self._tell(self._thread_did, done, ops[-1].number, self._backlog.applied_seq)
+                    pieces -= done
                 for chore in chores:
                     self._insist(chore)
                 if pieces:
