@@ -95,7 +95,8 @@ bench: environment ## measurements: [SERVICE=queue] [ARGS=...]
 windows: ## the tests on Windows' own Python, where `windows` runs it (Wine): ARGS="queue-py -k recovery" narrows
 	@command -v windows >/dev/null || { echo "error: no 'windows' here, which runs Windows programs"; exit 1; }
 	windows python scripts/environment.py .run/windows $(REQUIREMENTS)
-	TEST_PATIENCE=6 windows .run/windows/Scripts/python.exe -m pytest -q --timeout=900 -n $(or $(TEST_WORKERS),2) --dist loadfile $(ARGS)
+	TEST_PATIENCE=6 windows .run/windows/Scripts/python.exe -m pytest -q --timeout=900 -o faulthandler_timeout=600 \
+	  --max-worker-restart=0 -n $(or $(TEST_WORKERS),2) --dist loadfile $(ARGS)
 
 start: ## start every cluster, or SERVICE=lock
 	./scripts/start.sh $(SERVICE)

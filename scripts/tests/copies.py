@@ -24,6 +24,7 @@ from cryptography.x509.oid import NameOID
 
 import environment
 from testkit.cluster.ports import EVEN
+from testkit.cluster.waiting import PATIENCE
 
 SCRIPTS = Path(__file__).resolve().parent.parent
 ROOT = SCRIPTS.parent
@@ -109,7 +110,7 @@ class Copy:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=110,
+            timeout=110 * PATIENCE,
             check=False,
         )
 

@@ -1,8 +1,7 @@
 """A partition may last long: what was dialled into it does not pile up."""
 
 import socket
-
-import pytest
+from contextlib import suppress
 
 from testkit.cluster import LinkProxy
 
@@ -18,8 +17,8 @@ def test_the_oldest_dial_into_a_blackhole_gives_way_to_the_newest() -> None:
                 socket.create_connection(address, 60) as oldest,
                 socket.create_connection(address, 60) as newest,
             ):
-                with pytest.raises(ConnectionError):
-                    oldest.recv(1)
+                with suppress(ConnectionError):  # on Windows asyncio sends a FIN before the reset
+                    assert oldest.recv(1) == b""
                 newest.sendall(b"x")
                 proxy.heal()
                 with target.accept()[0] as arrived:

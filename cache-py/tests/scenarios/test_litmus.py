@@ -10,13 +10,15 @@ from pathlib import Path
 
 import pytest
 
+from testkit.cluster.waiting import PATIENCE
+
 HERE = Path(__file__).parent
 RUNNER, CLASSIC = HERE / "litmus.py", HERE / "classic.json"
 
 
 def run(*arguments: object) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(RUNNER), *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=110)
+    return subprocess.run(command, capture_output=True, text=True, timeout=110 * PATIENCE)
 
 
 def test_no_forbidden_outcome_is_seen_in_the_simulation() -> None:

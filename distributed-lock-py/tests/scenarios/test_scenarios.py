@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from testkit.cluster.waiting import PATIENCE
+
 HERE = Path(__file__).resolve().parent
 
 
@@ -15,7 +17,7 @@ def play(*paths: Path) -> subprocess.CompletedProcess[str]:
         [sys.executable, str(HERE / "run.py"), *map(str, paths)],
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=100 * PATIENCE,
         check=False,
     )
 
