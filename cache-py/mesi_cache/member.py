@@ -96,11 +96,12 @@ class Member:
         routes: Sequence[Route] = (),
         replaced: bool = False,
         most_connections: int = 1 << 20,
+        offloads: bool = False,
     ) -> Member:
         """Serve on the running event loop. `halted` is called when a promise can no longer be kept:
         the member must then be stopped and no longer used. `transitions_at`: the level of the log
         lines about each line's state. `routes`: what else it answers to members. `replaced`: who is
-        away on this machine is back soon, so calls wait for that."""
+        away on this machine is back soon, so calls wait for that. `offloads`: see `Handlers`."""
         config, memory = opened.config, opened.memory
         if len(memory.roster.members.names) > 1:
             await memory.outlive_epoch()
@@ -114,7 +115,7 @@ class Member:
         if replaced:
             peers.on_out_of_reach = _told_later(peers, config.addr.host)
         front = Front(NAME, most_connections)
-        handlers = Handlers(node, counted, config.scheme, config.cluster_secret)
+        handlers = Handlers(node, counted, config.scheme, config.cluster_secret, offloads=offloads)
         own = (*handlers.routes(), *routes)
         front.serve(Api(
             NAME,

@@ -40,7 +40,7 @@ async def serve(opened: Opened, most_connections: int) -> int:
         halted.set()
         stop.set()
 
-    member = await Member.start(opened, halt, most_connections=most_connections)
+    member = await Member.start(opened, halt, most_connections=most_connections, offloads=True)
     process.spare_collector()
     await stop.wait()
     if halted.is_set():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import tracemalloc
 from typing import Annotated, Literal
 
 import msgspec
@@ -65,6 +66,25 @@ def test_what_is_no_json_is_refused_with_place_and_reason(body: bytes, detail: s
     told = refusal(body)
     assert told["error"] == "Invalid JSON"
     assert detail in str(told["detail"])
+
+
+@pytest.mark.parametrize(
+    ("end", "said"),
+    [
+        (b"}", "Unknown field"),
+        (b"", "the body was truncated"),
+        (b',"value":1,5}', "a number takes a decimal point"),
+        (rb',"value":"\ud800"}', "half of a surrogate pair"),
+    ],
+)
+def test_a_large_body_is_refused_without_building_its_values(end: bytes, said: str) -> None:
+    body = b'{"vaule":[%s1]%s' % (b'{"a":[1]},' * 100_000, end)
+    tracemalloc.start()
+    try:
+        assert said in str(refusal(body))
+        assert tracemalloc.get_traced_memory()[1] < 5 * len(body)  # its values take 25 times
+    finally:
+        tracemalloc.stop()
 
 
 def test_the_place_is_shown() -> None:

@@ -15,14 +15,15 @@ import msgspec
 
 from mesi_cache.api import schemas
 from mesi_cache.api.answers import answer_of, one_of_many, shown, unavailable
-from mesi_cache.api.schemas import check_key, compact, convert, decode_json, idempotency_key
+from mesi_cache.api.schemas import check_key, convert, decode_json, idempotency_key
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
-from mesi_cache.core.records import Operation, Write
+from mesi_cache.core.records import Operation
 from mesi_cache.core.step import Answer, Found, Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.nodekit.calls import Call
 from mesi_cache.nodekit.errors import ApiError
+from mesi_cache.nodekit.offload import has_many_parts, offloaded
 from mesi_cache.nodekit.probes import not_ready
 from mesi_cache.nodekit.routes import Handler, Route
 
@@ -32,7 +33,6 @@ FIRST_READ, MOST_READ_AT_ONCE = 64, 256  # keys: nobody knows how large their va
 PEER_NAME, PEER_JOIN = "/peer/name", "/peer/join"
 _PLAIN_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
 _read_many = msgspec.json.Decoder(schemas.ReadMany)
-_write_many = msgspec.json.Decoder(schemas.WriteMany)
 _join = msgspec.json.Decoder(schemas.Join)
 _leave = msgspec.json.Decoder(schemas.Leave)
 _encode = msgspec.json.Encoder().encode
@@ -41,11 +41,19 @@ Maybe = Coroutine[Any, Any, None] | None  # a handler that may have to wait
 
 
 class Handlers:
-    """What stands under each path. `secret`: what those must present who change the members."""
+    """What stands under each path. `secret`: what those must present who change the members.
+    `offloads`: a child process may parse large values; in a host program none is started."""
 
     def __init__(
-        self, service: Service, metrics: Metrics, scheme: str, secret: bytes | None
+        self,
+        service: Service,
+        metrics: Metrics,
+        scheme: str,
+        secret: bytes | None,
+        *,
+        offloads: bool = False,
     ) -> None:
+        self._offloads = offloads
         self._service = service
         self._metrics = metrics
         self._scheme = scheme
@@ -75,6 +83,8 @@ class Handlers:
         return self._change(call, schemas.decode_incr)
 
     def _change(self, call: Call, decode: Callable[[bytes], schemas.Asked]) -> Maybe:
+        if self._offloads and has_many_parts(call.body):
+            return self._change_large(call, decode)
         key, operation = decode(call.body)
         name = idempotency_key(call.headers) if call.headers else None
         if name is not None:
@@ -82,7 +92,13 @@ class Handlers:
         self._service.begin(key, operation, _Waiting(call, key, operation, self._metrics))
         return None
 
-    async def _change_once(self, call: Call, key: str, operation: Operation, name: str) -> None:
+    async def _change_large(self, call: Call, decode: Callable[[bytes], schemas.Asked]) -> None:
+        key, operation = await offloaded(decode, call.body)
+        await self._change_once(call, key, operation, idempotency_key(call.headers))
+
+    async def _change_once(
+        self, call: Call, key: str, operation: Operation, name: str | None
+    ) -> None:
         answer = await self._service.change(key, operation, name)
         call.answer(_encode(answer_of(key, operation, answer)))
 
@@ -110,11 +126,8 @@ class Handlers:
         if schemas.IDEMPOTENCY_KEY in call.headers:  # ignoring it would break what it asks for
             field = schemas.IDEMPOTENCY_KEY
             raise ApiError(400, "Idempotency-Key is for single changes", field=field)
-        changes = [
-            (check_key(item.key, f"items[{i}].key"),
-             Write(compact(item.value, f"items[{i}].value"), item.ttl_ms or 0))
-            for i, item in enumerate(decode_json(call.body, _write_many).items)
-        ]  # fmt: skip
+        decode = schemas.decode_write_many
+        changes = await offloaded(decode, call.body) if self._offloads else decode(call.body)
         answers = await self._service.change_many(changes)
         results = [
             one_of_many(key, operation, answer)

@@ -15,7 +15,7 @@ from mesi_cache.nodekit import bodies, text
 from mesi_cache.nodekit.errors import ApiError
 
 MAX_KEY_BYTES = 256
-MAX_JSON_DEPTH = 64
+MAX_JSON_DEPTH = bodies.MAX_DEPTH
 MAX_BATCH = 1000
 IDEMPOTENCY_KEY = "Idempotency-Key"
 NAME: dict[str, object] = {
@@ -32,9 +32,11 @@ Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 Asked = tuple[str, records.Operation]  # a key, and what to do with it
 T = TypeVar("T")
 _encoder = msgspec.json.Encoder()
-# 19 digits can exceed 64 bits; most bodies have no such run and are never walked.
+_anything = msgspec.json.Decoder()
 _VISIBLE = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
-_LONG_NUMBER = re.compile(rb"\d{19}")
+# 19 digits can exceed 64 bits; most bodies have no such run and are never walked.
+_LONG_NUMBER = b"0" * 19
+_DIGITS = bytes.maketrans(b"123456789", b"000000000")
 
 
 class Write(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -118,7 +120,8 @@ class CopiesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     """`body` as the decoder's type. Raises ApiError 400."""
     value = bodies.decode(body, decoder)
-    if body.count(b"[") + body.count(b"{") > MAX_JSON_DEPTH or _LONG_NUMBER.search(body):
+    body = text.to_utf8(body)
+    if bodies.is_too_deep(body) or _LONG_NUMBER in body.translate(_DIGITS):
         _check_extremes(body)
     return value
 
@@ -137,12 +140,21 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
 _write = msgspec.json.Decoder(Write)
 _cas = msgspec.json.Decoder(Cas)
 _delete = msgspec.json.Decoder(Delete)
+_write_many = msgspec.json.Decoder(WriteMany)
 _incr = msgspec.json.Decoder(Incr)
 
 
 def decode_write(body: bytes) -> Asked:
     write = decode_json(body, _write)
     return check_key(write.key), records.Write(compact(write.value), write.ttl_ms or 0)
+
+
+def decode_write_many(body: bytes) -> list[Asked]:
+    return [
+        (check_key(item.key, f"items[{i}].key"),
+         records.Write(compact(item.value, f"items[{i}].value"), item.ttl_ms or 0))
+        for i, item in enumerate(decode_json(body, _write_many).items)
+    ]  # fmt: skip
 
 
 def decode_cas(body: bytes) -> Asked:
@@ -195,7 +207,7 @@ def check_key(value: str, field: str = "key") -> str:
 
 def _check_extremes(body: bytes) -> None:
     """Refuse deep nesting, and integers beyond 64 bits (msgpack cannot carry them)."""
-    level = [msgspec.json.decode(text.to_utf8(body))]
+    level = [bodies.decode(body, _anything)]
     for _ in range(MAX_JSON_DEPTH + 1):
         deeper: list[Any] = []
         for item in level:

@@ -29,6 +29,12 @@ _HINTS = (
     (re.compile('[^"]*[“”„«]'.encode()), "quotes must be straight ones"),
 )
 _EXCERPT = 12
+# A refusal builds values from, and seeks hints in, no more than this. A mebibyte would stop the
+# loop for as long as an election timeout.
+_EXAMINED_BYTES = 16 << 10
+MAX_DEPTH = 64
+_ONE_KIND = bytes.maketrans(b"{}", b"[]")
+_NO_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
 _HALF = re.compile(rb"(?<!\\)(?:\\\\)*(\\u[dD][89abAB]..)(?!\\u[dD][c-fC-F])", re.DOTALL)
 
 
@@ -41,14 +47,39 @@ def decode(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
         # The typed decoder stops at the first bad field, even if what follows is no JSON at all.
         _check_json(body)
         raise bad_field(e, decoder.type) from None
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, UnicodeDecodeError) as e:
         plain = _as_utf8(body)
         if plain is not body:
             return decode(plain, decoder)
-        _check_json(body)
-        raise ApiError(400, "Invalid JSON") from None
+        if len(body) <= _EXAMINED_BYTES:
+            _check_json(body)  # it may find an earlier fault, in what the decoder skips
+        raise ApiError(400, "Invalid JSON", **_why(body, reason(e, body))) from None
     except RecursionError:
         raise ApiError(400, "JSON nested too deeply") from None
+
+
+def is_too_deep(valid: bytes, siblings: int = 0) -> bool:
+    """Whether this valid JSON has more than MAX_DEPTH levels. `siblings`: so many of its objects
+    are known to lie beside another, which spares most batches a closer look."""
+    # `replace` looks by memchr, ten times as fast as `count`, and stops when it has seen enough.
+    most = MAX_DEPTH + siblings
+    if len(valid) - len(valid.replace(b"{", b"", most + 1).replace(b"[", b"", most + 1)) <= most:
+        return False
+    brackets = outside_strings(valid, _NO_STRUCTURE).translate(_ONE_KIND)
+    for _ in range(MAX_DEPTH):
+        brackets = brackets.replace(b"[]", b"")  # the innermost level
+        if not brackets:
+            return False
+    return True
+
+
+def outside_strings(valid: bytes, without: bytes = b"") -> bytes:
+    """JSON without its strings, and without these bytes. (A regular expression would hold the loop
+    up for more than 100 ms a MiB.)"""
+    if b"\\" in valid:
+        valid = valid.replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Without escaped quotes, every other piece between quotes is a string's content.
+    return b"".join(valid.translate(None, without).replace(b'""', b"").split(b'"')[::2])
 
 
 def in_charset(body: bytes, charset: str | None) -> bytes:
@@ -119,7 +150,7 @@ def _as_utf8(body: bytes) -> bytes:
 def _check_json(body: bytes) -> None:
     """Raise ApiError 400 if `body` is no JSON, with the place and the likely reason."""
     try:
-        msgspec.json.decode(body)
+        msgspec.json.decode(body, type=Any if len(body) <= _EXAMINED_BYTES else msgspec.Raw)
     except (msgspec.DecodeError, UnicodeDecodeError) as e:
         raise ApiError(400, "Invalid JSON", **_why(body, reason(e, body))) from None
     except RecursionError:
@@ -130,7 +161,7 @@ def reason(e: Exception, body: bytes) -> str:
     """Why `body` is no JSON, as msgspec says it; but it calls a text truncated that ends behind
     half of a surrogate pair."""
     said = str(e).removeprefix("JSON is malformed: ")
-    if "truncated" in said and (half := _HALF.search(body)):
+    if "truncated" in said and (half := _HALF.search(body, len(body) - _EXAMINED_BYTES)):
         return f"half of a surrogate pair (byte {half.start(1)})"
     return said
 
@@ -138,17 +169,18 @@ def reason(e: Exception, body: bytes) -> str:
 def _why(body: bytes, said: str) -> dict[str, Any]:
     if not body.strip():
         return {"detail": "The body is empty"}
-    if _FORM.fullmatch(body):
+    if _FORM.fullmatch(body, 0, _EXAMINED_BYTES):
         return {"detail": "The body is a form, not JSON"}
     try:
         text.decode(body)
     except text.TextError as e:
         return {"detail": f"The body is {e}"}
     detail = said.replace("Input data", "the body")
-    detail += "".join(f"; {hint}" for shape, hint in _HINTS if shape.match(body))
     found = _AT_BYTE.search(said)
+    at = int(found[1]) if found else 0
+    seen = body[:_EXAMINED_BYTES] + body[max(_EXAMINED_BYTES, at - _EXCERPT) : at + 4 * _EXCERPT]
+    detail += "".join(f"; {hint}" for shape, hint in _HINTS if shape.match(seen))
     if found is None:
         return {"detail": detail}
-    at = int(found[1])
     near = body[max(0, at - _EXCERPT) : at + _EXCERPT].decode("utf-8", "ignore")
     return {"detail": detail, "near": near}

@@ -32,11 +32,10 @@ from message_queue.nodekit.bodies import bad_field
 from message_queue.nodekit.calls import Call
 from message_queue.nodekit.errors import ApiError
 
-MAX_JSON_DEPTH = 64
+MAX_JSON_DEPTH = bodies.MAX_DEPTH
 
 T = TypeVar("T")
-_NO_MARKS = bytes(set(range(256)) - set(b'[]{}"'))
-_ONE_KIND = bytes.maketrans(b"{}", b"[]")
+may_be_deep = bodies.is_too_deep
 
 
 Visibility = Annotated[int, Meta(ge=0, le=MAX_VISIBILITY_MS)]
@@ -251,27 +250,6 @@ def read_query(target: str, struct: type[T]) -> T:
         return msgspec.convert(calls.read_query(target), struct, strict=False)
     except msgspec.ValidationError as e:
         raise bodies.bad_field(e) from None
-
-
-def may_be_deep(given: bytes, siblings: int = 0) -> bool:
-    """Whether values lie in more than MAX_JSON_DEPTH others (in one more at least). `given`: valid
-    JSON. A batch of a thousand small objects has more brackets than that and is not deep: they are
-    left alone and taken away from within, a level by each of a few calls. `siblings`: so many of
-    its objects are known to lie beside another."""
-    # `replace` looks by memchr, ten times as fast as `count`.
-    opened = len(given) - len(given.replace(b"{", b"").replace(b"[", b""))
-    if opened - siblings <= MAX_JSON_DEPTH:
-        return False
-    if b"\\" in given:
-        given = given.replace(b"\\\\", b"").replace(b'\\"', b"")
-    marks = given.translate(_ONE_KIND, _NO_MARKS)
-    # Without escaped quotes, every other piece between quotes is a string's content.
-    brackets = b"".join(marks.replace(b'""', b"").split(b'"')[::2])
-    for _ in range(MAX_JSON_DEPTH):
-        if not brackets:
-            return False
-        brackets = brackets.replace(b"[]", b"")
-    return bool(brackets)
 
 
 def check_name(value: str, field: str) -> str:

@@ -13,7 +13,6 @@ from aiohttp import web
 from secure_store.api import access
 from secure_store.api.asked import DEGRADED, Answer, Asked, as_json
 from secure_store.api.conditions import IF_MATCH, IF_NONE_MATCH, conditions
-from secure_store.api.offload import offloaded
 from secure_store.api.schemas import (
     DeleteBody,
     GetQuery,
@@ -50,6 +49,7 @@ from secure_store.core.plan import (
 from secure_store.core.policy import Verb
 from secure_store.nodekit.calls import unquoted
 from secure_store.nodekit.errors import ApiError, Headers
+from secure_store.nodekit.offload import offloaded
 
 IDEMPOTENCY_MS = 24 * 3_600_000
 _delete = msgspec.json.Decoder(DeleteBody)

@@ -14,18 +14,16 @@ from msgspec import Meta
 
 from secure_store import rights
 from secure_store.api.asked import Asked
-from secure_store.api.offload import offloaded
 from secure_store.core.policy import PolicyError, Rule, Verb, check_key, check_path
 from secure_store.nodekit import bodies, text
 from secure_store.nodekit.errors import ApiError
+from secure_store.nodekit.offload import offloaded
 
-MAX_JSON_DEPTH = 64
+MAX_JSON_DEPTH = bodies.MAX_DEPTH
 MAX_VALUE_BYTES = 1 << 20
 MAX_TTL_MS = 10 * 365 * 86_400_000
 
 T = TypeVar("T")
-_ONE_KIND = bytes.maketrans(b"{}", b"[]")
-_NO_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
 MAX_DIGITS = 308  # of a whole number: more than fit into a double (RFC 8259, section 6)
 _TOO_LONG = b"0" * (MAX_DIGITS + 1)
 _DIGITS = bytes.maketrans(b"123456789", b"000000000")
@@ -187,8 +185,8 @@ def _decoded(body: bytes, decoder: msgspec.json.Decoder[T], decides_rights: bool
         e.details.pop("near", None)  # an excerpt of the body, which may be a secret's
         raise
     body = text.to_utf8(body)
-    if body.count(b"[") + body.count(b"{") > MAX_JSON_DEPTH:
-        _check_depth(body)
+    if bodies.is_too_deep(body):
+        raise ApiError(400, "JSON nested too deeply")
     if decides_rights or isinstance(value, msgspec.Struct):
         check_names(body, is_outermost=not decides_rights)
     return value
@@ -268,25 +266,9 @@ def _with_numbers(raw: bytes) -> Any:
     if (
         len(raw) > MAX_DIGITS
         and _TOO_LONG in raw.translate(_DIGITS)
-        and _TOO_LONG in _outside_strings(raw).translate(_DIGITS)
+        and _TOO_LONG in bodies.outside_strings(raw).translate(_DIGITS)
     ):
         raise ValueError("Number out of range")
     if b"-0" in raw and _MINUS_ZERO.search(raw):
         return json.loads(raw, parse_int=_number, parse_float=_number, parse_constant=_number)
     return _numbered.decode(raw)
-
-
-def _outside_strings(valid: bytes, without: bytes = b"") -> bytes:
-    """JSON without its strings, and without these bytes. (A regular expression would hold the loop
-    up for more than 100 ms a MiB.)"""
-    unescaped = valid.replace(b"\\\\", b"").replace(b'\\"', b"")
-    return b"".join(unescaped.translate(None, without).replace(b'""', b"").split(b'"')[::2])
-
-
-def _check_depth(body: bytes) -> None:
-    """Refuse deep nesting (of valid JSON)."""
-    brackets = _outside_strings(body, _NO_STRUCTURE).translate(_ONE_KIND)
-    for _ in range(MAX_JSON_DEPTH):
-        brackets = brackets.replace(b"[]", b"")  # the innermost level
-    if brackets:
-        raise ApiError(400, "JSON nested too deeply")

@@ -17,7 +17,6 @@ import msgspec
 
 from secure_store.api import access
 from secure_store.api.asked import Answer, Asked
-from secure_store.api.offload import offloaded
 from secure_store.api.operations import decide, not_found
 from secure_store.api.schemas import (
     checked_key,
@@ -32,6 +31,7 @@ from secure_store.core.kv import KEPT_VERSIONS, PLAIN, KeyState, Version
 from secure_store.core.plan import DeleteOp, DestroyOp, Op, OpFailed, SetOp, SettingsOp, UndeleteOp
 from secure_store.core.policy import Verb
 from secure_store.nodekit.errors import ApiError
+from secure_store.nodekit.offload import offloaded
 from secure_store.vault.dialect import (
     NO_CONTENT,
     answer,

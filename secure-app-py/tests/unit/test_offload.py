@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from secure_store.api import offload
-from secure_store.api.offload import MANY_PARTS, Worker, offloaded
 from secure_store.api.schemas import compact
+from secure_store.nodekit import offload
 from secure_store.nodekit.errors import ApiError
+from secure_store.nodekit.offload import MANY_PARTS, Worker, offloaded
 
 MANY = b"[%s-0]" % (rb'{"\u00e9": 1.50}, ' * MANY_PARTS)
 

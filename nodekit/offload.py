@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from secure_store.nodekit.process import spare_collector
+from .process import spare_collector
 
 log = logging.getLogger(__name__)
 
@@ -31,13 +31,16 @@ _CHILD = f"import sys; sys.path[:] = sys.argv[1:]; from {__name__} import serve;
 async def offloaded(work: Callable[..., T], text: bytes, *more: object) -> T:
     """`work(text, *more)`, here and now unless `text` has many parts. `work` is a module's function
     that changes nothing; what it raises is raised here."""
-    if len(text) < MANY_PARTS or not _has_many_parts(text):
+    if not has_many_parts(text):
         return work(text, *more)
     loop = asyncio.get_running_loop()
     return await loop.run_in_executor(_worker.thread, _worker.do, partial(work, text, *more))
 
 
-def _has_many_parts(text: bytes) -> bool:
+def has_many_parts(text: bytes) -> bool:
+    """Whether parsing it may hold the loop for more than a few milliseconds."""
+    if len(text) < MANY_PARTS:
+        return False
     # `replace` leaps from one mark to the next and stops at so many; `count` reads every byte.
     marks = (b",", b"[", b"{", b"\\")
     return sum(len(text) - len(text.replace(mark, b"", MANY_PARTS)) for mark in marks) >= MANY_PARTS
