@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
-import msgspec
 
 from .logs import one_line
+from .values import encode
 
 # What turns the direction in which text is read: `logs.one_line` lets it pass.
 _TURNING = {
@@ -32,12 +32,9 @@ def say(text: str = "", *, error: bool = False) -> None:
     click.echo(text, err=error, color=False if os.environ.get("NO_COLOR") else None)
 
 
-_encode = msgspec.json.Encoder(decimal_format="number").encode
-
-
 def as_json(value: Any) -> str:
     """In one line."""
-    return _encode(value).decode()
+    return encode(value).decode()
 
 
 def as_text(value: Any) -> str:

@@ -22,8 +22,6 @@ import secrets
 import ssl
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import suppress
-from decimal import Decimal
-from math import isfinite
 from types import TracebackType
 from typing import Any, Self
 
@@ -41,7 +39,8 @@ from message_queue.client_delivery import (
     delivered_decoder,
 )
 from message_queue.client_leases import Leases
-from message_queue.client_link import Link, NotDone, Reply, encode, forks
+from message_queue.client_link import Link, NotDone, Reply, forks
+from message_queue.nodekit.values import to_json
 
 __all__ = [
     "LeaseLost",
@@ -410,40 +409,11 @@ def _fields(
 
 
 def _checked(fields: dict[str, Any]) -> dict[str, Any]:
-    """`fields`, if JSON can say all that is in them. What would come out as something else (NaN as
-    null, bytes and dates as text, a set as a list) is refused, by name."""
+    """`fields`, if JSON can say all that is in them. Raises TypeError or ValueError, by name."""
     for name, value in fields.items():
-        if value is None or type(value) is int or (type(value) is str and value.isascii()):
-            continue  # what most are
-        try:
-            text = encode(value)
-        except (TypeError, ValueError) as e:
-            raise (TypeError if isinstance(e, TypeError) else ValueError)(f"{name}: {e}") from None
-        with suppress(msgspec.DecodeError):  # a Decimal beyond what floats can be
-            if msgspec.json.decode(text) == value:
-                continue
-        _check(value, name)
+        if not (value is None or type(value) is int or (type(value) is str and value.isascii())):
+            to_json(value, name)
     return fields
-
-
-def _check(value: Any, name: str) -> None:
-    match value:
-        case dict():
-            for key, each in value.items():
-                if not isinstance(key, str):
-                    raise TypeError(f"{name}: JSON has no key {key!r}, only strings")
-                _check(each, f"{name}.{key}")
-        case list() | tuple():
-            for at, each in enumerate(value):
-                _check(each, f"{name}[{at}]")
-        case Decimal() if value.is_finite():
-            pass
-        case float() | Decimal() if not isfinite(value):
-            raise ValueError(f"{name}: JSON has no {value}")
-        case None | str() | int() | float():
-            pass
-        case _:
-            raise TypeError(f"{name}: JSON has no {type(value).__name__}")
 
 
 def _base(url: str) -> str:

@@ -11,8 +11,9 @@ from typing import Any, Protocol, Self
 
 import msgspec
 
-from message_queue.client_link import Reply, encode
+from message_queue.client_link import Reply
 from message_queue.clocks import monotonic_ms
+from message_queue.nodekit.values import encode
 
 log = logging.getLogger(__name__)
 

@@ -22,6 +22,8 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from message_queue.nodekit.values import encode
+
 LINGER_S = 0.002
 """How long an item waits for company while others are under way."""
 BACKOFF_S = (0.02, 1.0)
@@ -37,7 +39,6 @@ HANG_UP_WITHIN_S = 1.0
 SHUT_OUT = {401: "Authorization token required or invalid", 403: "Insufficient permissions"}
 
 log = logging.getLogger(__name__)
-encode = msgspec.json.Encoder(decimal_format="number").encode
 _forks = 0
 
 

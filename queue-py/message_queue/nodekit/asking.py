@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping, Sequence
-from decimal import Decimal
 from typing import Any
 from urllib.parse import urlsplit
 
 import aiohttp
 import msgspec
 
+from .values import decode_exactly, encode
+
 PATIENCE_S = 10.0
 READY_WITHIN_S = 3.0
 MAX_CONNECT_S = 2.0
 MAX_REDIRECTS = 5
-# Numbers stay as they were written: 1.50 is no 1.5.
-_encode = msgspec.json.Encoder(decimal_format="number").encode
-decode = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
 class NoAnswer(Exception):
@@ -46,7 +44,7 @@ async def ask(
 ) -> Any:
     """The answer of the first node that has one. It may be asked of several, so a change wants an
     idempotency key among the `headers`. Raises NoAnswer, Refused."""
-    data = None if body is None else _encode(body)
+    data = None if body is None else encode(body)
     sent = dict(headers or {})
     if token is not None:
         sent["Authorization"] = f"Bearer {token}"
@@ -111,7 +109,7 @@ async def why_not_ready(session: aiohttp.ClientSession, url: str) -> str | None:
 
 def _decoded(body: bytes) -> Any:
     try:
-        return decode(body)
+        return decode_exactly(body)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None  # a proxy's page: its status says enough
 

@@ -26,7 +26,7 @@ import aiohttp
 import click
 import msgspec
 
-from . import asking, dev, process, terminal, text
+from . import asking, dev, process, terminal, text, values
 from .addresses import unlinked
 
 T = TypeVar("T")
@@ -143,7 +143,7 @@ def value(given: str, as_json: bool) -> Any:
     if not as_json:
         return given
     try:
-        return asking.decode(given)
+        return values.decode_exactly(given)
     except (msgspec.DecodeError, UnicodeError) as e:
         raise click.UsageError(f"--json: not JSON: {e}") from None
 

@@ -13,7 +13,8 @@ import pytest
 from message_queue.api.frames import parse
 from message_queue.api.schemas import ProduceBody, decode_json
 from message_queue.client import QueueClient
-from message_queue.client_link import Reply, encode
+from message_queue.client_link import Reply
+from message_queue.nodekit.values import encode
 
 produce_decoder = msgspec.json.Decoder(ProduceBody)
 
