@@ -7,13 +7,24 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
 from nodekit import children
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="it sends signals")
+posix = pytest.mark.skipif(sys.platform == "win32", reason="it needs sh and signals")
+# Starts a process that ignores SIGTERM and stays connected to the port in argv[1] while it lives.
+FAMILY = """
+import subprocess, sys
+stays = '''
+import signal, socket, sys
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+socket.create_connection(("127.0.0.1", int(sys.argv[1]))).recv(1)
+'''
+subprocess.run([sys.executable, "-c", stays, sys.argv[1]])
+"""
 
 
 async def _wrote(path: Path) -> str:
@@ -29,6 +40,7 @@ def _line(path: Path) -> str:
     return text.strip() if text.endswith("\n") else ""
 
 
+@posix
 @pytest.mark.parametrize(
     ("command", "code"),
     [("exit 3", 3), ("kill -9 $$", 137), ('read x; test "$x$A" = hellob', 0)],
@@ -40,6 +52,7 @@ def test_its_exit_code_is_what_a_shell_would_say(command: str, code: int) -> Non
     assert children.run(main) == code
 
 
+@posix
 def test_what_cannot_be_run_has_the_codes_of_shells(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -50,6 +63,7 @@ def test_what_cannot_be_run_has_the_codes_of_shells(
     assert "no-such: No such file or directory" in capfd.readouterr().err
 
 
+@posix
 def test_a_signal_reaches_the_command_and_all_that_it_started(tmp_path: Path) -> None:
     inner = f"trap 'echo got > {tmp_path}/inner; exit' TERM; echo up > {tmp_path}/up"
     script = f"({inner}; for i in $(seq 500); do sleep 0.01; done) & wait"
@@ -66,6 +80,7 @@ def test_a_signal_reaches_the_command_and_all_that_it_started(tmp_path: Path) ->
     assert children.run(main) == 128 + signal.SIGTERM
 
 
+@posix
 def test_a_signal_while_nothing_runs_ends_the_wait() -> None:
     async def main(_: children.Children) -> int:
         os.kill(os.getpid(), signal.SIGINT)
@@ -75,26 +90,44 @@ def test_a_signal_while_nothing_runs_ends_the_wait() -> None:
     assert children.run(main) == 128 + signal.SIGINT
 
 
+@pytest.mark.parametrize("on_terminal", [False, True])
 def test_a_cancelled_command_leaves_no_process_behind(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    on_terminal: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(children, "GRACE_S", 0.1)
-    inner = f"trap '' TERM; echo $$ > {tmp_path}/pid; for i in $(seq 500); do sleep 0.01; done"
-    (tmp_path / "inner.sh").write_text(f"{inner}; echo to its end > {tmp_path}/end")
+    monkeypatch.setattr(children, "_owns_terminal", lambda: on_terminal)
 
     async def main(commands: children.Children) -> int:
-        running = asyncio.create_task(
-            commands.run(["sh", "-c", f"sh {tmp_path}/inner.sh & wait"], {}, b"")
-        )
-        pid = int(await _wrote(tmp_path / "pid"))
+        came: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
+        server = await asyncio.start_server(lambda *both: came.put_nowait(both), "127.0.0.1", 0)
+        command = [sys.executable, "-c", FAMILY, str(server.sockets[0].getsockname()[1])]
+        running = asyncio.create_task(commands.run(command, {}, b""))
+        reader, writer = await came.get()
+        server.close()
         running.cancel()
         await asyncio.wait((running,))
-        assert running.cancelled()
-        while _lives(pid):  # noqa: ASYNC110 - killed, though it ignores SIGTERM
-            await asyncio.sleep(0.01)
-        return len(_line(tmp_path / "end"))
+        with closing(writer), suppress(ConnectionResetError):  # which is how Windows says it
+            await asyncio.wait_for(reader.read(), 60)
+        return running.cancelled()
 
-    assert children.run(main) == 0
+    assert children.run(main)
+
+
+def test_ctrl_c_on_a_terminal_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(children, "_owns_terminal", lambda: True)
+
+    async def main(commands: children.Children) -> int:
+        commands.signalled(signal.SIGINT)
+        await asyncio.Event().wait()
+        return 0
+
+    assert children.run(main) == 128 + signal.SIGINT
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="only there names have hidden endings")
+def test_a_batch_file_is_found_by_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "nightly.cmd").write_text("@exit 7\n")
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    assert children.run(lambda commands: commands.run(["nightly"], {}, b"")) == 7
 
 
 @pytest.mark.skipif(not children.leash(), reason="a system that cannot do it")
@@ -109,8 +142,3 @@ def test_a_command_ends_when_this_process_is_killed(tmp_path: Path) -> None:
     killed.kill()
     killed.wait()
     assert asyncio.run(_wrote(tmp_path / "end")) == "ended"
-
-
-def _lives(pid: int) -> bool:
-    shown = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, check=False)
-    return shown.stdout.strip()[:1] not in (b"", b"Z")

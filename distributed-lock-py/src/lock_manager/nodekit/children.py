@@ -17,6 +17,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from . import process_trees
 from .terminal import say
 
 GRACE_S = 5.0
@@ -26,8 +27,51 @@ SIGNALLED = 128  # and the signal's number
 
 if sys.platform == "win32":
     _PASSED: tuple[signal.Signals, ...] = (signal.SIGINT, signal.SIGTERM)
+    _TYPED: tuple[signal.Signals, ...] = (signal.SIGINT,)
 else:
     _PASSED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+    _TYPED = (signal.SIGINT, signal.SIGQUIT)
+
+
+class _Child:
+    """One running command, and all that it has started. `in_front`: it shares our process group."""
+
+    def __init__(self, process: asyncio.subprocess.Process, in_front: bool) -> None:
+        self.process = process
+        self._in_front = in_front
+        self._tree = [process.pid]  # remembered: who outlives its parent is nobody's descendant
+        if sys.platform == "win32":
+            self._job = None
+            with suppress(OSError):  # it has ended already; else it is at least ended itself
+                self._job = process_trees.Job(process.pid)
+
+    def send(self, number: int) -> None:
+        if sys.platform == "win32":
+            if self._job is not None:
+                self._job.kill()
+            with suppress(ProcessLookupError):
+                self.process.terminate()
+        elif self._in_front:
+            self._tree = process_trees.with_descendants(*self._tree)
+            for pid in self._tree:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
+        else:
+            with suppress(ProcessLookupError):
+                os.killpg(self.process.pid, number)
+
+    async def end(self) -> None:
+        self.send(signal.SIGTERM)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GRACE_S):
+                await self.process.wait()
+        if sys.platform != "win32":
+            self.send(signal.SIGKILL)  # also what it has left behind
+        await self.process.wait()
+
+    def release(self) -> None:
+        if sys.platform == "win32" and self._job is not None:
+            self._job.release()
 
 
 class Children:
@@ -37,7 +81,7 @@ class Children:
         self.stopped = 0
         self.told = asyncio.Event()
         self._task = task
-        self._running: set[asyncio.subprocess.Process] = set()
+        self._running: set[_Child] = set()
         # On a terminal a command stays in our process group: it reads there, and Ctrl-C reaches it
         # by itself. Elsewhere it has a group of its own, which holds what it starts.
         self._in_front = _owns_terminal()
@@ -48,6 +92,8 @@ class Children:
         """Its exit code, as a shell has it. `variables` are added to the environment, `text` is
         its standard input (None: ours)."""
         apart = {} if self._in_front or sys.platform == "win32" else {"process_group": 0}
+        if sys.platform == "win32":  # only shells find npm.cmd by `npm`
+            command = (shutil.which(command[0]) or command[0], *command[1:])
         starting = asyncio.ensure_future(
             asyncio.create_subprocess_exec(
                 *leash(),
@@ -63,16 +109,18 @@ class Children:
             say(f"{command[0]}: {e.strerror}", error=True)
             return NOT_FOUND if isinstance(e, FileNotFoundError) else CANNOT_RUN
         except asyncio.CancelledError:  # it may run already, and have started others
-            await self._end(await starting)
+            await _Child(await starting, self._in_front).end()
             raise
-        self._running.add(process)
+        child = _Child(process, self._in_front)
+        self._running.add(child)
         try:
             await process.communicate(text)
         except asyncio.CancelledError:
-            await self._end(process)
+            await child.end()
             raise
         finally:
-            self._running.discard(process)
+            self._running.discard(child)
+            child.release()
         code = process.returncode or 0
         return code if code >= 0 else SIGNALLED - code
 
@@ -82,31 +130,9 @@ class Children:
         self.told.set()
         if not self._running:
             self._task.cancel()
-        from_terminal = self._in_front and number in (signal.SIGINT, signal.SIGQUIT)
-        if not from_terminal:  # else they have it already
-            for process in self._running:
-                self._send(process, number)
-
-    def _send(self, process: asyncio.subprocess.Process, number: int) -> None:
-        with suppress(ProcessLookupError):
-            if sys.platform == "win32":
-                process.terminate()
-            elif self._in_front:
-                for pid in _with_descendants(process.pid):
-                    os.kill(pid, number)
-            else:
-                os.killpg(process.pid, number)
-
-    async def _end(self, process: asyncio.subprocess.Process) -> None:
-        self._send(process, signal.SIGTERM)
-        try:
-            async with asyncio.timeout(GRACE_S):
-                await process.wait()
-        except TimeoutError:
-            pass
-        if sys.platform != "win32":
-            self._send(process, signal.SIGKILL)  # also what it has left behind
-        await process.wait()
+        if not (self._in_front and number in _TYPED):  # else they have it already
+            for child in self._running:
+                child.send(number)
 
 
 def run(main: Callable[[Children], Coroutine[Any, Any, int]]) -> int:
@@ -154,14 +180,3 @@ def _owns_terminal() -> bool:
         return os.tcgetpgrp(0) == os.getpgrp()
     except OSError:
         return False
-
-
-def _with_descendants(first: int) -> list[int]:
-    """`first` and what it has started; `ps` is where there are terminals."""
-    words = ("ps", "-A", "-o", "pid=,ppid=")
-    listed = subprocess.run(words, capture_output=True, text=True, check=False)  # noqa: S603 - ours
-    rows = [tuple(map(int, line.split())) for line in listed.stdout.splitlines()]
-    found = [first]
-    for pid in found:  # it grows
-        found += [child for child, parent in rows if parent == pid]
-    return found

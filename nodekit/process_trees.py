@@ -1,0 +1,76 @@
+"""A process with all that it has started, where no process group holds them together."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+
+def with_descendants(*first: int) -> list[int]:
+    """These processes and what they have started. (Not on Windows: see `Job`.)"""
+    parents = _parents()
+    found = list(first)
+    for pid in found:  # it grows
+        found += [child for child, its in parents.items() if its == pid and child not in first]
+    return found
+
+
+def _parents() -> dict[int, int]:
+    parents = {}
+    if sys.platform == "linux":  # slim containers have no ps
+        for stat in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError, IndexError):  # it has ended meanwhile
+                behind_name = (stat / "stat").read_bytes().rpartition(b")")[2]
+                parents[int(stat.name)] = int(behind_name.split()[1])
+    else:
+        words = ("ps", "-A", "-o", "pid=,ppid=")
+        listed = subprocess.run(words, capture_output=True, text=True, check=False)  # noqa: S603 - ours
+        for pid, parent in map(str.split, listed.stdout.splitlines()):
+            parents[int(pid)] = int(parent)
+    return parents
+
+
+if sys.platform == "win32":
+    import ctypes
+    import struct
+
+    _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
+    _kernel.CreateJobObjectW.restype = _kernel.OpenProcess.restype = ctypes.c_void_p
+    _EXTENDED_LIMITS = 9
+    _LIMITS_BYTES = 144 if sys.maxsize > 1 << 32 else 112
+    _KILL_ON_CLOSE = 0x2000
+    _SET_QUOTA_AND_TERMINATE = 0x101
+
+    class Job:
+        """Windows' job object around a process and what it starts from now on. Until `release`,
+        they all end when this process does. Raises OSError."""
+
+        def __init__(self, pid: int) -> None:
+            self._handle = ctypes.c_void_p(_kernel.CreateJobObjectW(None, None))
+            process = ctypes.c_void_p(_kernel.OpenProcess(_SET_QUOTA_AND_TERMINATE, False, pid))
+            try:
+                self._limit(_KILL_ON_CLOSE)
+                if not _kernel.AssignProcessToJobObject(self._handle, process):
+                    raise ctypes.WinError(ctypes.get_last_error())
+            except OSError:
+                _kernel.CloseHandle(self._handle)
+                raise
+            finally:
+                _kernel.CloseHandle(process)
+
+        def kill(self) -> None:
+            """All of them, at once."""
+            _kernel.TerminateJobObject(self._handle, 1)
+
+        def release(self) -> None:
+            """What still runs may go on."""
+            self._limit(0)
+            _kernel.CloseHandle(self._handle)
+
+        def _limit(self, flags: int) -> None:
+            limits = struct.pack("qqI", 0, 0, flags).ljust(_LIMITS_BYTES, b"\0")
+            set_up = _kernel.SetInformationJobObject
+            if not set_up(self._handle, _EXTENDED_LIMITS, limits, len(limits)):
+                raise ctypes.WinError(ctypes.get_last_error())
