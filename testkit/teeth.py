@@ -94,8 +94,8 @@ def load(service: Path) -> list[Bug]:
     return bugs
 
 
-def apply(bug: Bug, folder: Path) -> None:
-    """Plant the bug in a copy of the service. TeethError unless `old` is there exactly once."""
+def planted(bug: Bug, folder: Path) -> str:
+    """The text of the bug's file with the bug in it. TeethError unless `old` is there just once."""
     path = folder / bug.file
     if not path.is_file():
         raise TeethError(f"{bug.id}: there is no {bug.file}")
@@ -103,7 +103,12 @@ def apply(bug: Bug, folder: Path) -> None:
     found = text.count(bug.old)
     if found != 1 or bug.old == bug.new:
         raise TeethError(f"{bug.id}: `old` occurs {found} times in {bug.file}, expected once")
-    path.write_text(text.replace(bug.old, bug.new), encoding="utf-8")
+    return text.replace(bug.old, bug.new)
+
+
+def apply(bug: Bug, folder: Path) -> None:
+    """Plant the bug in a copy of the service. Raises TeethError."""
+    (folder / bug.file).write_text(planted(bug, folder), encoding="utf-8")
 
 
 def copy_service(service: Path, to: Path) -> Path:
@@ -199,7 +204,7 @@ def run(service: Path, only: Sequence[str] = (), workers: int = 2, *, clean: boo
         raise TeethError(f"no such bug: {', '.join(sorted(unknown))}")
     bugs = [bug for bug in bugs if not only or bug.id in only]
     for bug in bugs:  # all patches first: a stale one is told in a second, not in minutes
-        _applies(service, bug)
+        planted(bug, service)
     broken = check_clean(service, bugs) if clean else ""
     if broken:
         print(f"the tests fail without any bug:\n{broken}")
@@ -227,16 +232,6 @@ def _summary(bites: Sequence[Bite]) -> int:
     if slow := [bitten.bug.id for bitten in bites if bitten.seconds > SLOW_S]:
         print(f"longer than {SLOW_S:.0f} s: {', '.join(slow)}")
     return 1 if survivors else 0
-
-
-def _applies(service: Path, bug: Bug) -> None:
-    with tempfile.TemporaryDirectory(prefix="teeth-") as where:
-        target = Path(where) / bug.file
-        target.parent.mkdir(parents=True, exist_ok=True)
-        source = service / bug.file
-        if source.is_file():
-            shutil.copy(source, target)
-        apply(bug, Path(where))
 
 
 def main() -> int:

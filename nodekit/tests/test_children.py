@@ -106,7 +106,7 @@ def test_a_cancelled_command_leaves_no_process_behind(
         running.cancel()
         await asyncio.wait((running,))
         with closing(writer), suppress(ConnectionResetError):  # which is how Windows says it
-            await asyncio.wait_for(reader.read(), 60)
+            await asyncio.wait_for(reader.read(), 30)
         return running.cancelled()
 
     assert children.run(main)

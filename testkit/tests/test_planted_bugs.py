@@ -1,0 +1,18 @@
+"""Running every planted bug takes most of an hour; that each still fits the code takes a moment."""
+
+import pytest
+
+from testkit import teeth
+
+TABLES = sorted(teeth.ROOT.glob("*/tests/teeth.toml"))
+
+
+@pytest.mark.parametrize("service", [table.parents[1].name for table in TABLES])
+def test_every_planted_bug_fits_its_file_and_names_tests_that_exist(service):
+    folder = teeth.ROOT / service
+    for bug in teeth.load(folder):
+        assert bug.new in teeth.planted(bug, folder)
+        for test in bug.catch:
+            file, *names = test.partition("[")[0].split("::")
+            assert (folder / file).exists(), bug.id
+            assert all(name in (folder / file).read_text("utf-8") for name in names), bug.id
