@@ -3,8 +3,9 @@
 import { html } from "./kit.js";
 
 const BOX = { width: 126, height: 28 };
-const COLUMN = 196; // between them is room for the name of a lock
+const COLUMN = 226; // between them is room for the name of a lock
 const ROW = 42;
+const ARC = 44; // above the top row, for the refused wait
 const CLIENTS = 40;
 
 const short = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);
@@ -25,10 +26,11 @@ export function waitGraph(edges, refused) {
   });
   const places = placed(shown, cycle);
   const drawn = shown.filter((edge) => places.has(edge.waiter) && places.has(edge.blocker));
+  const top = refused ? ARC : 0;
   const width = Math.max(...[...places.values()].map((place) => place.x)) + BOX.width + 2;
-  const height = Math.max(...[...places.values()].map((place) => place.y)) + BOX.height + (refused ? 36 : 8);
+  const height = Math.max(...[...places.values()].map((place) => place.y)) + BOX.height + 8 + top;
   return html`
-    <div class="scroll"><svg class="waits" width=${width} height=${height} viewBox="-1 -1 ${width} ${height}" aria-hidden="true">
+    <div class="scroll"><svg class="waits" width=${width} height=${height} viewBox="-1 ${-1 - top} ${width} ${height}" aria-hidden="true">
       <defs>${["", "lit"].map((kind) => html`
         <marker id="arrow${kind}" class=${kind} viewBox="0 0 8 8" refX="7" refY="4" markerUnits="userSpaceOnUse" markerWidth="9" markerHeight="9" orient="auto"><path d="M0 0L8 4L0 8Z" /></marker>`)}
       </defs>
@@ -46,7 +48,7 @@ export function waitGraph(edges, refused) {
           <title>${client}</title>
           <rect width=${BOX.width} height=${BOX.height} rx="4" />
           <text x=${BOX.width / 2} y="18" text-anchor="middle">${short(client, 17)}</text>
-          ${x > 0 && html`<text class="lock" x="-8" y="9" text-anchor="end">${short(locksOf(client, drawn), 11)}</text>`}
+          ${x > 0 && html`<text class="lock" x="-8" y="9" text-anchor="end">${short(locksOf(client, drawn), 13)}</text>`}
         </g>`)}
     </svg></div>
     <ul class="unseen">${drawn.map((edge) => html`
@@ -58,11 +60,11 @@ export function waitGraph(edges, refused) {
 /** The wait that would have closed the cycle. */
 function Refused({ from, to, locks }) {
   if (!from || !to) return null;
-  const [x, y, endX, endY] = [from.x + BOX.width / 2, from.y + BOX.height, to.x + BOX.width / 2, to.y + BOX.height];
-  const low = Math.max(y, endY) + 34;
+  const [x, y, endX, endY] = [from.x + BOX.width / 2, from.y, to.x + BOX.width / 2, to.y];
+  const high = 12 - ARC;
   return html`
-    <path class="edge lit refused" marker-end="url(#arrowlit)" d="M${x} ${y}C${x} ${low} ${endX} ${low} ${endX} ${endY + 2}" />
-    <text class="lock lit" x=${(x + endX) / 2} y=${low - 12} text-anchor="middle">${short(locks.join(", "), 24)}: refused</text>`;
+    <path class="edge lit refused" marker-end="url(#arrowlit)" d="M${x} ${y}C${x} ${high} ${endX} ${high} ${endX} ${endY - 2}" />
+    <text class="lock lit" x=${(x + endX) / 2} y=${high} text-anchor="middle">${short(locks.join(", "), 24)}: refused</text>`;
 }
 
 const locksOf = (client, edges) => [...new Set(edges.filter((edge) => edge.waiter === client).map((edge) => edge.lock_name))].filter(Boolean).join(", ");
@@ -92,7 +94,7 @@ function path(edges, waiter, blocker) {
   return null;
 }
 
-/** Where each client stands: a column behind those it waits for, near them. */
+/** Where each client stands: a column behind those it waits for, near them; a cycle in the top row. */
 function placed(edges, cycle) {
   const blockers = new Map(cycle.map((client) => [client, []]));
   for (const { waiter, blocker } of edges) {
@@ -108,12 +110,12 @@ function placed(edges, cycle) {
     }
     return depths.get(client);
   };
-  const clients = [...blockers.keys()].sort((a, b) => depth(a) - depth(b)).slice(0, CLIENTS);
+  const clients = [...blockers.keys()].sort((a, b) => depth(a) - depth(b) || cycle.includes(b) - cycle.includes(a)).slice(0, CLIENTS);
   const places = new Map();
   const taken = [];
   for (const client of clients) {
     const column = depth(client);
-    const near = blockers.get(client).map((blocker) => places.get(blocker)?.y ?? 0);
+    const near = cycle.includes(client) ? [] : blockers.get(client).map((blocker) => places.get(blocker)?.y ?? 0);
     const y = Math.max(taken[column] ?? 0, near.length ? Math.min(...near) : 0);
     taken[column] = y + ROW;
     places.set(client, { x: column * COLUMN, y });
