@@ -103,8 +103,8 @@ class QueueClient:
         self._subscriptions: dict[int, Subscription] = {}
         self.held: dict[str, Message] = {}
         self.suspect: Message | None = None
-        self._working = 0
-        """Messages that somebody works on."""
+        self._working: set[Message] = set()
+        """Somebody works on these."""
         self._rested = asyncio.Event()
         """Set whenever that has become none, for those who wait."""
         self._interrupted: set[str] = set()
@@ -113,15 +113,21 @@ class QueueClient:
         self._leases: Leases | None = None
         self._closing: asyncio.Task[None] | None = None
         self._forks = 0
-        self._life = secrets.token_hex(8)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._life = ""
+        """Of this opening: copies of one client, in forked processes, share no `dedupe_id`."""
         self._produced = 0
 
     async def __aenter__(self) -> Self:
         if self._link is not None and not self._link.closed:
             raise QueueError("this client is open already")
         self._forks = forks()
-        self._leases = self._closing = None
+        self._loop = asyncio.get_running_loop()
+        self._life = secrets.token_hex(8)
+        self._rested = asyncio.Event()
+        self._leases = self._closing = self.suspect = None
         self.held.clear()
+        self._working.clear()
         self._link = Link(
             self._bases,
             tls=self._tls,
@@ -151,6 +157,9 @@ class QueueClient:
         if self._link is None or self._forks != forks():
             return
         me = asyncio.current_task()  # raises where there is no loop any more
+        if self._loop is not None and self._loop.is_closed():
+            self._link.closed = True  # the leases' thread has given back what was held
+            return
         if self._closing is None:
             self._closing = asyncio.create_task(self._close(self._link))
         if not any(message.worker is me for message in self.held.values()):
@@ -297,6 +306,8 @@ class QueueClient:
             raise QueueError("this client is closed")
         if self._forks != forks():
             raise QueueError("this client was opened by the parent process: open one here")
+        if self._loop is not asyncio.get_running_loop():
+            raise QueueError("this client was opened in another event loop: open one here")
         return self._link
 
     async def ask(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
@@ -328,8 +339,7 @@ class QueueClient:
 
     def began(self, message: Message) -> None:
         """Somebody works on it."""
-        message.begun = True
-        self._working += 1
+        self._working.add(message)
         if message.suspect:
             self.suspect = message
 
@@ -337,11 +347,9 @@ class QueueClient:
         """It is not held any more."""
         if self.held.get(message.id) is message:
             del self.held[message.id]
-        if message.begun:
-            message.begun = False
-            self._working -= 1
-            if not self._working:
-                self._rested.set()
+        self._working.discard(message)
+        if not self._working:
+            self._rested.set()
 
     def leave(self, op: str, message: Message) -> None:
         """Settle it in the background, whatever becomes of this loop."""

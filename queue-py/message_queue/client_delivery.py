@@ -162,7 +162,6 @@ class Message:
         """At least. Monotonic time, as `extend` moves it on."""
         self._fresh = raw.receipt.endswith(".1")
         """Nobody has had it before. (A receipt ends with the number of the delivery.)"""
-        self.begun = False
         self.settled = False
         self.lost = False
         """The lease is gone: whatever is done now, somebody else may do again."""

@@ -4,6 +4,7 @@ and whatever its work does to its event loop, messages are done once, or come ba
 from __future__ import annotations
 
 import asyncio
+import copy
 import os
 import sys
 from collections import Counter
@@ -417,6 +418,56 @@ def test_a_forked_child_leaves_its_parents_messages_alone(
             raise SystemExit
 
     play(1, tmp_path, what)
+
+
+def test_copies_of_one_client_store_each_their_own_messages(tmp_path: Path) -> None:
+    """As the workers of a server have them, which forks after its modules are loaded."""
+
+    async def what(world: World) -> None:
+        async def work(client: QueueClient) -> None:
+            async with client as q:
+                assert not (await q.produce("jobs", 1)).duplicate
+
+        made = world.client()
+        for _ in range(2):
+            await world.program().run(work(copy.deepcopy(made)))
+        assert await world.counts("jobs") == (2, 0, 0)
+
+    play(1, tmp_path, what)
+
+
+def test_a_client_serves_one_event_loop_after_the_other(tmp_path: Path) -> None:
+    made: list[QueueClient] = []
+
+    async def what(world: World) -> None:
+        async def work() -> None:
+            made.append(world.client())
+            async with made[0] as q:
+                message = await anext(q.consume("jobs"))
+                acking = asyncio.create_task(asyncio.sleep(0.1))
+                acking.add_done_callback(lambda _: message.leave("ack"))
+
+        await world.produce("jobs", 1)
+        await world.program().run(work())
+        assert await world.counts("jobs") == (0, 0, 0)
+
+    for run in "ab":
+        play(1, tmp_path / run, what)
+
+
+def test_a_client_that_is_open_in_another_event_loop_says_so(tmp_path: Path) -> None:
+    async def opens(world: World) -> QueueClient:
+        return await world.program().run(world.client().__aenter__())
+
+    async def uses(world: World) -> None:
+        with pytest.raises(QueueError, match="another event loop"):
+            await q.produce("jobs", 1)
+        await q.close()
+        async with q:
+            await q.produce("jobs", 1)
+
+    q = play(1, tmp_path / "a", opens)
+    play(1, tmp_path / "b", uses)
 
 
 def test_programs_of_all_kinds_lose_nothing_and_share_no_message(tmp_path: Path) -> None:
