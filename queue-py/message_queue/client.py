@@ -25,8 +25,6 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self
 
-import msgspec
-
 from message_queue.client_delivery import (
     LeaseLost,
     Message,
@@ -39,7 +37,7 @@ from message_queue.client_delivery import (
     delivered_decoder,
 )
 from message_queue.client_leases import Leases
-from message_queue.client_link import Link, NotDone, Reply, forks
+from message_queue.client_link import Incoming, Link, NotDone, Reply, forks
 from message_queue.nodekit.values import to_json
 
 __all__ = [
@@ -263,18 +261,18 @@ class QueueClient:
     # ── consuming ───────────────────────────────────────────────────────────────────────────────
 
     async def consume(
-        self, queue: str, *, prefetch: int = 10, visibility_ms: int = 30_000
+        self, queue: str, *, prefetch: int = 10, visibility_ms: int | None = None
     ) -> AsyncGenerator[Message, None]:
         """Messages as they come, for ever; at most `prefetch` (1 to 1000) are held unsettled.
 
         Work on several at once by handing them to tasks; each must be settled (`async with
         message`, `ack` or `nack`) for the next to come. `visibility_ms` is how long a message stays
-        hidden from others when this client dies; while it lives, leases are extended.
-        Leaving the loop gives back what was fetched ahead.
+        hidden from others when this client dies (None: the queue's setting); while it lives,
+        leases are extended. Leaving the loop gives back what was fetched ahead.
         """
         if not 1 <= prefetch <= 1000:
             raise ValueError("prefetch must be 1 to 1000")
-        if visibility_ms < 100:
+        if visibility_ms is not None and visibility_ms < 100:
             raise ValueError("visibility_ms must be at least 100")
         _checked({"queue": queue, "visibility_ms": visibility_ms})
         link = self._open()
@@ -286,8 +284,8 @@ class QueueClient:
             )
             leases.start()
             self._leases = leases
-        self._leases.expect(visibility_ms)
         subscription = Subscription(self, link.next_cid(), queue, prefetch, visibility_ms)
+        self._leases.expect(subscription.visibility_ms)
         self._subscriptions[subscription.cid] = subscription
         try:
             link.say(subscription.subscribing())
@@ -380,12 +378,16 @@ class QueueClient:
     def _credits(self) -> list[bytes]:
         return [item for s in self._subscriptions.values() if (item := s.crediting()) is not None]
 
-    def _delivered(self, cid: int, messages: list[msgspec.Raw], receipt: str | None) -> None:
+    def _delivered(self, cid: int, delivery: Incoming) -> None:
         if self._leases is None:
             return  # nothing was subscribed
+        messages = delivery.messages or []
         subscription = self._subscriptions.get(cid)
         if subscription is not None:
-            subscription.take(messages, receipt, self._leases.awake_ms)
+            if delivery.visibility_ms and delivery.visibility_ms != subscription.visibility_ms:
+                subscription.visibility_ms = delivery.visibility_ms
+                self._leases.expect(delivery.visibility_ms)
+            subscription.take(messages, delivery.receipt, self._leases.awake_ms)
             return
         for raw in messages:  # it was closed meanwhile
             unseen = delivered_decoder.decode(raw)

@@ -248,11 +248,12 @@ class Message:
             self.leased_until_ms = began_ms + self.visibility_ms
             self._fresh = True
 
-    def renew(self, raw: DeliveryFields, leased_ms: int) -> None:
+    def renew(self, raw: DeliveryFields, leased_ms: int, visibility_ms: int) -> None:
         """It was delivered to this client again, which has not let go of it: its lease had ended,
         and nobody else was given it."""
         self.receipt = raw.receipt
-        self.leased_until_ms = leased_ms + self.visibility_ms
+        self.visibility_ms = visibility_ms
+        self.leased_until_ms = leased_ms + visibility_ms
         self._together = None
         self.lost = False
 
@@ -330,11 +331,13 @@ class Subscription:
     """Invariant: credit at the node + owed + unsettled messages here = prefetch."""
 
     def __init__(
-        self, client: Client, cid: int, queue: str, prefetch: int, visibility_ms: int
+        self, client: Client, cid: int, queue: str, prefetch: int, visibility_ms: int | None
     ) -> None:
         self.client = client
         self.cid = cid
-        self.visibility_ms = visibility_ms
+        self._own_visibility_ms = visibility_ms
+        self.visibility_ms = visibility_ms or 30_000
+        """Of the latest delivery, which names the queue's unless this has its own."""
         self._queue = queue
         self._prefetch = prefetch
         self._buffer: deque[Message] = deque()
@@ -352,7 +355,7 @@ class Subscription:
         return encode({
             "op": "subscribe", "cid": self.cid, "queue": self._queue, "prefetch": True,
             "credit": max(0, self._prefetch - self._unsettled),
-            "visibility_ms": self.visibility_ms,
+            "visibility_ms": self._own_visibility_ms,
         })  # fmt: skip
 
     def crediting(self) -> bytes | None:
@@ -372,7 +375,7 @@ class Subscription:
             delivered = delivered_decoder.decode(raw)
             mine = held.get(delivered.id)
             if mine is not None:
-                mine.renew(delivered, leased_ms)
+                mine.renew(delivered, leased_ms, self.visibility_ms)
                 self._owed += 1
                 self.client.tell()
                 continue

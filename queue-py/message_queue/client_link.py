@@ -68,6 +68,8 @@ class Incoming(msgspec.Struct, frozen=True):
     messages: list[msgspec.Raw] | None = None
     receipt: str | None = None
     """Of all the messages."""
+    visibility_ms: int | None = None
+    """The queue's, where the subscription has none of its own."""
 
 
 _incoming = msgspec.json.Decoder(list[Incoming])
@@ -108,7 +110,7 @@ class _Pending:
 
 class Link:
     """`items_at_connect()` gives what a fresh connection must hear first; `items_at_flush()` what
-    rides along with each frame; `on_delivery(subscription, messages, receipt)` takes what comes by
+    rides along with each frame; `on_delivery(subscription, item)` takes what comes by
     itself, `on_answer(cid, reply)` the answers to what was not asked with `ask`;
     `on_shut_out(reply)`: no node takes the token."""
 
@@ -120,7 +122,7 @@ class Link:
         token: str | None = None,
         items_at_connect: Callable[[], Iterable[bytes]] = tuple,
         items_at_flush: Callable[[], Iterable[bytes]] = tuple,
-        on_delivery: Callable[[int, list[msgspec.Raw], str | None], None] | None = None,
+        on_delivery: Callable[[int, Incoming], None] | None = None,
         on_answer: Callable[[int, Reply], None] | None = None,
         on_shut_out: Callable[[Reply], None] = lambda reply: None,
     ) -> None:
@@ -328,7 +330,7 @@ class Link:
         for item in items:
             if item.messages is not None and item.subscription is not None:
                 if self._on_delivery is not None:
-                    self._on_delivery(item.subscription, item.messages, item.receipt)
+                    self._on_delivery(item.subscription, item)
             elif item.subscription is not None:
                 log.info("subscription %d waits: %s", item.subscription, bytes(item.body).decode())
             elif item.cid is not None:

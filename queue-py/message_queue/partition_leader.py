@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from message_queue.api.rendering import Slice, delivery_receipt, message, messages
 from message_queue.core.delivery.in_flight import Spanned, Taken, receipts_of
 from message_queue.core.delivery.machine import PartitionMachine, repeats
-from message_queue.core.delivery.message import State
+from message_queue.core.delivery.message import MIN_PREFETCH_LEASE_MS, State
 from message_queue.core.operations import (
     MAX_ANSWER_BYTES,
     Answer,
@@ -302,6 +302,9 @@ class PartitionLeader:
             if op.batch
             else message(self.partition, slices[0], True)
         )
+        if op.prefetch and op.visibility_ms is None:  # its client must know when to extend
+            lease_ms = self.machine.queues.settings(op.queue).visibility_ms
+            body = b'{"visibility_ms":%d,%b' % (max(lease_ms, MIN_PREFETCH_LEASE_MS), body[1:])
         return Answer(200, body, 0, count, receipt)
 
     def _release(self, spans: Spanned) -> None:

@@ -48,7 +48,8 @@ without `cid` is answered only if it fails, with `"cid":null`.
 * `subscribe` (`cid`, `queue`, `credit`, `visibility_ms?`, `prefetch?`): deliveries come as
   `{"subscription": cid, "messages": […]}`, each message as in GET /consume, no more than there is
   credit. With `prefetch` they may wait at the client: a lease that ends is no attempt, unless the
-  client had begun to work and said so (`"begun":true` in an `extend`). One of
+  client had begun to work and said so (`"begun":true` in an `extend`); without a
+  `visibility_ms` of its own, each delivery names the queue's (100 at least). One of
   several messages mostly has a `receipt` beside `messages`, too: `{"op":"ack", "delivery":
   receipt}` acks them all in a word, on any connection. It is answered as an ack of one; what was
   overtaken meanwhile is named (409, `overtaken`: ids), all others are acked. `credit`

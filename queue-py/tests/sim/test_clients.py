@@ -299,6 +299,30 @@ def test_a_message_that_kills_its_workers_takes_no_other_along(
     play(1, tmp_path, what)
 
 
+@pytest.mark.parametrize(("setting_ms", "lease_s"), [(0, 0.1), (500, 0.5)])
+def test_a_consumer_has_its_queue_s_visibility_and_extends_in_time(
+    tmp_path: Path, setting_ms: int, lease_s: float
+) -> None:
+    async def what(world: World) -> None:
+        async def work() -> None:
+            async with world.client() as q:
+                async for _ in q.consume("jobs", prefetch=1):
+                    await program.block(60)
+
+        program = world.program()
+        program.run(work())
+        await world.sleep(1)  # it waits already when the queue is made
+        await world.ask("PUT", "/queues/jobs", {"visibility_ms": setting_ms})
+        await world.produce("jobs", 1)
+        await world.sleep(4 * lease_s)
+        assert await world.counts("jobs") == (0, 1, 0)
+        await program.die()
+        await world.sleep(lease_s + 0.1)
+        assert await world.counts("jobs") == (1, 0, 0)
+
+    play(1, tmp_path, what)
+
+
 def test_closing_waits_for_work_that_has_begun_and_settles_it(tmp_path: Path) -> None:
     async def what(world: World) -> None:
         async def job(message: Message, seconds: float) -> None:

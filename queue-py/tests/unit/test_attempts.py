@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from message_queue.core.delivery.in_flight import decode_leases, encode_leases, singly
 from message_queue.core.delivery.invariants import check
-from message_queue.core.delivery.message import Entry, Receipt, Settings, Verdict
+from message_queue.core.delivery.message import MAX_LEASE_MS, Entry, Receipt, Settings, Verdict
 from message_queue.core.delivery.partition_queues import PartitionQueues
 
 EPOCH = 3
@@ -57,6 +57,15 @@ def test_work_that_had_begun_when_its_client_vanished_was_an_attempt() -> None:
         assert not bench.dead
         bench.lapse()
     assert bench.dead
+
+
+def test_work_can_begin_under_the_longest_lease_until_that_is_over() -> None:
+    bench = Bench()
+    entry = bench.take()
+    receipt = Receipt(entry.epoch, entry.attempt)
+    assert bench.sut.extend(1, receipt, MAX_LEASE_MS, 1, begun=True) is Verdict.DONE
+    assert entry.due_ms == MAX_LEASE_MS
+    assert bench.sut.extend(1, receipt, 1, MAX_LEASE_MS, begun=True) is Verdict.TOO_LONG
 
 
 def test_who_does_not_fetch_ahead_has_begun() -> None:

@@ -36,6 +36,8 @@ from message_queue.core.placement.ring import stable_hash
 
 MAX_LEASE_MS = 12 * 3600 * 1000
 """A delivery may be extended to this long in total, as in SQS."""
+MIN_PREFETCH_LEASE_MS = 100
+"""A client that fetches ahead needs time to extend, whatever the queue's `visibility_ms`."""
 DEFAULT_VISIBILITY_MS = 30_000
 DEFAULT_MAX_DELIVERIES = 5
 DEAD_SUFFIX = ".dead"

@@ -40,6 +40,7 @@ from message_queue.core.delivery.message import (
     GONE,
     LEASED,
     MAX_LEASE_MS,
+    MIN_PREFETCH_LEASE_MS,
     PRIORITIES,
     READY,
     SETTLING,
@@ -516,6 +517,8 @@ class PartitionQueues:
         self, queue: Queue, most: int, visibility_ms: int | None, prefetch: bool, now_ms: int
     ) -> list[Taken]:
         lease_ms = queue.settings.visibility_ms if visibility_ms is None else visibility_ms
+        if lease_ms < MIN_PREFETCH_LEASE_MS and prefetch and visibility_ms is None:
+            lease_ms = MIN_PREFETCH_LEASE_MS
         taken: list[Taken] = []
         left, room_bytes = 0 if queue.purges else most, MAX_ANSWER_BYTES
         while left and room_bytes > 0:
@@ -715,8 +718,11 @@ class PartitionQueues:
             entry.leased_ms = entry.due_ms = now_ms
         if entry.state not in (LEASED, READY) or not entry.due_ms:
             return Verdict.NOT_LEASED
-        if now_ms + visibility_ms > entry.leased_ms + MAX_LEASE_MS:
-            return Verdict.TOO_LONG
+        left_ms = entry.leased_ms + MAX_LEASE_MS - now_ms
+        if visibility_ms > left_ms:
+            if not begun or left_ms <= 0:
+                return Verdict.TOO_LONG
+            visibility_ms = left_ms  # else work under a lease of 12 hours could never begin
         if visibility_ms == 0:
             return self.nack(dot, receipt, 0, now_ms)
         if entry.state is READY and entry.prefetched:
