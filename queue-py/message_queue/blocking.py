@@ -15,6 +15,7 @@ fetched; `prefetch=1` leaves what is not worked on to others.
 from __future__ import annotations
 
 from functools import partial
+from threading import current_thread
 from types import TracebackType
 from typing import Any, Self
 
@@ -28,7 +29,7 @@ from message_queue.client import (
     Unavailable,
 )
 from message_queue.client_leases import mind_sigterm
-from message_queue.nodekit.blocking import Blocking, Wrapped, iterator, like, method, run
+from message_queue.nodekit.blocking import Blocking, Wrapped, iterator, like, method, run, submit
 
 __all__ = [
     "LeaseLost",
@@ -59,7 +60,7 @@ class Message(Wrapped[client.Message]):
     give_back = method(client.Message.give_back)
 
     def __enter__(self) -> Self:
-        run(self._inner.__aenter__())
+        self._inner.worker = current_thread()
         return self
 
     def __exit__(
@@ -128,6 +129,15 @@ class QueueClient(Blocking[client.QueueClient]):
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(partial(client.QueueClient, *arguments, **named))
         mind_sigterm()
+
+    def close(self, within_s: float | None = None) -> None:
+        """Give back what it holds, and disconnect. Inside of a `with message:` (from a signal's
+        handler, say) it waits for nothing, and the client closes when that is done."""
+        inner, me = self._client, current_thread()
+        if inner is not None and any(its.worker is me for its in list(inner.held.values())):
+            submit(inner.close())
+        else:
+            super().close(within_s)
 
     produce = method(client.QueueClient.produce)
     produce_many = method(client.QueueClient.produce_many)

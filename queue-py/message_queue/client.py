@@ -316,7 +316,7 @@ class QueueClient:
         except NotDone as e:
             when = "before the client was closed" if link.closed else f"within {self.timeout_s} s"
             if not e.sent:
-                raise Unavailable(f"no node reached {when}") from None
+                raise Unavailable(e.why or f"no node reached {when}") from None
             what = f"no certain answer to {item['op']} {when}"
             last = f", the last was {e.last.status} {e.last.body.get('error')}" if e.last else ""
             raise OutcomeUnknown(what + last) from None
@@ -410,6 +410,8 @@ def _fields(
     ttl_ms: int | None,
     group_id: str | None,
 ) -> dict[str, Any]:
+    if headers is not None and isinstance(headers, Mapping):
+        headers = dict(headers)
     given = {"headers": headers, "ttl_ms": ttl_ms, "group_id": group_id}
     fields = {name: value for name, value in given.items() if value is not None}
     for name, value in (("delay_ms", delay_ms), ("priority", priority)):

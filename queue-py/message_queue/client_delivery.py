@@ -21,6 +21,10 @@ log = logging.getLogger(__name__)
 class QueueError(Exception):
     """Base of all errors of this client."""
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Process pools pickle errors; by default that calls `__init__` with the message alone."""
+        return type(self).__new__, (type(self), *self.args), vars(self)
+
 
 class Refused(QueueError):
     """The cluster said no; `status` and `body` of the HTTP answer."""
@@ -156,8 +160,8 @@ class Message:
         self._raw = raw
         self._subscription = subscription
         self._together = together
-        self.worker: asyncio.Task[Any] | None = None
-        """Which is inside of its `async with`."""
+        self.worker: object = None
+        """The task that is inside of its `async with`, or the thread inside of its `with`."""
         self.leased_until_ms = leased_ms + self.visibility_ms
         """At least. Monotonic time, as `extend` moves it on."""
         self._fresh = raw.receipt.endswith(".1")
@@ -434,7 +438,8 @@ class Subscription:
             return
         self._closed = True
         self._arrived.set()
-        self.client.say(encode({"op": "unsubscribe", "subscription": self.cid}))
+        if self._refusal is None:
+            self.client.say(encode({"op": "unsubscribe", "subscription": self.cid}))
         self.client.forget(self)
         while self._buffer:
             self._buffer.popleft().leave("release")

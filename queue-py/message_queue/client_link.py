@@ -37,6 +37,8 @@ FRAME_BYTES = 512 * 1024
 MAX_ANSWER_BYTES = 64 << 20
 HANG_UP_WITHIN_S = 1.0
 SHUT_OUT = {401: "Authorization token required or invalid", 403: "Insufficient permissions"}
+NO_NODE = (200, 400, 404, 405)
+"""What other servers answer to `GET /stream`."""
 
 log = logging.getLogger(__name__)
 _forks = 0
@@ -90,12 +92,14 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 class NotDone(Exception):
-    """No answer in time. `sent`: it may have been done all the same; `last`: the last refusal."""
+    """No answer in time. `sent`: it may have been done all the same; `last`: the last refusal;
+    `why`: the reason, if waiting was of no use."""
 
-    def __init__(self, sent: bool, last: Reply | None = None) -> None:
+    def __init__(self, sent: bool, last: Reply | None = None, why: str = "") -> None:
         super().__init__(sent)
         self.sent = sent
         self.last = last
+        self.why = why
 
 
 class _Pending:
@@ -132,6 +136,7 @@ class Link:
         self._headers = {"Authorization": f"Bearer {token}"} if token is not None else {}
         self._shut_out: set[str] = set()
         """Nodes that refused the token, one after the other."""
+        self._no_nodes: set[str] = set()
         self._items_at_connect = items_at_connect
         self._items_at_flush = items_at_flush
         self._on_delivery = on_delivery
@@ -271,8 +276,11 @@ class Link:
             try:
                 await self._converse(url)
             except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError) as e:
-                if isinstance(e, aiohttp.WSServerHandshakeError) and e.status in SHUT_OUT:
-                    self._refused(url, Reply(e.status, {"error": SHUT_OUT[e.status]}))
+                status = e.status if isinstance(e, aiohttp.WSServerHandshakeError) else 0
+                if status in SHUT_OUT:
+                    self._refused(url, Reply(status, {"error": SHUT_OUT[status]}))
+                elif status in NO_NODE and not self.connections:  # else a balancer, for a while
+                    self._is_no_node(url, status)
                 trouble = f"{url}: {str(e) or type(e).__name__}"
                 if trouble != self._trouble:  # once, not at every attempt
                     self._trouble = trouble
@@ -291,6 +299,16 @@ class Link:
                 if not pending.answered.done():
                     pending.answered.set_result(reply)
             self._on_shut_out(reply)
+
+    def _is_no_node(self, url: str, status: int) -> None:
+        """Another server is there. When that goes for all, waiting is of no use."""
+        self._no_nodes.add(url)
+        if self._no_nodes.issuperset(self._urls):
+            self._no_nodes.clear()
+            why = f"{url} is no node of a message queue: it answers {status} to GET /stream"
+            for pending in self._pending.values():
+                if not pending.answered.done():
+                    pending.answered.set_exception(NotDone(sent=False, why=why))
 
     async def _converse(self, url: str) -> None:
         """Connect and talk until the connection ends."""

@@ -232,6 +232,8 @@ def work(
             except asyncio.CancelledError:
                 if not commands.stopped:
                     raise
+            if not (q.connections or commands.stopped):
+                command.stop(f"no node answers: no connection within {idle_s} s", command.AWAY)
         return 0
 
     troubles: list[BaseException] = []

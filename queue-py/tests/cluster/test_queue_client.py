@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from message_queue import client_link
+from message_queue import blocking, client_link
 from message_queue.client import (
     LeaseLost,
     Message,
@@ -222,6 +222,21 @@ async def test_a_process_that_ends_gives_its_messages_back_though_its_loop_does_
         assert (counts["ready"], counts["in_flight"]) == (5, 0)
         async with await first(q, queue, prefetch=1) as message:
             assert message.attempt == 1
+
+
+async def test_a_thread_that_closes_its_client_in_the_middle_of_a_message_settles_it(
+    cluster: Cluster, q: QueueClient
+) -> None:
+    def work() -> None:
+        with blocking.QueueClient(cluster.urls) as client:
+            with next(messages := client.consume("closed", prefetch=1)):
+                client.close()
+            messages.close()
+
+    await q.produce("closed", 1)
+    await asyncio.to_thread(work)
+    counts = await figures(cluster, "closed")
+    assert (counts["ready"], counts["in_flight"]) == (0, 0)
 
 
 async def test_nodes_die_and_come_back_and_everything_is_stored_once_and_done(

@@ -16,7 +16,7 @@ import pytest
 from aiohttp import web
 
 from message_queue import client_link
-from message_queue.client import LeaseLost, Message, QueueClient, QueueError
+from message_queue.client import LeaseLost, Message, QueueClient, QueueError, Unavailable
 from testkit.cluster.waiting import PATIENCE
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -411,6 +411,21 @@ def test_an_address_that_leads_nowhere_keeps_no_client_from_the_others(
         await world.program().run(work())
         assert await world.counts("jobs") == (0, 0, 0)
         assert world.loop.time() < 10
+
+    play(1, tmp_path, what)
+
+
+def test_a_server_that_is_no_node_is_named_at_once(tmp_path: Path) -> None:
+    async def what(world: World) -> None:
+        async def work() -> None:
+            async with QueueClient(f"{world.machines[0].addr}/elsewhere") as q:
+                with pytest.raises(Unavailable, match=r"elsewhere is no node .* 404"):
+                    await q.produce("jobs", 1)
+
+        await world.ask("GET", "/readyz")
+        began_s = world.loop.time()
+        await world.program().run(work())
+        assert world.loop.time() < began_s + 1
 
     play(1, tmp_path, what)
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import datetime
 import enum
+import pickle
 from decimal import Decimal
+from types import MappingProxyType
 from typing import Any
 
 import msgspec
@@ -12,7 +14,7 @@ import pytest
 
 from message_queue.api.frames import parse
 from message_queue.api.schemas import ProduceBody, decode_json
-from message_queue.client import QueueClient
+from message_queue.client import LeaseLost, QueueClient, QueueError, Refused, Unavailable
 from message_queue.client_link import Reply
 from message_queue.nodekit.values import encode
 
@@ -110,3 +112,15 @@ async def test_a_repeated_job_id_is_told() -> None:
     # It was sent twice: the first may have stored it.
     client.answer = Reply(200, {"id": "a", "duplicate": True}, again=True)
     assert (await client.produce("q", 1, dedupe_id="d")).duplicate is None
+
+
+async def test_headers_may_be_any_mapping() -> None:
+    client = Client()
+    await client.produce("q", 1, headers=MappingProxyType({"a": "b"}))
+    assert b'"headers":{"a":"b"}' in client.asked
+
+
+@pytest.mark.parametrize("error", [Refused(429, {"error": "x"}), LeaseLost("a"), Unavailable("x")])
+def test_an_error_crosses_a_process_pool_unchanged(error: QueueError) -> None:
+    copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - made here
+    assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
