@@ -275,6 +275,11 @@ class Node:
             return "Node is stopping"
         return "Node has left the cluster" if self.membership.departed else None
 
+    def missing(self) -> list[str]:
+        """The addresses of members to which there is no link."""
+        absent = self.addresses.keys() - self.links.connected - {self.position}
+        return [self.addresses[position] for position in sorted(absent)]
+
     # ── the core's effects ──────────────────────────────────────────────────────────────────────
 
     def apply(self, fx: Effects) -> None:

@@ -206,20 +206,18 @@ class NodeService:
         absent = sum(now_s - since > HANDOVER_S for since in self._node.leaderless_since.values())
         if not absent:
             return None
-        missing = self._missing_founders()
-        return f"{absent} of {PARTITIONS} partitions have no owner" + (
-            f"; a new cluster waits for {', '.join(missing)}" if missing else ""
-        )
+        reason = f"{absent} of {PARTITIONS} partitions have no owner"
+        if missing := self._node.missing():
+            how = "a new cluster waits for" if self._is_new() else "no link to"
+            reason += f"; {how} {', '.join(missing)}"
+        return reason
 
-    def _missing_founders(self) -> list[str]:
-        """Who has to come before a cluster that this node knows nothing of can be founded."""
+    def _is_new(self) -> bool:
+        """This node knows nothing of a cluster: all founders have to come."""
         node = self._node
-        ring = node.replicator.ring
-        states = node.store.states
-        if ring.version > 1 or any(states[p].current_epoch for p in self._node.leaderless_since):
-            return []
-        absent = set(node.addresses) - node.links.connected - {node.config.position}
-        return [node.addresses[p] for p in sorted(absent)]
+        return node.replicator.ring.version == 1 and not any(
+            node.store.states[partition].current_epoch for partition in node.leaderless_since
+        )
 
     async def change_ring(self, join: bool, addr: str) -> Answer:
         answer = await self.ask(ChangeRing(join, addr))

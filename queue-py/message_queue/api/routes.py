@@ -257,7 +257,7 @@ def api(
     common = probes.routes(service, events, pages, own, "Message queue", __version__)
     return Api(
         NAME, (*common, *peer_routes), metrics, origins=Origins(config.scheme, config.addr),
-        tokens=tokens, max_body_bytes=config.max_body_bytes, json="application/json",
+        tokens=tokens, max_body_bytes=config.max_body_bytes,
     )  # fmt: skip
 
 

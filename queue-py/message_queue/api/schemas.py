@@ -249,7 +249,7 @@ def read_query(target: str, struct: type[T]) -> T:
     try:
         return msgspec.convert(calls.read_query(target), struct, strict=False)
     except msgspec.ValidationError as e:
-        raise bodies.bad_field(e) from None
+        raise bodies.bad_field(e, struct) from None
 
 
 def check_name(value: str, field: str) -> str:

@@ -297,6 +297,6 @@ def unknown_outcome(error: str) -> Answer:
     return refusal(503, error, retry_after_s=1, definite=False)
 
 
-def certain_refusal(error: str) -> Answer:
+def certain_refusal(error: str, detail: str = "") -> Answer:
     """A refusal of which nothing was done."""
-    return refusal(503, error, retry_after_s=1, definite=True)
+    return refusal(503, error, 1, definite=True, **({"detail": detail} if detail else {}))

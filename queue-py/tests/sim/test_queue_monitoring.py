@@ -99,3 +99,19 @@ def test_the_trace_context_of_a_produce_reaches_the_consumer(tmp_path: Path) -> 
             assert seen == [passed, passed | {"kind": 1}, own[2]]
 
     play(1, tmp_path, what)
+
+
+def test_a_node_without_a_quorum_names_those_that_are_missing(tmp_path: Path) -> None:
+    async def what(world: World) -> None:
+        await world.produce("jobs", 1)
+        left, *gone = world.machines
+        for machine in gone:
+            await world.stop(machine)
+        await world.sleep(4)
+        for path, field in (("/consume?queue=jobs", "detail"), ("/readyz", "reason")):
+            async with aiohttp.request("GET", f"http://{left.addr}{path}") as answer:
+                assert answer.status == 503
+                told = (await answer.json())[field]
+            assert told.endswith(f"link to {gone[0].addr}, {gone[1].addr}")
+
+    play(1, tmp_path, what, founders=3)

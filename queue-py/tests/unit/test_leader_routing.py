@@ -82,6 +82,9 @@ class Cluster:
     def refuses_all(self) -> str | None:
         return self.refused
 
+    def missing(self) -> list[str]:
+        return []
+
     def send(self, to: int, message: NodeMessage) -> bool:
         self.wire.append((to, message))
         return True

@@ -64,6 +64,15 @@ async def test_unusual_requests_are_answered_too(tmp_path: Path) -> None:
             assert int(answer.split()[1]) == statuses.get(name, 201), name
 
 
+async def test_json_names_its_charset_and_a_wrong_choice_the_right_ones(tmp_path: Path) -> None:
+    """Windows PowerShell reads an answer without a charset as Latin-1."""
+    async with serving(tmp_path) as served, connected(served) as wire:
+        for target in (b"/consume?queue=ready", b"/status", b"/queues/q/peek?state=dead"):
+            _, headers, body = await wire.ask(get(target))
+            assert headers[b"content-type"] == b"application/json; charset=utf-8"
+        assert b"one of delayed, in_flight, ready" in body
+
+
 async def test_an_answer_without_a_body_has_neither_length_nor_type(tmp_path: Path) -> None:
     async with serving(tmp_path) as served, connected(served) as wire:
         first, headers, _ = await wire.ask(PLAIN["empty"])
