@@ -13,7 +13,7 @@ import msgspec
 
 from message_queue.client_link import Reply
 from message_queue.clocks import monotonic_ms
-from message_queue.nodekit.values import encode
+from message_queue.nodekit.values import decode_exactly, encode
 
 log = logging.getLogger(__name__)
 
@@ -177,8 +177,11 @@ class Message:
 
     @property
     def body(self) -> Any:
-        """The JSON value that was produced."""
-        return msgspec.json.decode(self._raw.body)
+        """The JSON value that was produced; with Decimals if a number is too large for a float."""
+        try:
+            return msgspec.json.decode(self._raw.body)
+        except msgspec.ValidationError:
+            return decode_exactly(self._raw.body)
 
     @property
     def text(self) -> str:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
+from math import isfinite
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -22,8 +23,10 @@ from message_queue.client import (
     Unavailable,
 )
 from message_queue.nodekit import asking, children, command, dev, progress, terminal
+from message_queue.nodekit.values import to_json
 
 MOST_AT_ONCE = 100
+BYTES_AT_ONCE = 256 * 1024
 LONGEST_PAUSE_S = 3_600
 POLL_S = 0.2
 STILL_S = 5.0
@@ -67,6 +70,8 @@ def _ask(work: Coroutine[Any, Any, int]) -> int:
         command.stop(f"it may have been done or not: {e}", command.AWAY)
     except Refused as e:
         command.stop(f"refused: {e}", 1)
+    except ValueError as e:  # the client names the argument
+        command.stop(str(e), 2)
 
 
 @main.command(short_help="Put a message into a queue.")
@@ -109,6 +114,8 @@ def send(
     find . -name '*.png' | message-queue send jobs --lines"""
     if not all("=" in header for header in headers):
         raise click.UsageError("--header takes NAME=VALUE")
+    if not isfinite(delay_s + (ttl_s or 0)):
+        raise click.UsageError("--delay and --ttl take a number of seconds")
     named = dict(header.partition("=")[::2] for header in headers)
     how: dict[str, Any] = {
         "headers": named,
@@ -132,11 +139,26 @@ def send(
             if not lines:
                 tell([await q.produce(queue, bodies[0], dedupe_id=dedupe_id, **how)])
             else:  # told batch by batch: after a refusal the ids show how far it came
-                for at in range(0, len(bodies), MOST_AT_ONCE):
-                    tell(await q.produce_many(queue, bodies[at : at + MOST_AT_ONCE], **how))
+                for batch in _batches(bodies):
+                    tell(await q.produce_many(queue, batch, **how))
         return 0
 
     sys.exit(_ask(produce()))
+
+
+def _batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
+    """As many as a node takes in one request."""
+    batch: list[Any] = []
+    batch_bytes = 0
+    for body in bodies:
+        size = len(to_json(body, "body"))
+        if batch and (len(batch) == MOST_AT_ONCE or batch_bytes + size > BYTES_AT_ONCE):
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(body)
+        batch_bytes += size
+    if batch:
+        yield batch
 
 
 @main.command(short_help="Take messages out of a queue and print them.")
@@ -191,7 +213,8 @@ def _print(message: Message, as_json: bool) -> None:
 
 def _text(message: Message) -> str:
     """A text as it is, other bodies as the JSON that was sent."""
-    return message.body if isinstance(message.body, str) else message.text
+    text = message.text
+    return str(message.body) if text.startswith('"') else text
 
 
 @main.command(short_help="Run a command for each message of a queue.")

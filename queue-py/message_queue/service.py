@@ -35,6 +35,8 @@ MAX_CHAIN = 16
 MEASURED_QUEUES = 100
 """Of those that a node leads, the deepest so many have series of their own."""
 _listed = msgspec.json.Decoder(list[msgspec.Raw])
+_peeked = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]]])
+"""Bodies stay text: not every number in them fits a float."""
 
 
 class NodeService:
@@ -80,7 +82,7 @@ class NodeService:
             # Nothing of its own died: perhaps it is where others bury theirs.
             peeked = await self.ask(Peek(queue, 1))
             if peeked.status == 200 and any(
-                "source_id" in message for message in msgspec.json.decode(peeked.body)["messages"]
+                "source_id" in message for message in _peeked.decode(peeked.body)["messages"]
             ):
                 return await self.ask(Redrive(queue, None, most), forward)
         return answer

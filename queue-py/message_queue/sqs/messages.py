@@ -12,10 +12,11 @@ import re
 from base64 import b64decode
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from decimal import Decimal
 from hashlib import md5, sha256
 from struct import pack
 from time import time
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
@@ -295,7 +296,8 @@ class Stored(Struct, gc=False):
 
     id: str
     body: msgspec.Raw
-    headers: dict[str, Scalar]
+    headers: dict[str, Any]
+    """Untyped, so that a fraction is read as a Decimal and keeps its digits."""
     attempt: int
     receipt: str
     enqueued_at: datetime
@@ -309,7 +311,7 @@ class Deliveries(Struct, gc=False):
     messages: list[Stored]
 
 
-deliveries: Final = msgspec.json.Decoder(Deliveries).decode
+deliveries: Final = msgspec.json.Decoder(Deliveries, float_hook=Decimal).decode
 
 
 class Message(Struct, gc=False, omit_defaults=True):

@@ -20,6 +20,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from message_queue.api.service import Service
 from message_queue.core.operations import Answer, Consume, NewMessage, Produce, Redrive, Settle
+from message_queue.nodekit.values import encode
 from message_queue.sqs import attributes
 from message_queue.sqs.asking import Asked
 from message_queue.sqs.errors import SqsError, invalid, invalid_value, refused
@@ -43,7 +44,6 @@ LOST_AFTER_S: Final = 30.0
 """A task that nobody has told of for so long runs no more."""
 PATIENCE: Final = 30
 """Steps in which nothing may move before a task gives up."""
-_encode: Final = msgspec.json.Encoder().encode
 
 
 class Task(Struct, omit_defaults=True):
@@ -199,7 +199,7 @@ class Moving:
         found = deliveries(taken.answer.body).messages
         letters = tuple(
             NewMessage(
-                bytes(each.body), _encode(each.headers) if each.headers else None,
+                bytes(each.body), encode(each.headers) if each.headers else None,
                 dedupe_id=f"move/{each.id}", group_id=each.group_id or None, moved=True,
             )
             for each in found
@@ -225,10 +225,10 @@ class Moving:
         await self._keep(queue, [task if each.id == task.id else each for each in tasks])
 
     async def _keep(self, queue: str, tasks: list[Task]) -> None:
-        await self._change(queue, {attributes.TASKS: _encode(tasks[:MAX_TASKS]).decode()})
+        await self._change(queue, {attributes.TASKS: encode(tasks[:MAX_TASKS]).decode()})
 
     async def _change(self, queue: str, kept: dict[str, str]) -> None:
-        answer = await self._service.configure(queue, _encode({"sqs": kept}))
+        answer = await self._service.configure(queue, encode({"sqs": kept}))
         if answer.status != 200:
             raise refused(answer)
 
@@ -255,7 +255,7 @@ def _kept(figures: dict[str, Any]) -> list[Task]:
 
 
 def _handle_of(queue: str, task: Task) -> str:
-    return urlsafe_b64encode(_encode(Handle(task.id, queue))).decode()
+    return urlsafe_b64encode(encode(Handle(task.id, queue))).decode()
 
 
 def _shown(queue: str, task: Task, region: str) -> Shown:

@@ -15,8 +15,9 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+from click.testing import CliRunner
 
-from message_queue import blocking, client_link
+from message_queue import blocking, client_link, command
 from message_queue.client import (
     LeaseLost,
     Message,
@@ -237,6 +238,16 @@ async def test_a_thread_that_closes_its_client_in_the_middle_of_a_message_settle
     await asyncio.to_thread(work)
     counts = await figures(cluster, "closed")
     assert (counts["ready"], counts["in_flight"]) == (0, 0)
+
+
+async def test_the_command_sends_long_lines_and_names_what_it_cannot_send(cluster: Cluster) -> None:
+    async def send(*words: str, text: str = "") -> int:
+        words = ("send", "lines", f"--url={cluster.urls[0]}", *words)
+        return (await asyncio.to_thread(CliRunner().invoke, command.main, words, text)).exit_code
+
+    assert await send("--lines", text=("x" * 20_000 + "\n") * 60) == 0
+    assert (await figures(cluster, "lines"))["ready"] == 60
+    assert (await send("caf\udce9"), await send("x", "--ttl=nan")) == (2, 2)
 
 
 async def test_nodes_die_and_come_back_and_everything_is_stored_once_and_done(

@@ -10,6 +10,7 @@ import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
@@ -411,6 +412,23 @@ def test_an_address_that_leads_nowhere_keeps_no_client_from_the_others(
         await world.program().run(work())
         assert await world.counts("jobs") == (0, 0, 0)
         assert world.loop.time() < 10
+
+    play(1, tmp_path, what)
+
+
+def test_a_number_beyond_floats_hinders_neither_a_redrive_nor_a_consumer(tmp_path: Path) -> None:
+    async def what(world: World) -> None:
+        async def work() -> None:
+            async with world.client() as q:
+                await q.produce("jobs", [Decimal("1e400")])
+                await asyncio.wait_for(world.ask("POST", "/queues/jobs/redrive"), 5)
+                async with (
+                    aclosing(q.consume("jobs")) as messages,
+                    await anext(messages) as message,
+                ):
+                    assert message.body == [Decimal("1e400")]
+
+        await world.program().run(work())
 
     play(1, tmp_path, what)
 

@@ -16,7 +16,15 @@ from message_queue.nodekit.calls import Call
 from message_queue.nodekit.guards import Token, Tokens
 from message_queue.sqs import attributes, forms, signatures
 from message_queue.sqs.errors import SqsError
-from message_queue.sqs.messages import Traits, digest, outgoing, traits_of
+from message_queue.sqs.messages import (
+    Traits,
+    Wanted,
+    deliveries,
+    digest,
+    outgoing,
+    received,
+    traits_of,
+)
 from message_queue.sqs.requests import SendMessage, Value
 
 LONG = "Number.java.lang.Long"
@@ -71,6 +79,15 @@ def test_what_identifies_a_message_of_a_fifo_queue() -> None:
 def test_a_value_that_sqs_does_not_have_is_refused(value: Value) -> None:
     with pytest.raises(SqsError):
         outgoing(SendMessage(MessageBody="a", MessageAttributes={"n": value}), Traits())
+
+
+def test_a_number_among_the_headers_keeps_its_digits() -> None:
+    [stored] = deliveries(
+        b'{"messages":[{"id":"i","body":1,"headers":{"n":12345678901234567.89},"attempt":1,'
+        b'"receipt":"1.1","enqueued_at":"2026-01-01T00:00:00Z"}]}'
+    ).messages
+    found = received(stored, "", Traits(), Wanted((), ["All"]), "").MessageAttributes
+    assert found == {"n": {"StringValue": "12345678901234567.89", "DataType": "Number"}}
 
 
 def test_a_binary_attribute_counts_by_its_own_bytes() -> None:
