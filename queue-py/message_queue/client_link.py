@@ -143,7 +143,7 @@ class Link:
         self._on_answer = on_answer
         self._on_shut_out = on_shut_out
         self._pending: dict[int, _Pending] = {}
-        self._gathered: list[bytes] = []
+        self._batched: list[bytes] = []
         self._slots = asyncio.Semaphore(MAX_UNDER_WAY)
         self._cid = 0
         self.connected = False
@@ -236,7 +236,7 @@ class Link:
 
     async def _once(self, cid: int, pending: _Pending) -> Reply:
         self._pending[cid] = pending
-        self._gathered.append(pending.item)
+        self._batched.append(pending.item)
         pending.sent = self.connected
         self.flush_soon()
         try:
@@ -247,15 +247,15 @@ class Link:
     def say(self, item: bytes) -> None:
         """Send an item that is not asked again; nothing happens without a connection."""
         if self.connected:
-            self._gathered.append(item)
+            self._batched.append(item)
             self.flush_soon()
 
     def flush_soon(self) -> None:
-        """Send what gathered: now-ish, or with the next answer."""
+        """Send the batch: now-ish, or with the next answer."""
         if not self.connected or self._flush_at is not None or self._forks != _forks:
             return
         loop = asyncio.get_running_loop()
-        if len(self._pending) > len(self._gathered):
+        if len(self._pending) > len(self._batched):
             self._flush_at = loop.call_later(LINGER_S, self._flush)
         else:
             self._flush_at = loop.call_soon(self._flush)
@@ -323,9 +323,9 @@ class Link:
         self.connections += 1
         self.connected = True
         # Once more, in the order in which they were asked first.
-        self._gathered = [*self._items_at_connect()]
+        self._batched = [*self._items_at_connect()]
         for pending in self._pending.values():
-            self._gathered.append(pending.item)
+            self._batched.append(pending.item)
             pending.again = pending.sent
             pending.sent = True
         self._wake.set()
@@ -363,7 +363,7 @@ class Link:
                     pending.answered.set_result(reply)
             else:
                 log.warning("a node refused an item: %s", bytes(item.body).decode())
-        if self._gathered:
+        if self._batched:
             if self._flush_at is not None:
                 self._flush_at.cancel()
             self._flush()
@@ -372,7 +372,7 @@ class Link:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            items, self._gathered = [*self._gathered, *self._items_at_flush()], []
+            items, self._batched = [*self._batched, *self._items_at_flush()], []
             at = 0
             while at < len(items):
                 size = 0

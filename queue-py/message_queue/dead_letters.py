@@ -60,7 +60,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Burying(msgspec.Struct, frozen=True, array_like=True):
-    """Messages that are being moved to their dead letter queue: (dot, attempts)."""
+    """Messages that are being moved to their dead letter queue: (LSN, attempts)."""
 
     letters: tuple[tuple[int, int], ...]
 
@@ -140,7 +140,7 @@ class Mover:
         queues = leader.machine.queues
         key = BURY_NOTE + queue
         retry_s, status = _RETRY_S[0], 503
-        note = _msgpack.encode(Burying(tuple((e.dot, e.attempt) for e in batch)))
+        note = _msgpack.encode(Burying(tuple((e.lsn, e.attempt) for e in batch)))
         noted = await leader.keep_note(key, note)
         # A consumer that was too slow may still ack one: then it is no dead letter.
         while not leader.ended and (left := [e for e in batch if e.state is not State.GONE]):
@@ -149,14 +149,14 @@ class Mover:
                 # They have no place to go to (any more): they are delivered on.
                 now_ms = self._node.cluster_ms()
                 for entry in left:
-                    queues.unsettle(entry.dot, now_ms)
-                    queues.nack(entry.dot, None, 0, now_ms)  # its lease was over
+                    queues.unsettle(entry.lsn, now_ms)
+                    queues.nack(entry.lsn, None, 0, now_ms)  # its lease was over
                 break
             if not noted:
                 noted = await leader.keep_note(key, note)
             elif (status := await self._store_letters(target, left)) in _STORED:
                 leader.metrics.dead_lettered += len(left)
-                leader.machine.remove([entry.dot for entry in left], key)
+                leader.machine.remove([entry.lsn for entry in left], key)
                 leader.after()
                 return
             await asyncio.sleep(retry_s)
@@ -173,7 +173,7 @@ class Mover:
             return 0
         letters = []
         for entry, body in zip(entries, bodies, strict=True):
-            source_id = message_id(leader.partition, entry.dot)
+            source_id = message_id(leader.partition, entry.lsn)
             origin = Origin(
                 source_id, entry.queue, "max_deliveries", entry.seen, entry.priority, entry.group
             )
@@ -198,7 +198,7 @@ class Mover:
         if op.queue in self.redriving:
             return refusal(409, "A redrive is under way", queue=op.queue)
         self.redriving.add(op.queue)
-        task = Redriving(op.source, leader.machine.last_dot, op.most)
+        task = Redriving(op.source, leader.machine.last_lsn, op.most)
         noted = await leader.keep_note(REDRIVE_NOTE + op.queue, _msgpack.encode(task))
         if not noted:
             self.redriving.discard(op.queue)
@@ -261,8 +261,8 @@ class Mover:
         queues = leader.machine.queues
         most = _AT_ONCE if task.most is None else min(_AT_ONCE, task.most - progress.moved)
         found = queues.browse(queue, len(skipped) + most)
-        fresh = [e for e in found if e.dot not in skipped and e.dot <= task.upto]
-        skipped.update(e.dot for e in found if e.dot > task.upto)
+        fresh = [e for e in found if e.lsn not in skipped and e.lsn <= task.upto]
+        skipped.update(e.lsn for e in found if e.lsn > task.upto)
         batch = _together(fresh, queue)
         if not batch or len(skipped) > _SKIPPED_MOST:
             return None
@@ -273,13 +273,13 @@ class Mover:
         for entry, body in zip(batch, bodies, strict=True):
             origin = _origin(entry)
             if origin is None or task.source not in (None, origin.source):
-                skipped.add(entry.dot)
+                skipped.add(entry.lsn)
                 continue
             message = NewMessage(
                 body,
                 entry.headers,
                 priority=origin.priority,
-                dedupe_id=f"redrive/{message_id(leader.partition, entry.dot)}",
+                dedupe_id=f"redrive/{message_id(leader.partition, entry.lsn)}",
                 group_id=origin.group_id,
                 moved=True,
             )
@@ -300,7 +300,7 @@ class Mover:
         taken = [
             (entry, message)
             for entry, message in letters
-            if entry.state is State.READY and queues.settle(entry.dot, None) is Verdict.DONE
+            if entry.state is State.READY and queues.settle(entry.lsn, None) is Verdict.DONE
         ]
         if not taken:
             return True
@@ -313,11 +313,11 @@ class Mover:
         finally:
             if not leader.ended:
                 if stored:
-                    leader.machine.remove([entry.dot for entry, _ in taken])
+                    leader.machine.remove([entry.lsn for entry, _ in taken])
                     progress.moved += len(taken)
                 else:
                     for entry, _ in taken:
-                        queues.unsettle(entry.dot, self._node.cluster_ms())
+                        queues.unsettle(entry.lsn, self._node.cluster_ms())
                 leader.after()
         return stored
 

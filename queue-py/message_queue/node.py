@@ -25,7 +25,7 @@ from message_queue.api.rendering import json_list
 from message_queue.clocks import monotonic_ms, wall_ms
 from message_queue.config import Config
 from message_queue.core.delivery.machine import NOTE_KEY, SETTINGS_KEY, PartitionMachine
-from message_queue.core.ids import unpack_dot
+from message_queue.core.ids import unpack_lsn
 from message_queue.core.messages import RING_PARTITION, PeerMessage
 from message_queue.core.operations import (
     Answer,
@@ -335,7 +335,7 @@ class Node:
         context = state.records.context
         index_view = self.store.index_view(partition)
         machine = PartitionMachine(
-            partition, epoch, lambda dot: context.has(*unpack_dot(dot)), index_view
+            partition, epoch, lambda lsn: context.has(*unpack_lsn(lsn)), index_view
         )
         settings = {
             key: setting.value
@@ -355,7 +355,7 @@ class Node:
                 part = index_view.part(*chunk)
             if state.sealed != epoch or not self.leads(partition):
                 return
-            missing += runs_in(*unpack_dot(part.base), part.missing)
+            missing += runs_in(*unpack_lsn(part.base), part.missing)
             unreadable += machine.restore_part(part, self.cluster_ms())
         if missing:
             log.error("partition %d: bodies are not on this disk: %s", partition, missing[:9])
@@ -419,26 +419,26 @@ class Node:
 
     def _propose(self, leader: PartitionLeader) -> None:
         machine = leader.machine
-        if leader.batching.goes_on(machine.gathered, machine.gathered_bytes):
+        if leader.batching.goes_on(machine.batched, machine.batched_bytes):
             self._line_up(leader)
             return
         leader.flushing = False
-        if leader.ended or not machine.gathered:
+        if leader.ended or not machine.batched:
             return
         now_ms = self.cluster_ms()
-        drafts, gathered = machine.gather(BATCH_BYTES)
+        drafts, batched = machine.take_batch(BATCH_BYTES)
         if not drafts:
-            machine.proposed(gathered, 0, now_ms)
+            machine.proposed(batched, 0, now_ms)
             leader.after()
             return
         accepted = self.replicator.propose(leader.partition, drafts, monotonic_ms())
         if not isinstance(accepted, Accepted):
-            machine.refused(gathered, now_ms)
+            machine.refused(batched, now_ms)
             leader.after()
             return
         if accepted.epoch != machine.epoch:
             raise AssertionError("a leader outlived its epoch")
-        machine.proposed(gathered, accepted.first, now_ms)
+        machine.proposed(batched, accepted.first, now_ms)
         leader.batches.append(machine.assigned)
         self.apply(accepted.effects)
 

@@ -363,7 +363,7 @@ class PartitionLeader:
         if machine.dead_letters:
             exhausted, machine.dead_letters = machine.dead_letters, []
             self.mover.bury(exhausted)
-        if machine.gathered and not self.flushing:
+        if machine.batched and not self.flushing:
             self.node.flush_soon(self)
         due_ms = machine.next_due_ms()
         if due_ms is not None and (self._due_ms is None or due_ms < self._due_ms):
@@ -504,14 +504,14 @@ class Batching:
         self._seen = 0
         self._turns = 0
 
-    def goes_on(self, waiting: int, gathered_bytes: int) -> bool:
+    def goes_on(self, waiting: int, batched_bytes: int) -> bool:
         """Asked once a turn: whether the batch waits for the next one. `waiting` operations are in
-        it, with bodies of `gathered_bytes`."""
+        it, with bodies of `batched_bytes`."""
         if (
             self._last > 1
             and waiting > self._seen
             and self._turns < TURNS
-            and gathered_bytes < ENOUGH_BYTES
+            and batched_bytes < ENOUGH_BYTES
         ):
             self._seen = waiting
             self._turns += 1

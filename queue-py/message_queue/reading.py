@@ -14,7 +14,7 @@ from message_queue.api.rendering import Slice, slice_of
 from message_queue.core.delivery.in_flight import InFlightBatch, Taken
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import Entry, MessageMeta, complete, decode_meta
-from message_queue.core.ids import pack_dot, unpack_dot
+from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.messages import Copy
 from message_queue.core.replication import Read
 from message_queue.core.sequence_sets import Spans
@@ -31,7 +31,7 @@ AT_ONCE = 1024
 MAX_QUEUES = 1000
 _CHUNK_LOW = 1023
 StoredPuts = dict[int, tuple[bytes, bytes]]
-"""dot -> (meta, body)"""
+"""LSN -> (meta, body)"""
 Spawn = Callable[[Coroutine[Any, Any, None]], None]
 
 
@@ -84,7 +84,7 @@ class Reader:
             if type(its) is Entry:
                 body = its.body
                 if body is None:
-                    meta, body = read[its.dot]
+                    meta, body = read[its.lsn]
                     complete(its, meta)
                 slices.append(slice_of(its, body))
             elif its.bodies is None:
@@ -106,34 +106,34 @@ class Reader:
                 if its.bodies is None:
                     wanted += range(its.first, its.first + its.count)
             elif its.body is None:
-                wanted.append(its.dot)
+                wanted.append(its.lsn)
         # Whose turn is next is read in the same breath: one read of many costs little more.
         queues = self.machine.queues
-        ahead = {entry.dot: entry for entry in queues.ahead(taken[0].queue)}
+        ahead = {entry.lsn: entry for entry in queues.ahead(taken[0].queue)}
         needed = set(wanted)
         read = await self.read(needed.union(ahead))
-        for dot in ahead.keys() & read.keys():
-            meta, body = read[dot]
-            complete(ahead[dot], meta)
-            queues.attach(ahead[dot], body)
+        for lsn in ahead.keys() & read.keys():
+            meta, body = read[lsn]
+            complete(ahead[lsn], meta)
+            queues.attach(ahead[lsn], body)
         return read if needed.issubset(read) else None
 
     async def read(self, wanted: Collection[int]) -> StoredPuts:
-        """What is on disk of these dots. What turns out unreadable is reported."""
-        dots = [unpack_dot(dot) for dot in wanted]
+        """What is on disk of these LSNs. What turns out unreadable is reported."""
+        lsns = [unpack_lsn(lsn) for lsn in wanted]
         store, partition = self._store, self.machine.partition
         try:
-            found, damaged = await store.read(partition, dots)
-            if len(found) + len(damaged) < len(dots):
+            found, damaged = await store.read(partition, lsns)
+            if len(found) + len(damaged) < len(lsns):
                 # Committed by the others before this node's own disk had it.
                 await store.flushed()
-                found, damaged = await store.read(partition, dots)
+                found, damaged = await store.read(partition, lsns)
         except OSError as e:
             log.error("cannot read the log: %s", e)
             return {}
         if damaged:
             self._report_damage(partition, tuple((e, s, s) for e, s in damaged))
-        return {pack_dot(epoch, seq): (meta, body) for epoch, seq, meta, body in found}
+        return {pack_lsn(epoch, seq): (meta, body) for epoch, seq, meta, body in found}
 
 
 class ReadAhead:
@@ -148,7 +148,7 @@ class ReadAhead:
         self._memory = memory
         self._spawn = spawn
         self._upto: dict[tuple[str, int], int] = {}
-        """(queue, priority) -> the dot up to which everything was fetched, or is here anyway."""
+        """(queue, priority) -> the LSN up to which everything was fetched, or is here anyway."""
         self._idle = asyncio.Event()
         """Nothing is being fetched."""
         self._idle.set()
@@ -166,11 +166,11 @@ class ReadAhead:
         head = queues.head(queue)
         if head is None:
             return
-        priority, dot, mean_bytes = head
+        priority, lsn, mean_bytes = head
         window = min(AHEAD, AHEAD_BYTES // max(1, mean_bytes))
-        upto = max(self._upto.get((queue, priority), 0), dot - 1)
-        # Dots for messages: acks lie between them, which makes the window a little narrower.
-        if upto - dot > window // 2 or window < 2:
+        upto = max(self._upto.get((queue, priority), 0), lsn - 1)
+        # LSNs for messages: acks lie between them, which makes the window a little narrower.
+        if upto - lsn > window // 2 or window < 2:
             return
         wanted: list[int] = []
         size = 0
@@ -201,12 +201,12 @@ class ReadAhead:
     def _fill(self, queue: str, read: StoredPuts) -> None:
         queues = self._reader.machine.queues
         first, raw, bodies = 0, b"", list[bytes]()
-        for dot in [*sorted(read), 0]:
-            meta, body = read.get(dot, (b"", b""))
-            if not bodies or dot != first + len(bodies) or meta != raw or not dot & _CHUNK_LOW:
+        for lsn in [*sorted(read), 0]:
+            meta, body = read.get(lsn, (b"", b""))
+            if not bodies or lsn != first + len(bodies) or meta != raw or not lsn & _CHUNK_LOW:
                 if bodies:
                     queues.fill(queue, first, _meta(raw), bodies)
-                first, raw, bodies = dot, meta, []
+                first, raw, bodies = lsn, meta, []
             bodies.append(body)
         self._reader.at_hand = True
 
@@ -215,7 +215,7 @@ def _of_batch(batch: InFlightBatch, read: StoredPuts) -> list[Slice]:
     """Those that were stored together share a meta."""
     slices: list[Slice] = []
     first = batch.first
-    of_each = (read[dot] for dot in range(first, first + batch.count))
+    of_each = (read[lsn] for lsn in range(first, first + batch.count))
     for raw, group in groupby(of_each, lambda its: its[0]):
         bodies = [body for _, body in group]
         meta = _meta(raw)
@@ -240,7 +240,7 @@ def _meta(raw: bytes) -> MessageMeta:
 # --- for a peer that copies a partition -----------------------------------------------------------
 
 
-DOTS_AT_ONCE = 64
+LSNS_AT_ONCE = 64
 
 
 async def read_page(store: Store, read: Read) -> tuple[tuple[Copy, ...], Spans]:
@@ -250,9 +250,9 @@ async def read_page(store: Store, read: Read) -> tuple[tuple[Copy, ...], Spans]:
     unreadable: list[tuple[int, int, int]] = []
     size = 0
     for epoch, first, last in read.wanted:
-        for start in range(first, last + 1, DOTS_AT_ONCE):
-            dots = [(epoch, seq) for seq in range(start, min(start + DOTS_AT_ONCE, last + 1))]
-            bodies, damaged = await store.read(read.partition, dots)
+        for start in range(first, last + 1, LSNS_AT_ONCE):
+            lsns = [(epoch, seq) for seq in range(start, min(start + LSNS_AT_ONCE, last + 1))]
+            bodies, damaged = await store.read(read.partition, lsns)
             found += [Copy(*body) for body in bodies]
             unreadable += [(e, s, s) for e, s in damaged]
             size += sum(len(meta) + len(body) for _, _, meta, body in bodies)

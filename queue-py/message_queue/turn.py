@@ -1,6 +1,6 @@
 """The end of a step: when what one frame, or one batch on the disk, led to is done.
 
-What a step has to tell clients and peers is gathered while it runs, so that it leaves as one frame
+What a step has to tell clients and peers is batched while it runs, so that it leaves as one frame
 each; it leaves when the step is over, not a turn of the event loop later. That turn would cost
 little on a busy loop. But one message alone passes through four processes that all have slept, and
 each turn in each of them is paid for in full.

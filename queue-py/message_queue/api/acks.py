@@ -70,7 +70,7 @@ class PendingAck(msgspec.Struct, eq=False):
 
 
 _Share = tuple[list[int], list[str | None], list[tuple[PendingAck, int]]]
-"""What one partition is asked: dots, receipts, and whose id each is."""
+"""What one partition is asked: LSNs, receipts, and whose id each is."""
 
 
 def settle(
@@ -88,16 +88,16 @@ def settle(
             if name is None or name[0] >= PARTITIONS:
                 ack.settled(place, 404)
                 continue
-            partition, dot = name
-            dots, receipts, places = shares.setdefault(partition, ([], [], []))
-            dots.append(dot)
+            partition, lsn = name
+            lsns, receipts, places = shares.setdefault(partition, ([], [], []))
+            lsns.append(lsn)
             receipts.append(ack.receipts[place])
             places.append((ack, place))
-    for partition, (dots, receipts, places) in shares.items():
-        while dots:
-            operation = Settle(partition, tuple(dots[:MAX_BATCH]), tuple(receipts[:MAX_BATCH]))
+    for partition, (lsns, receipts, places) in shares.items():
+        while lsns:
+            operation = Settle(partition, tuple(lsns[:MAX_BATCH]), tuple(receipts[:MAX_BATCH]))
             service.begin(operation, partial(_settled, places[:MAX_BATCH], metrics), forward)
-            del dots[:MAX_BATCH], receipts[:MAX_BATCH], places[:MAX_BATCH]
+            del lsns[:MAX_BATCH], receipts[:MAX_BATCH], places[:MAX_BATCH]
 
 
 def _settled_one(ack: PendingAck, metrics: Metrics, reply: Answer) -> None:
@@ -175,6 +175,6 @@ def whole_answer(partition: int, reply: Answer) -> tuple[int, Answer]:
     else:
         lost, field = settled.overtaken, "overtaken"
         error = ApiError(409, "Receipt overtaken by another delivery")
-    error.details[field] = [message_id(partition, dot) for dot in lost]
+    error.details[field] = [message_id(partition, lsn) for lsn in lost]
     error.details["acknowledged"] = settled.acknowledged
     return settled.acknowledged, frames.failure(error)

@@ -31,7 +31,7 @@ def timestamp(wall_ms: int) -> bytes:
 
 
 class Slice(msgspec.Struct, frozen=True, gc=False):
-    """Messages with consecutive dots that differ in nothing but their bodies."""
+    """Messages with consecutive LSNs that differ in nothing but their bodies."""
 
     first: int
     queue: str
@@ -50,7 +50,7 @@ class Slice(msgspec.Struct, frozen=True, gc=False):
 def slice_of(entry: Entry, body: bytes) -> Slice:
     """A single message."""
     return Slice(
-        entry.dot, entry.queue, entry.epoch, entry.attempt, entry.seen, entry.wall_ms,
+        entry.lsn, entry.queue, entry.epoch, entry.attempt, entry.seen, entry.wall_ms,
         entry.headers, entry.origin, (body,), entry.suspect, entry.group,
     )  # fmt: skip
 

@@ -26,17 +26,17 @@ class MessageName(NamedTuple):
     """What an id says."""
 
     partition: int
-    dot: int
+    lsn: int
 
 
-def pack_dot(epoch: int, seq: int) -> int:
-    """A dot as one integer that sorts like (epoch, seq). An epoch has fewer than 2**40 records."""
+def pack_lsn(epoch: int, seq: int) -> int:
+    """An LSN as one integer that sorts like (epoch, seq). An epoch has fewer than 2**40 records."""
     return epoch << SEQ_BITS | seq
 
 
-def unpack_dot(dot: int) -> tuple[int, int]:
-    """(epoch, seq) of a packed dot."""
-    return dot >> SEQ_BITS, dot & _SEQ_MASK
+def unpack_lsn(lsn: int) -> tuple[int, int]:
+    """(epoch, seq) of a packed LSN."""
+    return lsn >> SEQ_BITS, lsn & _SEQ_MASK
 
 
 @lru_cache(maxsize=1024)
@@ -60,7 +60,7 @@ RUN_AT_LEAST: Final = 8
 def _ids_in(partition: int, epoch: int, number: int) -> list[bytes]:
     """The ids of the 256 seqs from `number` * 256 on: they differ in two digits and the check."""
     if not number:
-        return [id_bytes(partition, pack_dot(epoch, seq)) for seq in range(256)]
+        return [id_bytes(partition, pack_lsn(epoch, seq)) for seq in range(256)]
     head, seed = _head(partition, epoch)
     stem = b"%x" % number
     check = (crc32(stem + b"00", seed) & 0xFFFF).to_bytes(2)
@@ -73,12 +73,12 @@ def _ids_in(partition: int, epoch: int, number: int) -> list[bytes]:
 
 
 def ids_of(partition: int, first: int, count: int) -> list[bytes]:
-    """`id_bytes` of consecutive dots of one epoch."""
+    """`id_bytes` of consecutive LSNs of one epoch."""
     if count == 1:
         return [id_bytes(partition, first)]
     if count < RUN_AT_LEAST:
-        return [id_bytes(partition, dot) for dot in range(first, first + count)]
-    epoch, seq = unpack_dot(first)
+        return [id_bytes(partition, lsn) for lsn in range(first, first + count)]
+    epoch, seq = unpack_lsn(first)
     ids: list[bytes] = []
     while count > 0:
         part = _ids_in(partition, epoch, seq >> 8)[seq & 255 : (seq & 255) + count]
@@ -91,7 +91,7 @@ def ids_of(partition: int, first: int, count: int) -> list[bytes]:
 @lru_cache(maxsize=64)
 def _names_in(partition: int, epoch: int, number: int) -> dict[str, MessageName]:
     """`_ids_in`, to be read back."""
-    first = pack_dot(epoch, number << 8)
+    first = pack_lsn(epoch, number << 8)
     ids = _ids_in(partition, epoch, number)
     return {
         name.decode(): MessageName(partition, first + low)
@@ -111,21 +111,21 @@ def parse_ids(texts: Sequence[str]) -> list[MessageName | None]:
         if name is None:
             name = parse_id(text)
             if name is not None:
-                epoch, seq = unpack_dot(name.dot)
+                epoch, seq = unpack_lsn(name.lsn)
                 known = _names_in(name.partition, epoch, seq >> 8)
         names.append(name)
     return names
 
 
-def message_id(partition: int, dot: int) -> str:
+def message_id(partition: int, lsn: int) -> str:
     """The id that clients see."""
-    return id_bytes(partition, dot).decode()
+    return id_bytes(partition, lsn).decode()
 
 
-def id_bytes(partition: int, dot: int) -> bytes:
+def id_bytes(partition: int, lsn: int) -> bytes:
     """`message_id` as it stands in JSON."""
-    head, seed = _head(partition, dot >> SEQ_BITS)
-    seq = b"%x" % (dot & _SEQ_MASK)
+    head, seed = _head(partition, lsn >> SEQ_BITS)
+    seq = b"%x" % (lsn & _SEQ_MASK)
     return b"%b%b-%04x" % (head, seq, crc32(seq, seed) & 0xFFFF)
 
 
@@ -142,13 +142,13 @@ def parse_id(text: str) -> MessageName | None:
 
 
 def delivery_text(partition: int, runs: Iterable[tuple[int, int, int, int]]) -> str:
-    """Names a whole delivery, as (first dot, messages, epoch and attempt of the receipt): several
+    """Names a whole delivery, as (first LSN, messages, epoch and attempt of the receipt): several
     runs, each of messages of one partition that follow each other."""
     return ".".join([_run_text(partition, *run) for run in runs])
 
 
 def _run_text(partition: int, first: int, count: int, leader_epoch: int, attempt: int) -> str:
-    epoch, seq = unpack_dot(first)
+    epoch, seq = unpack_lsn(first)
     text = b"%x-%x-%x-%x-%x-%x" % (partition, epoch, seq, count, leader_epoch, attempt)
     return f"{text.decode()}-{crc32(text) & 0xFFFF:04x}"
 
@@ -170,8 +170,8 @@ def parse_delivery(text: str) -> tuple[int, list[tuple[int, int, int, int]]] | N
         if not (seq > 0 and count > 0 and seq + count - 1 <= _SEQ_MASK and attempt > 0):
             return None
         # Only one text names it: the canonical one, with its check.
-        if part != _run_text(partition, pack_dot(epoch, seq), count, leader_epoch, attempt):
+        if part != _run_text(partition, pack_lsn(epoch, seq), count, leader_epoch, attempt):
             return None
         partitions.add(partition)
-        runs.append((pack_dot(epoch, seq), count, leader_epoch, attempt))
+        runs.append((pack_lsn(epoch, seq), count, leader_epoch, attempt))
     return (partitions.pop(), runs) if len(partitions) == 1 else None

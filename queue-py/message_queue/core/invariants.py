@@ -63,10 +63,10 @@ class CommitHistory:
         self._committed: dict[int, Intervals] = {}
 
     def proposed(self, partition: int, epoch: int, entries: Iterable[LogEntry]) -> None:
-        """A leader appended these. No dot is ever given twice."""
+        """A leader appended these. No LSN is ever given twice."""
         for entry in one_by_one(entries):
             key = (partition, epoch, entry.seq)
-            assert key not in self._entries, f"dot {key} was given twice"
+            assert key not in self._entries, f"lsn {key} was given twice"
             self._entries[key] = entry
             if isinstance(entry, Ack):
                 asked = self._asked.setdefault(partition, Intervals())

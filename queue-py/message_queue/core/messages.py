@@ -13,8 +13,8 @@ Words
     epoch       one term of one leader (Raft's term, Paxos' ballot). ``epoch % MAX_NODES`` is the
                 leader's position, so no two nodes can lead the same epoch. 0: none yet.
     seq         counts a leader's records within its epoch, from 1 and without gaps.
-    dot         (epoch, seq): the name of one record. A message's dot is that of its ``Put``.
-    span        (epoch, first, last): the dots of one epoch from first to last, both included.
+    LSN         (epoch, seq): the name of one record. A message's LSN is that of its ``Put``.
+    span        (epoch, first, last): the LSNs of one epoch from first to last, both included.
 
 Structs travel as msgpack arrays led by an integer tag. Numbers are bounded here, so that what gets
 past the decoder is at least well-formed; `plausible` judges the rest. Peers are authenticated, not
@@ -111,14 +111,14 @@ class Put(Struct, frozen=True, array_like=True, tag=1):
 
 @final
 class Ack(Struct, frozen=True, array_like=True, tag=2):
-    """The dots in ``targets`` are gone for ever: acknowledged, expired, purged or moved."""
+    """The LSNs in ``targets`` are gone for ever: acknowledged, expired, purged or moved."""
 
     seq: Count
     targets: Spans
 
 
 class Set(Struct, frozen=True, array_like=True, tag=3):
-    """A setting; the latest dot of a key wins. An empty value removes the key."""
+    """A setting; the latest LSN of a key wins. An empty value removes the key."""
 
     seq: Count
     key: Annotated[str, Meta(max_length=1024)]
@@ -160,7 +160,7 @@ class Copy(Struct, frozen=True, array_like=True):
 
 
 class Setting(Struct, frozen=True, array_like=True):
-    """A setting and the dot that set it. An empty value: removed under the present epoch."""
+    """A setting and the LSN that set it. An empty value: removed under the present epoch."""
 
     epoch: Count
     seq: Count
@@ -450,7 +450,7 @@ class SealRecord(Struct, frozen=True, array_like=True, tag=4):
 
 
 class WithdrawRecord(Struct, frozen=True, array_like=True, tag=5):
-    """Storage found damage: these dots are no longer known here, and the node counts in no majority
+    """Storage found damage: these LSNs are no longer known here, and the node counts in no majority
     of the partition until it has copied it again.
     """
 
@@ -579,7 +579,7 @@ def _swapped(sizes: array[int]) -> array[int]:
 
 
 def plausible_summary(summary: Summary, below: int) -> bool:
-    """Well-formed, no dot of an epoch above ``below``, and nothing held that is not covered."""
+    """Well-formed, no LSN of an epoch above ``below``, and nothing held that is not covered."""
     if not well_formed(summary.context) or not well_formed_chunks(summary.held):
         return False
     if summary.context and summary.context[-1][0] > below:

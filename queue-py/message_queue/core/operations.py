@@ -27,8 +27,8 @@ MAX_DELAY_MS: Final = 90 * 24 * 3600 * 1000
 MAX_LIFETIME_MS: Final = 10 * 365 * 24 * 3600 * 1000
 
 Name = Annotated[str, Meta(min_length=1, max_length=256)]
-Dot = Annotated[int, Meta(ge=0)]
-"""A message within its partition, packed by `ids.pack_dot`."""
+Lsn = Annotated[int, Meta(ge=0)]
+"""A message within its partition, packed by `ids.pack_lsn`."""
 
 
 class NewMessage(Struct, frozen=True, array_like=True):
@@ -78,16 +78,16 @@ class Settle(Struct, frozen=True, array_like=True, tag=3):
     """Acknowledge messages of one partition. The answer's body is a `Results`."""
 
     partition: PartitionId
-    dots: Annotated[tuple[Dot, ...], Meta(min_length=1, max_length=MAX_BATCH)]
+    lsns: Annotated[tuple[Lsn, ...], Meta(min_length=1, max_length=MAX_BATCH)]
     receipts: tuple[str | None, ...]
-    """One for each dot."""
+    """One for each LSN."""
 
 
 class Nack(Struct, frozen=True, array_like=True, tag=4):
     """Give a message back."""
 
     partition: PartitionId
-    dot: Dot
+    lsn: Lsn
     receipt: str | None = None
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
     unseen: bool = False
@@ -99,7 +99,7 @@ class Extend(Struct, frozen=True, array_like=True, tag=5):
     """Lengthen (or, with 0, end) a lease."""
 
     partition: PartitionId
-    dot: Dot
+    lsn: Lsn
     receipt: str | None
     visibility_ms: Annotated[int, Meta(ge=0, le=MAX_VISIBILITY_MS)]
     begun: bool = False
@@ -160,7 +160,7 @@ class Run(Struct, frozen=True, array_like=True):
     """Messages of one partition that follow each other, delivered together under one receipt."""
 
     first: Annotated[int, Meta(ge=1)]
-    """The first one's dot."""
+    """The first one's LSN."""
     count: Annotated[int, Meta(ge=1, le=MAX_BATCH)]
     receipt: str
 
@@ -228,7 +228,7 @@ class Delivered(Struct, frozen=True):
 
 
 class Results(Struct, frozen=True, array_like=True):
-    """One status per dot of a `Settle`: 200, 404 or 409."""
+    """One status per LSN of a `Settle`: 200, 404 or 409."""
 
     statuses: tuple[int, ...]
 
@@ -238,7 +238,7 @@ class SettledRuns(Struct, frozen=True, array_like=True):
 
     acknowledged: int
     overtaken: tuple[int, ...]
-    """The dots of messages that somebody else was given meanwhile."""
+    """The LSNs of messages that somebody else was given meanwhile."""
     unknown: tuple[int, ...]
     """Never issued."""
 

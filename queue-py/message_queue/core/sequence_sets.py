@@ -16,17 +16,17 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from message_queue.core.ids import unpack_dot
+from message_queue.core.ids import unpack_lsn
 
 Count = Annotated[int, Meta(ge=0, le=2**53)]
 Span = tuple[Count, Count, Count]
 Spans = tuple[Span, ...]
-"""Sorted by epoch, then seq; never overlapping. The wire form of a set of dots."""
+"""Sorted by epoch, then seq; never overlapping. The wire form of a set of LSNs."""
 
 Chunk = tuple[Count, Count, Annotated[bytes, Meta(min_length=1, max_length=128)]]
 Chunks = tuple[Chunk, ...]
-"""The wire form of a set of dots that may be full of holes: (epoch, n, bits), where bit i, lowest
-first, is seq n * 1024 + i. Sorted by epoch, then n. A million dots are 130 KB at most."""
+"""The wire form of a set of LSNs that may be full of holes: (epoch, n, bits), where bit i, lowest
+first, is seq n * 1024 + i. Sorted by epoch, then n. A million LSNs are 130 KB at most."""
 
 CHUNK = 1024
 FULL = (1 << CHUNK) - 1
@@ -40,7 +40,7 @@ def mask(low: int, high: int) -> int:
 
 
 class SequenceSet:
-    """A mutable set of dots. ``len`` is kept; iteration is sorted."""
+    """A mutable set of LSNs. ``len`` is kept; iteration is sorted."""
 
     __slots__ = ("_count", "_epochs")
 
@@ -172,7 +172,7 @@ class SequenceSet:
         return tuple(gap for span in spans for gap in gaps(span, self.within(span)))
 
     def runs(self) -> Iterator[Span]:
-        """The spans of consecutive dots, one by one: sorted, disjoint, not touching."""
+        """The spans of consecutive LSNs, one by one: sorted, disjoint, not touching."""
         held: Span | None = None
         for epoch in sorted(self._epochs):
             chunks = self._epochs[epoch]
@@ -192,18 +192,18 @@ class SequenceSet:
         return tuple(self.runs())
 
     def first(self, most: int) -> list[tuple[int, int]]:
-        """Up to ``most`` of the smallest dots. O(chunks + most)."""
+        """Up to ``most`` of the smallest LSNs. O(chunks + most)."""
         found: list[tuple[int, int]] = []
         for epoch in sorted(self._epochs):
             chunks = self._epochs[epoch]
             for number in sorted(chunks):
-                found += islice(_dots_in(epoch, number << 10, chunks[number]), most - len(found))
+                found += islice(_lsns_in(epoch, number << 10, chunks[number]), most - len(found))
                 if len(found) >= most:
                     return found
         return found
 
     def after(self, epoch: int, seq: int, most: int) -> list[Span]:
-        """Up to ``most`` of the smallest dots behind one: as spans, in order. O(chunks)."""
+        """Up to ``most`` of the smallest LSNs behind one: as spans, in order. O(chunks)."""
         found: list[Span] = []
         for e in sorted(at for at in self._epochs if at >= epoch):
             low = seq + 1 if e == epoch else 0
@@ -220,7 +220,7 @@ class SequenceSet:
         return found
 
     def take_first(self, most: int, below: tuple[int, int] | None = None) -> list[Span]:
-        """Take out up to ``most`` of the smallest dots, only those smaller than ``below``: as
+        """Take out up to ``most`` of the smallest LSNs, only those smaller than ``below``: as
         spans, in order."""
         taken: list[Span] = []
         while most and self._epochs:
@@ -242,17 +242,17 @@ class SequenceSet:
             taken.append((epoch, first, last))
         return taken
 
-    def add_chunk(self, dot: int, bits: int) -> None:
-        """The chunk that begins at a packed dot, as ``chunk`` gives it."""
-        epoch, seq = unpack_dot(dot)
+    def add_chunk(self, lsn: int, bits: int) -> None:
+        """The chunk that begins at a packed LSN, as ``chunk`` gives it."""
+        epoch, seq = unpack_lsn(lsn)
         chunks = self._epochs.setdefault(epoch, {})
         old = chunks.get(seq >> 10, 0)
         self._count += (bits & ~old).bit_count()
         chunks[seq >> 10] = old | bits
 
-    def chunk(self, dot: int) -> int:
-        """The bits of the chunk that begins at a packed dot."""
-        epoch, seq = unpack_dot(dot)
+    def chunk(self, lsn: int) -> int:
+        """The bits of the chunk that begins at a packed LSN."""
+        epoch, seq = unpack_lsn(lsn)
         return self._epochs.get(epoch, {}).get(seq >> 10, 0)
 
     def numbered(self) -> Iterator[tuple[int, int, int]]:
@@ -272,14 +272,14 @@ class SequenceSet:
     @classmethod
     def of(cls, chunks: Iterable[Chunk]) -> SequenceSet:
         """The set that ``chunks`` gave."""
-        dots = cls()
+        lsns = cls()
         for epoch, number, raw in chunks:
             bits = int.from_bytes(raw, "little")
-            dots._epochs.setdefault(epoch, {})[number] = bits
-            dots._count += bits.bit_count()
-        return dots
+            lsns._epochs.setdefault(epoch, {})[number] = bits
+            lsns._count += bits.bit_count()
+        return lsns
 
-    def dots(self) -> Iterator[tuple[int, int]]:
+    def lsns(self) -> Iterator[tuple[int, int]]:
         for epoch, first, last in self.runs():
             for seq in range(first, last + 1):
                 yield epoch, seq
@@ -429,7 +429,7 @@ class Intervals:
         return runs[-1][1] if runs else 0
 
 
-def _dots_in(epoch: int, base: int, bits: int) -> Iterator[tuple[int, int]]:
+def _lsns_in(epoch: int, base: int, bits: int) -> Iterator[tuple[int, int]]:
     for _, first, last in runs_in(epoch, base, bits):
         for seq in range(first, last + 1):
             yield epoch, seq

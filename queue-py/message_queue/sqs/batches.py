@@ -15,7 +15,7 @@ MAX_ENTRIES: Final = 10
 _ID: Final = re.compile(r"[A-Za-z0-9_-]{1,80}", re.ASCII)
 
 
-class Entry(Protocol):
+class BatchEntry(Protocol):
     @property
     def Id(self) -> str: ...
 
@@ -46,7 +46,7 @@ def failed(entry_id: str, error: SqsError) -> Failed:
     return Failed(entry_id, error.code, error.message, error.status < 500)
 
 
-def check_entries(entries: Sequence[Entry], action: str) -> None:
+def check_entries(entries: Sequence[BatchEntry], action: str) -> None:
     """Raises SqsError for a batch that is none."""
     if not entries:
         raise SqsError(

@@ -131,7 +131,7 @@ def _actions(service: Service) -> Mapping[str, Action]:
             r.ChangeMessageVisibilityBatch, receiving.change_batch, "write"
         ),
         "GetQueueUrl": Action(r.GetQueueUrl, queues.url, "read"),
-        "ListQueues": Action(r.ListQueues, queues.list, "read"),
+        "ListQueues": Action(r.ListQueuesRequest, queues.list, "read"),
         "ListDeadLetterSourceQueues": Action(r.ListDeadLetterSourceQueues, queues.sources, "read"),
         "GetQueueAttributes": Action(r.GetQueueAttributes, queues.get_attributes, "read"),
         "ListQueueTags": Action(r.OfQueue, queues.tags, "read"),

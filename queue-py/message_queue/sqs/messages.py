@@ -307,14 +307,14 @@ class Stored(Struct, gc=False):
     group_id: str = ""
 
 
-class Deliveries(Struct, gc=False):
+class StoredMessages(Struct, gc=False):
     messages: list[Stored]
 
 
-deliveries: Final = msgspec.json.Decoder(Deliveries, float_hook=Decimal).decode
+deliveries: Final = msgspec.json.Decoder(StoredMessages, float_hook=Decimal).decode
 
 
-class Message(Struct, gc=False, omit_defaults=True):
+class ReceivedMessage(Struct, gc=False, omit_defaults=True):
     """As SQS gives it."""
 
     MessageId: str
@@ -349,12 +349,14 @@ class Wanted:
         )
 
 
-def received(stored: Stored, handle: str, traits: Traits, wanted: Wanted, region: str) -> Message:
+def received(
+    stored: Stored, handle: str, traits: Traits, wanted: Wanted, region: str
+) -> ReceivedMessage:
     """`handle`: by which its consumer names this delivery."""
     raw = bytes(stored.body)
     text = _decode(raw) if raw.startswith(b'"') else raw.decode()
     body = text.encode()
-    message = Message(
+    message = ReceivedMessage(
         # A dead letter keeps the id that its sender was told.
         stored.source_id or stored.id,
         handle,
@@ -427,7 +429,7 @@ def _system(
 def sequence_number(message_id: str) -> str:
     """Grows with each message of a queue, as they were stored."""
     name = parse_id(message_id)
-    return f"{name.dot if name is not None else 0:020d}"
+    return f"{name.lsn if name is not None else 0:020d}"
 
 
 def arn(queue: str, region: str) -> str:

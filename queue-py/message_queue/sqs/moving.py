@@ -74,7 +74,7 @@ class Shown(Struct):
     FailureReason: str | UnsetType = UNSET
 
 
-class Handle(Struct):
+class TaskHandle(Struct):
     """What a task handle says."""
 
     task: str
@@ -82,7 +82,7 @@ class Handle(Struct):
 
 
 _tasks: Final = msgspec.json.Decoder(list[Task]).decode
-_handle: Final = msgspec.json.Decoder(Handle).decode
+_handle: Final = msgspec.json.Decoder(TaskHandle).decode
 
 
 class Moving:
@@ -211,7 +211,7 @@ class Moving:
         names = [read_handle(handle_of(each)) for each in found]
         ended = Settle(
             names[0].partition,
-            tuple([name.dot for name in names]),
+            tuple([name.lsn for name in names]),
             tuple([name.receipt for name in names]),
         )
         answer = await self._service.ask(ended)
@@ -255,7 +255,7 @@ def _kept(figures: dict[str, Any]) -> list[Task]:
 
 
 def _handle_of(queue: str, task: Task) -> str:
-    return urlsafe_b64encode(encode(Handle(task.id, queue))).decode()
+    return urlsafe_b64encode(encode(TaskHandle(task.id, queue))).decode()
 
 
 def _shown(queue: str, task: Task, region: str) -> Shown:

@@ -23,7 +23,7 @@ from message_queue.sqs.requests import (
     GetQueueAttributes,
     GetQueueUrl,
     ListDeadLetterSourceQueues,
-    ListQueues,
+    ListQueuesRequest,
     OfQueue,
     SetQueueAttributes,
     TagQueue,
@@ -76,7 +76,7 @@ class Queues:
         await self._known.figures(wanted.QueueName)
         asked.give({"QueueUrl": asked.url(wanted.QueueName)})
 
-    async def list(self, asked: Asked, wanted: ListQueues) -> None:
+    async def list(self, asked: Asked, wanted: ListQueuesRequest) -> None:
         every = await self._known.dead_letter_queues()
         names = [name for name in every if name.startswith(wanted.QueueNamePrefix)]
         asked.give(_page(asked, "QueueUrls", names, wanted.MaxResults, wanted.NextToken))

@@ -40,11 +40,11 @@ MAX_WAIT_S: Final = 20
 MAX_VISIBILITY_S: Final = MAX_VISIBILITY_MS // 1000
 
 
-class Handle(NamedTuple):
+class ReceiptHandle(NamedTuple):
     """What a receipt handle names."""
 
     partition: int
-    dot: int
+    lsn: int
     receipt: str
 
 
@@ -52,13 +52,13 @@ def handle_of(stored: Stored) -> str:
     return f"{stored.id}/{stored.receipt}"
 
 
-def read_handle(text: str) -> Handle:
+def read_handle(text: str) -> ReceiptHandle:
     """Raises SqsError for one that was never given."""
     message_id, _, receipt = text.partition("/")
     name = parse_id(message_id)
     if name is None or name.partition >= PARTITIONS or not receipt or len(receipt) > 64:
         raise bad_receipt()
-    return Handle(name.partition, name.dot, receipt)
+    return ReceiptHandle(name.partition, name.lsn, receipt)
 
 
 class Receiving:
@@ -115,7 +115,7 @@ class Receiving:
         await self._there(asked.queue(wanted.QueueUrl))
         check_entries(wanted.Entries, "DeleteMessage")
         done: dict[str, Failed | None] = {}
-        by_partition: dict[int, list[tuple[str, Handle]]] = {}
+        by_partition: dict[int, list[tuple[str, ReceiptHandle]]] = {}
         for entry in wanted.Entries:
             done[entry.Id] = None
             try:
@@ -128,7 +128,7 @@ class Receiving:
             self._service.ask(
                 Settle(
                     partition,
-                    tuple([handle.dot for _, handle in its]),
+                    tuple([handle.lsn for _, handle in its]),
                     tuple([handle.receipt for _, handle in its]),
                 )
             )
@@ -170,8 +170,8 @@ class Receiving:
         if not 0 <= seconds <= MAX_VISIBILITY_S:
             reason = f"VisibilityTimeout must be an integer between 0 and {MAX_VISIBILITY_S}."
             raise invalid_value(seconds, "VisibilityTimeout", reason)
-        partition, dot, receipt = read_handle(handle)
-        answer = await self._service.ask(Extend(partition, dot, receipt, seconds * 1000))
+        partition, lsn, receipt = read_handle(handle)
+        answer = await self._service.ask(Extend(partition, lsn, receipt, seconds * 1000))
         if answer.status == 409 and b"not leased" in answer.body:
             raise SqsError("MessageNotInflight", "The message referred to isn't in flight.")
         if answer.status in (404, 409):
@@ -238,8 +238,8 @@ def _messages(
 
 
 def _settle(wanted: DeleteMessage) -> Settle:
-    partition, dot, receipt = read_handle(wanted.ReceiptHandle)
-    return Settle(partition, (dot,), (receipt,))
+    partition, lsn, receipt = read_handle(wanted.ReceiptHandle)
+    return Settle(partition, (lsn,), (receipt,))
 
 
 def _deleted(answer: Answer) -> Mapping[str, object]:

@@ -87,7 +87,7 @@ class GetQueueUrl(Struct, kw_only=True):
     QueueName: str
 
 
-class ListQueues(Struct, kw_only=True):
+class ListQueuesRequest(Struct, kw_only=True):
     QueueNamePrefix: str = ""
     MaxResults: int | None = None
     NextToken: str = ""

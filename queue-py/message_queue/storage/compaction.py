@@ -19,7 +19,7 @@ from typing import Any, Final
 import aiofiles
 from aiofiles.os import wrap
 
-from message_queue.core.ids import unpack_dot
+from message_queue.core.ids import unpack_lsn
 from message_queue.core.messages import ClockRecord, Copy, LogRecord
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Spans
@@ -145,15 +145,15 @@ class Compactor:
         frames = 0
         async with aiofiles.open(scratch, "wb", buffering=0) as file:
             await file.write(MAGIC)
-            gathered: list[bytes] = []
+            batched: list[bytes] = []
             size = 0
             for part in self._parts():
-                gathered.append(encode(part))
-                size += len(gathered[-1])
+                batched.append(encode(part))
+                size += len(batched[-1])
                 frames += 1
                 if size > _WRITE_BYTES:
-                    await file.write(b"".join(gathered))
-                    gathered, size = [], 0
+                    await file.write(b"".join(batched))
+                    batched, size = [], 0
                 else:
                     await asyncio.sleep(0)
             await self._barrier()
@@ -161,7 +161,7 @@ class Compactor:
             marks = tuple(m for m in self._log.marks() if m.segment not in without)
             clock = self._clock()
             end = End(frames, sys.byteorder, replay_from, marks, clock.cluster_ms, clock)
-            await file.write(b"".join([*gathered, encode(end)]))
+            await file.write(b"".join([*batched, encode(end)]))
             await wrap(segments.sync_data)(file.fileno())
         await wrap(scratch.replace)(self._path)
         await wrap(segments.sync_directory)(self._path.parent)
@@ -234,8 +234,8 @@ class Compactor:
         for partition in self._index.partitions():
             page: dict[int, list[int]] = {}
             size = 0
-            for dot, locator, body_bytes in await self._puts_of(segment, partition):
-                page.setdefault(locator, []).append(dot)
+            for lsn, locator, body_bytes in await self._puts_of(segment, partition):
+                page.setdefault(locator, []).append(lsn)
                 size += body_bytes + FRAME_BYTES
                 if size > _MOVE_BYTES:
                     await self._move(partition, page)
@@ -244,7 +244,7 @@ class Compactor:
                 await self._move(partition, page)
 
     async def _puts_of(self, segment: int, partition: int) -> list[tuple[int, int, int]]:
-        """(dot, locator, body bytes) of a partition's puts in a segment, from the index: what is
+        """(LSN, locator, body bytes) of a partition's puts in a segment, from the index: what is
         dead there is not even read."""
         found = []
         for count, (key, block) in enumerate(list(self._index.blocks(partition).items())):
@@ -264,8 +264,8 @@ class Compactor:
         payloads = await self._log.read(list(page))
         copies: list[Copy] = []
         lost: list[int] = []
-        for locator, dots in page.items():
-            needed = [d for d in dots if self._index.locator(partition, d) == locator]
+        for locator, lsns in page.items():
+            needed = [d for d in lsns if self._index.locator(partition, d) == locator]
             if not needed:
                 continue
             try:
@@ -273,9 +273,9 @@ class Compactor:
             except UnreadableRecord:
                 lost += needed
                 continue
-            copies += [Copy(*unpack_dot(dot), *bodies.find(dot)) for dot in needed]
+            copies += [Copy(*unpack_lsn(lsn), *bodies.find(lsn)) for lsn in needed]
         if lost:
-            spans = tuple((epoch, seq, seq) for epoch, seq in map(unpack_dot, sorted(lost)))
+            spans = tuple((epoch, seq, seq) for epoch, seq in map(unpack_lsn, sorted(lost)))
             self._on_damage(partition, spans)
         if copies:
             self._append(Moved(partition, tuple(copies)))

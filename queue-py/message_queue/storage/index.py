@@ -1,4 +1,4 @@
-"""Where every needed body lies, and what a takeover must know of it: (partition, dot) -> place.
+"""Where every needed body lies, and what a takeover must know of it: (partition, LSN) -> place.
 
 Only puts that the replication still needs are in here (held, staged or copied). A million of them
 must fit beside everything else, so there is no object per put: blocks of at most 1,024 consecutive
@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from message_queue.core.delivery.message import PRIORITY_BITS, Plain, digest
 from message_queue.core.delivery.waiting import IndexChunk, IndexEntry
-from message_queue.core.ids import SEQ_BITS, pack_dot
+from message_queue.core.ids import SEQ_BITS, pack_lsn
 from message_queue.core.sequence_sets import Spans
 
 BLOCK_BITS: Final = 10
@@ -180,16 +180,16 @@ class Index:
 
     # ── one put ─────────────────────────────────────────────────────────────────────────────────
 
-    def put(self, partition: int, dot: int, locator: int, meta: bytes, body_bytes: int) -> None:
-        """A put lies at `locator`; an earlier place of the same dot is superseded. O(1) for one
+    def put(self, partition: int, lsn: int, locator: int, meta: bytes, body_bytes: int) -> None:
+        """A put lies at `locator`; an earlier place of the same LSN is superseded. O(1) for one
         that is later than all others, as puts usually are."""
         blocks = self._partitions.get(partition)
         if blocks is None:
             blocks = self._partitions[partition] = {}
-        block = blocks.get(dot >> BLOCK_BITS)
+        block = blocks.get(lsn >> BLOCK_BITS)
         if block is None:
-            block = blocks[dot >> BLOCK_BITS] = Block()
-        row = dot & _LOW
+            block = blocks[lsn >> BLOCK_BITS] = Block()
+        row = lsn & _LOW
         summary = digest(meta)
         if isinstance(summary, Plain):
             kind = self.names.take(summary.queue) << PRIORITY_BITS | summary.priority
@@ -237,7 +237,7 @@ class Index:
     def put_run(
         self, partition: int, first: int, locator: int, meta: bytes, sizes: array[int]
     ) -> None:
-        """`put` for consecutive dots of one frame that share a meta. Costs little more than one
+        """`put` for consecutive LSNs of one frame that share a meta. Costs little more than one
         when they are plain and later than all others."""
         summary = digest(meta) if len(sizes) > 1 else b""
         if not isinstance(summary, Plain):
@@ -265,61 +265,61 @@ class Index:
                 live.bytes += sum(part) + count * FRAME_BYTES
             at += count
 
-    def get(self, partition: int, dot: int) -> Location | None:
+    def get(self, partition: int, lsn: int) -> Location | None:
         """The place of a put, None when it is not known (or not needed) here."""
-        found = self.row(partition, dot)
+        found = self.row(partition, lsn)
         if found is None:
             return None
         block, at = found
         return self._place(block, at)
 
-    def locator(self, partition: int, dot: int) -> int | None:
+    def locator(self, partition: int, lsn: int) -> int | None:
         """Where a put lies, or None."""
-        found = self.row(partition, dot)
+        found = self.row(partition, lsn)
         if found is None:
             return None
         block, at = found
         return block.frames[at] << 32 | block.lengths[at]
 
-    def locators(self, partition: int, dots: Sequence[int]) -> list[int]:
+    def locators(self, partition: int, lsns: Sequence[int]) -> list[int]:
         """`locator` of many; 0: none."""
         blocks = self._partitions.get(partition, {})
         found: list[int] = []
         key, block = -1, None
-        for dot in dots:
-            if dot >> BLOCK_BITS != key:
-                key = dot >> BLOCK_BITS
+        for lsn in lsns:
+            if lsn >> BLOCK_BITS != key:
+                key = lsn >> BLOCK_BITS
                 block = blocks.get(key)
-            at = block.find(dot & _LOW) if block is not None else -1
+            at = block.find(lsn & _LOW) if block is not None else -1
             if block is None or at < 0 or not block.lengths[at]:
                 found.append(0)
             else:
                 found.append(block.frames[at] << 32 | block.lengths[at])
         return found
 
-    def drop(self, partition: int, dot: int) -> None:
+    def drop(self, partition: int, lsn: int) -> None:
         """The put is needed no more."""
         blocks = self._partitions.get(partition)
-        block = blocks.get(dot >> BLOCK_BITS) if blocks else None
+        block = blocks.get(lsn >> BLOCK_BITS) if blocks else None
         if blocks is None or block is None:
             return
-        at = block.find(dot & _LOW)
+        at = block.find(lsn & _LOW)
         if at >= 0 and block.lengths[at]:
-            self._clear(block, at, dot & _LOW)
-            self._tidy(partition, blocks, dot >> BLOCK_BITS, block)
+            self._clear(block, at, lsn & _LOW)
+            self._tidy(partition, blocks, lsn >> BLOCK_BITS, block)
 
     # ── many puts ───────────────────────────────────────────────────────────────────────────────
 
     def drop_spans(self, partition: int, spans: Spans) -> None:
-        """`drop` for all dots of the spans, however wide a span is."""
+        """`drop` for all LSNs of the spans, however wide a span is."""
         for epoch, first, last in spans:
             blocks = self._partitions.get(partition)
             if not blocks:
                 return
             low, high = epoch << SEQ_BITS | first, epoch << SEQ_BITS | last
             if high - low < 4:
-                for dot in range(low, high + 1):
-                    self.drop(partition, dot)
+                for lsn in range(low, high + 1):
+                    self.drop(partition, lsn)
                 continue
             first_key, last_key = low >> BLOCK_BITS, high >> BLOCK_BITS
             if last_key - first_key < len(blocks):
@@ -336,8 +336,8 @@ class Index:
                 self._clear_range(block, start, end)
                 self._tidy(partition, blocks, key, block)
 
-    def dots(self, partition: int) -> Iterator[int]:
-        """The dots that have a place, in order."""
+    def lsns(self, partition: int) -> Iterator[int]:
+        """The LSNs that have a place, in order."""
         blocks = self._partitions.get(partition, {})
         for key in sorted(blocks):
             block = blocks[key]
@@ -346,7 +346,7 @@ class Index:
                     yield key << BLOCK_BITS | row
 
     def blocks(self, partition: int) -> dict[int, Block]:
-        """The blocks of a partition by dot >> BLOCK_BITS. Read only."""
+        """The blocks of a partition by LSN >> BLOCK_BITS. Read only."""
         return self._partitions.get(partition, {})
 
     def partitions(self) -> list[int]:
@@ -388,13 +388,13 @@ class Index:
 
     # ── inside ──────────────────────────────────────────────────────────────────────────────────
 
-    def row(self, partition: int, dot: int) -> tuple[Block, int] | None:
+    def row(self, partition: int, lsn: int) -> tuple[Block, int] | None:
         """The block and position of a put that has a place."""
         blocks = self._partitions.get(partition)
-        block = blocks.get(dot >> BLOCK_BITS) if blocks else None
+        block = blocks.get(lsn >> BLOCK_BITS) if blocks else None
         if block is None:
             return None
-        at = block.find(dot & _LOW)
+        at = block.find(lsn & _LOW)
         return (block, at) if at >= 0 and block.lengths[at] else None
 
     def _place(self, block: Block, at: int) -> Location:
@@ -477,9 +477,9 @@ class PartitionIndexView:
         self._index = index
         self._partition = partition
 
-    def index_entry(self, dot: int) -> IndexEntry | None:
+    def index_entry(self, lsn: int) -> IndexEntry | None:
         """Of a stored plain message; None for any other."""
-        found = self._index.row(self._partition, dot)
+        found = self._index.row(self._partition, lsn)
         if found is None:
             return None
         block, at = found
@@ -503,9 +503,9 @@ class PartitionIndexView:
         return array("I", map(known.get, range(row, row + count), repeat(0)))
 
     def part(self, epoch: int, number: int, bits: int) -> IndexChunk:
-        """What is known of the messages of one chunk of dots; `bits`: those that are held. Takes
+        """What is known of the messages of one chunk of LSNs; `bits`: those that are held. Takes
         less than a millisecond, a few microseconds when all are plain and of one queue."""
-        base = pack_dot(epoch, number << BLOCK_BITS)
+        base = pack_lsn(epoch, number << BLOCK_BITS)
         block = self._index.blocks(self._partition).get(base >> BLOCK_BITS)
         if block is None:
             return IndexChunk(base, (), (), bits)

@@ -16,7 +16,7 @@ from typing import Final, assert_never, final
 import msgspec
 from msgspec import Struct
 
-from message_queue.core.ids import pack_dot
+from message_queue.core.ids import pack_lsn
 from message_queue.core.messages import (
     AppendRecord,
     CheckpointRecord,
@@ -61,11 +61,11 @@ class UnreadableRecord(Exception):
 
 
 class StoredRun(Struct, frozen=True, gc=False):
-    """Puts with consecutive dots that share a meta, as a record stores them."""
+    """Puts with consecutive LSNs that share a meta, as a record stores them."""
 
     partition: int
     first: int
-    """The first one's dot."""
+    """The first one's LSN."""
     meta: bytes
     sizes: array[int]
     """Bytes of each body."""
@@ -80,18 +80,18 @@ def runs_in(record: LogRecord | Moved) -> Iterator[StoredRun]:
             partition, epoch = record.partition, record.epoch
             for entry in record.entries:
                 if type(entry) is Puts:
-                    dot = pack_dot(epoch, entry.seq)
-                    yield StoredRun(partition, dot, entry.meta, sizes_of(entry), entry.bodies)
+                    lsn = pack_lsn(epoch, entry.seq)
+                    yield StoredRun(partition, lsn, entry.meta, sizes_of(entry), entry.bodies)
                 elif type(entry) is Put:
                     size = array("I", (len(entry.body),))
                     yield StoredRun(
-                        partition, pack_dot(epoch, entry.seq), entry.meta, size, entry.body
+                        partition, pack_lsn(epoch, entry.seq), entry.meta, size, entry.body
                     )
         case CopyRecord(partition, _, copies) | Moved(partition, copies):
             for copy in copies:
                 size = array("I", (len(copy.body),))
                 yield StoredRun(
-                    partition, pack_dot(copy.epoch, copy.seq), copy.meta, size, copy.body
+                    partition, pack_lsn(copy.epoch, copy.seq), copy.meta, size, copy.body
                 )
         case EpochRecord() | SealRecord() | WithdrawRecord() | ClockRecord() | CheckpointRecord():
             return
@@ -136,7 +136,7 @@ def decode(payload: bytes | memoryview) -> LogRecord | Moved:
 
 
 class Bodies:
-    """The puts of one record, found by their dots. O(log runs) each."""
+    """The puts of one record, found by their LSNs. O(log runs) each."""
 
     __slots__ = ("_ends", "_firsts", "_runs")
 
@@ -146,15 +146,15 @@ class Bodies:
         self._ends: list[list[int] | None] = [None] * len(self._runs)
         """Where each body of a run ends, once somebody asked."""
 
-    def find(self, dot: int) -> tuple[bytes, bytes]:
+    def find(self, lsn: int) -> tuple[bytes, bytes]:
         """(meta, body). KeyError when it is not here."""
-        at = bisect_right(self._firsts, dot) - 1
+        at = bisect_right(self._firsts, lsn) - 1
         if at < 0:
-            raise KeyError(dot)
+            raise KeyError(lsn)
         run = self._runs[at]
-        offset = dot - run.first
+        offset = lsn - run.first
         if offset >= len(run.sizes):
-            raise KeyError(dot)
+            raise KeyError(lsn)
         if len(run.sizes) == 1:
             return run.meta, run.bodies
         ends = self._ends[at]

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from zlib import crc32
 
-from message_queue.core.ids import pack_dot, unpack_dot
+from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.messages import (
     CheckpointRecord,
     ClockRecord,
@@ -235,7 +235,7 @@ def _prune(found: Recovered) -> None:
         for key, block in list(blocks.items()):
             base = key << BLOCK_BITS
             for _, first, last in runs_in(0, base, block.bits() & ~needed.chunk(base)):
-                epoch, seq = unpack_dot(first)
+                epoch, seq = unpack_lsn(first)
                 found.index.drop_spans(partition, ((epoch, seq, seq + last - first),))
 
 
@@ -279,11 +279,11 @@ def _withdraw_ahead(found: Recovered, ahead: dict[int, PartitionState]) -> None:
 
 
 def missing_bodies(state: PartitionState, index: Index) -> Spans:
-    """Dots that the state needs and the index does not have."""
+    """LSNs that the state needs and the index does not have."""
     blocks = index.blocks(state.partition)
     lost: list[Span] = []
     for epoch, number, bits in state.bodies().numbered():
-        block = blocks.get(pack_dot(epoch, number << BLOCK_BITS) >> BLOCK_BITS)
+        block = blocks.get(pack_lsn(epoch, number << BLOCK_BITS) >> BLOCK_BITS)
         absent = bits & ~block.bits() if block is not None else bits
         lost += runs_in(epoch, number << BLOCK_BITS, absent)
     return joined(lost)

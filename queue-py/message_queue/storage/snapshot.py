@@ -25,7 +25,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from message_queue.core.ids import pack_dot, unpack_dot
+from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.messages import CheckpointRecord, ClockRecord, PartitionId
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Count, well_formed, well_formed_chunks
@@ -119,7 +119,7 @@ def pages(index: Index) -> Iterator[Page]:
                     block.trim()
                 columns = [column.tobytes() for column in block.columns()]
                 extras = dict(block.extras or {})
-                epoch, first = unpack_dot(key << BLOCK_BITS)
+                epoch, first = unpack_lsn(key << BLOCK_BITS)
                 number = first >> BLOCK_BITS
                 rows.append(Row(partition, epoch, number, tuple(columns), extras))  # type: ignore[arg-type]  # six
                 names |= index.names_in(block)
@@ -154,7 +154,7 @@ def parse(data: bytes) -> Snapshot:
                     found.states[checkpoint.partition] = _state(checkpoint)
                 case Page(rows, names):
                     for row in rows:
-                        key = pack_dot(row.epoch, row.number << BLOCK_BITS) >> BLOCK_BITS
+                        key = pack_lsn(row.epoch, row.number << BLOCK_BITS) >> BLOCK_BITS
                         found.index.adopt(row.partition, key, _block(row), names)
                 case End():
                     if part.frames != frames or at != len(data):

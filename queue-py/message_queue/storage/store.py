@@ -1,7 +1,7 @@
 """The node's durable store: records in, bodies out.
 
 Persist in the order of the core's effects; `on_durable(batch)` says up to which batch everything
-is on disk. Bodies are found again by their dots. What is needed no more is given back in the
+is on disk. Bodies are found again by their LSNs. What is needed no more is given back in the
 background (`compaction`).
 """
 
@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from message_queue.clocks import monotonic_ms, wall_ms
-from message_queue.core.ids import pack_dot, unpack_dot
+from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.messages import (
     Ack,
     AppendRecord,
@@ -237,11 +237,11 @@ class Store:
             if type(entry) is Ack:
                 return
             if type(entry) is Put and state.records.held.has(epoch, entry.seq):
-                dot = pack_dot(epoch, entry.seq)
-                self._index.put(record.partition, dot, locator, entry.meta, len(entry.body))
+                lsn = pack_lsn(epoch, entry.seq)
+                self._index.put(record.partition, lsn, locator, entry.meta, len(entry.body))
                 return
         for run in runs_in(record):
-            epoch, first = unpack_dot(run.first)
+            epoch, first = unpack_lsn(run.first)
             if len(run.sizes) > 1 and state.held.covers(epoch, first, first + len(run.sizes) - 1):
                 self._index.put_run(run.partition, run.first, locator, run.meta, run.sizes)
                 continue
@@ -262,35 +262,35 @@ class Store:
 
     def place(self, partition: int, epoch: int, seq: int) -> Location | None:
         """Meta and size of a stored put; None while it is only in memory, or not held."""
-        return self._index.get(partition, pack_dot(epoch, seq))
+        return self._index.get(partition, pack_lsn(epoch, seq))
 
     async def read(
-        self, partition: int, dots: Sequence[tuple[int, int]]
+        self, partition: int, lsns: Sequence[tuple[int, int]]
     ) -> tuple[list[Body], list[tuple[int, int]]]:
-        """Bodies of the dots, and the dots whose record is damaged. Dots that this node does not
+        """Bodies of the LSNs, and the LSNs whose record is damaged. LSNs that this node does not
         have are in neither. Raises OSError when the disk cannot be read just now."""
         wanted: dict[int, list[tuple[int, int]]] = {}
-        locators = self._index.locators(partition, [pack_dot(*dot) for dot in dots])
-        for dot, locator in zip(dots, locators, strict=True):
+        locators = self._index.locators(partition, [pack_lsn(*lsn) for lsn in lsns])
+        for lsn, locator in zip(lsns, locators, strict=True):
             if locator:
-                wanted.setdefault(locator, []).append(dot)
+                wanted.setdefault(locator, []).append(lsn)
         frames = {locator: self._frames.get(locator) for locator in wanted}
         frames |= await self._fetch([locator for locator, puts in frames.items() if puts is None])
         found: list[Body] = []
         damaged: list[tuple[int, int]] = []
         moved: list[tuple[int, int]] = []
-        for locator, its_dots in wanted.items():
+        for locator, its_lsns in wanted.items():
             bodies = frames[locator]
             if bodies is not None:
-                for epoch, seq in its_dots:
-                    meta, body = bodies.find(pack_dot(epoch, seq))
+                for epoch, seq in its_lsns:
+                    meta, body = bodies.find(pack_lsn(epoch, seq))
                     found.append((epoch, seq, meta, body))
                 continue
-            for dot in its_dots:
-                now_at = self._index.locator(partition, pack_dot(*dot))
+            for lsn in its_lsns:
+                now_at = self._index.locator(partition, pack_lsn(*lsn))
                 if now_at is not None:
                     # Compaction may have moved it between the look-up and the read.
-                    (damaged if now_at == locator else moved).append(dot)
+                    (damaged if now_at == locator else moved).append(lsn)
         if moved:
             more, worse = await self.read(partition, moved)
             return found + more, damaged + worse

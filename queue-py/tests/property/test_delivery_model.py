@@ -23,7 +23,7 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.waiting import IndexEntry
-from message_queue.core.ids import pack_dot
+from message_queue.core.ids import pack_lsn
 
 QUEUES = ["a", "b"]
 
@@ -44,7 +44,7 @@ MESSAGES = st.lists(
 class Naive:
     """One message of the model; `where` is ready, delayed, leased or settling."""
 
-    dot: int
+    lsn: int
     queue: str
     priority: int
     group: str | None
@@ -68,7 +68,7 @@ class Model:
 
     def blocked(self, m: Naive) -> bool:
         return m.group is not None and any(
-            o.dot < m.dot and o.queue == m.queue and o.group == m.group for o in self.messages
+            o.lsn < m.lsn and o.queue == m.queue and o.group == m.group for o in self.messages
         )
 
     def tick(self, now: int) -> None:
@@ -79,13 +79,13 @@ class Model:
                 m.where, m.due = "ready", 0
             if m.where in ("ready", "delayed") and m.expires and m.expires <= now:
                 m.where = "settling"
-                self.ended.append((m.dot, Ended.EXPIRED))
+                self.ended.append((m.lsn, Ended.EXPIRED))
 
     def give_back(self, m: Naive, now: int, delay: int = 0) -> None:
         most = self.max_deliveries[m.queue]
         if most is not None and m.attempt >= most:
             m.where = "settling"
-            self.ended.append((m.dot, Ended.EXHAUSTED))
+            self.ended.append((m.lsn, Ended.EXHAUSTED))
         else:
             m.where, m.due = ("delayed", now + delay) if delay else ("ready", m.due)
             self.expire(m, now)
@@ -94,7 +94,7 @@ class Model:
         """Nothing is ready past its time, also not for the moment until the next tick."""
         if m.where == "ready" and m.expires and m.expires <= now:
             m.where = "settling"
-            self.ended.append((m.dot, Ended.EXPIRED))
+            self.ended.append((m.lsn, Ended.EXPIRED))
 
     def order(self, queue: str) -> list[Naive]:
         ready = [
@@ -102,7 +102,7 @@ class Model:
             for m in self.messages
             if m.queue == queue and m.where == "ready" and not self.blocked(m)
         ]
-        return sorted(ready, key=lambda m: (-m.priority, m.dot))
+        return sorted(ready, key=lambda m: (-m.priority, m.lsn))
 
 
 SIZES = st.sampled_from([1, 1, 3, 20])
@@ -115,11 +115,11 @@ class FakeShelf:
     def __init__(self) -> None:
         self.entries: dict[int, IndexEntry] = {}
 
-    def index_entry(self, dot: int) -> IndexEntry | None:
-        return self.entries.get(dot)
+    def index_entry(self, lsn: int) -> IndexEntry | None:
+        return self.entries.get(lsn)
 
     def sizes(self, first: int, count: int) -> array[int]:
-        entries = (self.entries.get(dot) for dot in range(first, first + count))
+        entries = (self.entries.get(lsn) for lsn in range(first, first + count))
         return array(
             "I",
             [index_entry.body_bytes if index_entry is not None else 0 for index_entry in entries],
@@ -133,7 +133,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self.index_view = FakeShelf()
         self.sut = PartitionQueues(3, self.index_view)
         self.model = Model()
-        self.next_dot = 1
+        self.next_lsn = 1
         self.receipts: list[tuple[int, Receipt]] = []
         self.deliveries: list[Spanned] = []
         self.lagging: dict[int, IndexEntry] = {}
@@ -142,7 +142,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     def settle_endings(self) -> None:
         grants, endings = self.sut.drain()
         assert not grants
-        found = [(e.entry.dot, e.reason) for e in endings]
+        found = [(e.entry.lsn, e.reason) for e in endings]
         assert sorted(found) == sorted(self.model.ended)
         self.model.ended.clear()
 
@@ -151,9 +151,9 @@ class DeliveryMachine(RuleBasedStateMachine):
 
     @rule()
     def the_own_disk_catches_up(self) -> None:
-        held = {m.dot for m in self.model.messages}
+        held = {m.lsn for m in self.model.messages}
         self.index_view.entries |= {
-            dot: index_entry for dot, index_entry in self.lagging.items() if dot in held
+            lsn: index_entry for lsn, index_entry in self.lagging.items() if lsn in held
         }
         self.lagging.clear()
 
@@ -170,7 +170,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         sizes: list[int],
     ) -> None:
         for (priority, group, delay, ttl), size in zip(messages, sizes, strict=False):
-            first, self.next_dot = self.next_dot, self.next_dot + size
+            first, self.next_lsn = self.next_lsn, self.next_lsn + size
             meta = MessageMeta(
                 queue,
                 self.now,
@@ -182,15 +182,15 @@ class DeliveryMachine(RuleBasedStateMachine):
             )
             if group is None and not delay and not ttl:
                 entries = self.index_view.entries if on_disk else self.lagging
-                for dot in range(first, self.next_dot):
-                    entries[dot] = IndexEntry(queue, priority, 1, self.now)
-            bodies = [b"%d" % (dot % 10) for dot in range(first, self.next_dot)]
+                for lsn in range(first, self.next_lsn):
+                    entries[lsn] = IndexEntry(queue, priority, 1, self.now)
+            bodies = [b"%d" % (lsn % 10) for lsn in range(first, self.next_lsn)]
             self.sut.put_run(first, meta, bodies, not memory_full, self.now)
             where = "delayed" if delay else "ready"
-            for dot in range(first, self.next_dot):
+            for lsn in range(first, self.next_lsn):
                 due = meta.ready_at_ms
                 self.model.messages.append(
-                    Naive(dot, queue, priority, group, due, meta.expires_ms, where, due)
+                    Naive(lsn, queue, priority, group, due, meta.expires_ms, where, due)
                 )
 
     @rule(
@@ -204,20 +204,20 @@ class DeliveryMachine(RuleBasedStateMachine):
             m = line[0]
             m.where, m.due = "leased", self.now + visibility
             m.attempt, m.number = m.attempt + 1, m.number + 1
-            expected.append(m.dot)
+            expected.append(m.lsn)
         batches = self.sut.take(queue, most, visibility, self.now)
         taken = singly(batches)
-        assert [e.dot for e in taken] == expected
-        told = {m.dot: m.attempt for m in self.model.messages}
-        assert all(e.seen == told[e.dot] for e in taken)
-        assert all(e.body in (None, b"%d" % (e.dot % 10)) for e in taken)
-        self.receipts += [(e.dot, Receipt(e.epoch, e.attempt)) for e in taken]
+        assert [e.lsn for e in taken] == expected
+        told = {m.lsn: m.attempt for m in self.model.messages}
+        assert all(e.seen == told[e.lsn] for e in taken)
+        assert all(e.body in (None, b"%d" % (e.lsn % 10)) for e in taken)
+        self.receipts += [(e.lsn, Receipt(e.epoch, e.attempt)) for e in taken]
         self.deliveries.append(receipts_of(batches))
 
     @rule(queue=st.sampled_from(QUEUES), most=st.integers(1, 4))
     def browse(self, queue: str, most: int) -> None:
-        expected = [m.dot for m in self.model.order(queue)][:most]
-        assert [e.dot for e in self.sut.browse(queue, most)] == expected
+        expected = [m.lsn for m in self.model.order(queue)][:most]
+        assert [e.lsn for e in self.sut.browse(queue, most)] == expected
 
     @rule(queue=st.sampled_from(QUEUES), most=st.sampled_from([3, 40]), late=st.booleans())
     def read_ahead(self, queue: str, most: int, late: bool) -> None:
@@ -225,10 +225,10 @@ class DeliveryMachine(RuleBasedStateMachine):
         head = self.sut.head(queue)
         if head is None:
             return
-        priority, dot, _ = head
-        line = [m.dot for m in self.model.order(queue) if m.priority == priority and m.dot >= dot]
+        priority, lsn, _ = head
+        line = [m.lsn for m in self.model.order(queue) if m.priority == priority and m.lsn >= lsn]
         found: list[int] = []
-        for first, last in self.sut.behind(queue, priority, dot - 1, most):
+        for first, last in self.sut.behind(queue, priority, lsn - 1, most):
             found += range(first, last + 1)
             if self.sut.waiting_batches.holding(first) is not None:
                 continue
@@ -261,9 +261,9 @@ class DeliveryMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.receipts)
     @rule(data=st.data(), delay=st.sampled_from([0, 7]))
     def nack(self, data: st.DataObject, delay: int) -> None:
-        dot, receipt = data.draw(st.sampled_from(self.receipts))
-        verdict = self.sut.nack(dot, receipt, delay, self.now)
-        m = next((m for m in self.model.messages if m.dot == dot), None)
+        lsn, receipt = data.draw(st.sampled_from(self.receipts))
+        verdict = self.sut.nack(lsn, receipt, delay, self.now)
+        m = next((m for m in self.model.messages if m.lsn == lsn), None)
         if m is None:
             assert verdict is Verdict.UNKNOWN
         elif m.where == "settling":
@@ -283,9 +283,9 @@ class DeliveryMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.receipts)
     @rule(data=st.data(), more=st.sampled_from([3, 15]))
     def extend(self, data: st.DataObject, more: int) -> None:
-        dot, receipt = data.draw(st.sampled_from(self.receipts))
-        verdict = self.sut.extend(dot, receipt, more, self.now)
-        m = next((m for m in self.model.messages if m.dot == dot), None)
+        lsn, receipt = data.draw(st.sampled_from(self.receipts))
+        verdict = self.sut.extend(lsn, receipt, more, self.now)
+        m = next((m for m in self.model.messages if m.lsn == lsn), None)
         if m is None:
             assert verdict is Verdict.UNKNOWN
         elif m.where == "settling":
@@ -302,13 +302,13 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def settle_without_receipt(self, data: st.DataObject) -> None:
         m = self.pick(data)
-        verdict = self.sut.settle(m.dot, None)
+        verdict = self.sut.settle(m.lsn, None)
         assert verdict is (Verdict.SETTLING if m.where == "settling" else Verdict.DONE)
         m.acked = m.acked or m.where != "settling"
         m.where = "settling"
 
-    def held(self, dot: int) -> Naive | None:
-        return next((m for m in self.model.messages if m.dot == dot), None)
+    def held(self, lsn: int) -> Naive | None:
+        return next((m for m in self.model.messages if m.lsn == lsn), None)
 
     @precondition(lambda self: self.receipts)
     @rule(data=st.data(), strict=st.booleans(), width=st.sampled_from([0, 1, 5, 19, 40]))
@@ -330,8 +330,8 @@ class DeliveryMachine(RuleBasedStateMachine):
         for low, high, verdict in self.sut.settle_span(first, last, text):
             assert low == at <= high
             at = high + 1
-            for dot in range(low, high + 1):
-                m = self.held(dot)
+            for lsn in range(low, high + 1):
+                m = self.held(lsn)
                 if m is None:
                     assert verdict is Verdict.UNKNOWN
                 elif m.where == "settling":
@@ -350,8 +350,8 @@ class DeliveryMachine(RuleBasedStateMachine):
         spans = data.draw(st.sampled_from(self.deliveries))
         self.sut.release_all(spans, self.now)
         for first, last, receipt in spans:
-            for dot in range(first, last + 1):
-                m = self.held(dot)
+            for lsn in range(first, last + 1):
+                m = self.held(lsn)
                 if m is not None and m.where == "leased" and m.number == receipt.attempt:
                     m.where, m.due, m.attempt = "ready", 0, m.attempt - 1
                     self.model.expire(m, self.now)
@@ -361,15 +361,15 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(data=st.data(), width=st.sampled_from([0, 3, 25]))
     def end_is_refused(self, data: st.DataObject, width: int) -> None:
         """Acks that were not stored, for certain: their messages stand where they stood."""
-        acked = {m.dot: m for m in self.model.messages if m.acked and not (m.group or m.expires)}
+        acked = {m.lsn: m for m in self.model.messages if m.acked and not (m.group or m.expires)}
         if not acked:
             return
         first = last = data.draw(st.sampled_from(sorted(acked)))
         while last + 1 in acked and last < first + width:
             last += 1
         self.sut.unsettle_all([(first, last)], self.now)
-        for dot in range(first, last + 1):
-            m = acked[dot]
+        for lsn in range(first, last + 1):
+            m = acked[lsn]
             m.acked = False
             m.where = "leased" if m.number and m.due > self.now else "ready"
         self.settle_endings()
@@ -384,8 +384,8 @@ class DeliveryMachine(RuleBasedStateMachine):
     @precondition(lambda self: any(m.where == "settling" for m in self.model.messages))
     @rule()
     def all_ends_are_stored(self) -> None:
-        ended = [m.dot for m in self.model.messages if m.where == "settling"]
-        self.sut.gone_all(joined((dot, dot) for dot in (*ended, self.next_dot)), self.now)
+        ended = [m.lsn for m in self.model.messages if m.where == "settling"]
+        self.sut.gone_all(joined((lsn, lsn) for lsn in (*ended, self.next_lsn)), self.now)
         self.model.messages = [m for m in self.model.messages if m.where != "settling"]
         self.settle_endings()
 
@@ -394,7 +394,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     def end_is_stored(self, data: st.DataObject) -> None:
         m = data.draw(st.sampled_from([m for m in self.model.messages if m.where == "settling"]))
         self.model.messages.remove(m)
-        self.sut.gone_all([(m.dot, m.dot)], self.now)
+        self.sut.gone_all([(m.lsn, m.lsn)], self.now)
         # A member behind the head may have expired while it waited; its turn shows it.
         self.settle_endings()
 
@@ -402,11 +402,11 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def release(self, data: st.DataObject) -> None:
         m = data.draw(st.sampled_from([m for m in self.model.messages if m.where == "leased"]))
-        assert self.sut.release(m.dot, Receipt(3, m.number), self.now) is Verdict.DONE
+        assert self.sut.release(m.lsn, Receipt(3, m.number), self.now) is Verdict.DONE
         m.where, m.due, m.attempt = "ready", 0, m.attempt - 1
         if m.expires and m.expires <= self.now:
             m.where = "settling"
-            self.model.ended.append((m.dot, Ended.EXPIRED))
+            self.model.ended.append((m.lsn, Ended.EXPIRED))
         self.settle_endings()
 
     @rule(queue=st.sampled_from(QUEUES), most=st.sampled_from([None, 1, 2, 5]))
@@ -417,22 +417,22 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(queue=st.sampled_from(QUEUES), refused=st.booleans())
     def purge(self, queue: str, refused: bool) -> None:
         expected = [m for m in self.model.messages if m.queue == queue and m.where != "settling"]
-        spans, waiting, _ = self.sut.purge(queue, self.next_dot, 1 << 30)
-        dots = [dot for first, last in spans for dot in range(first, last + 1)]
-        backlog = [pack_dot(*dot) for dot in waiting.all().dots()] if waiting is not None else []
-        assert sorted(dots + backlog) == sorted(m.dot for m in expected)
+        spans, waiting, _ = self.sut.purge(queue, self.next_lsn, 1 << 30)
+        lsns = [lsn for first, last in spans for lsn in range(first, last + 1)]
+        backlog = [pack_lsn(*lsn) for lsn in waiting.all().lsns()] if waiting is not None else []
+        assert sorted(lsns + backlog) == sorted(m.lsn for m in expected)
         assert self.sut.counts(queue).ready == 0
         for m in expected:
-            if m.dot not in backlog:
+            if m.lsn not in backlog:
                 m.where = "settling"
         if waiting is None:
             return
-        assert all(self.sut.settle(dot, None) is Verdict.SETTLING for dot in backlog)
+        assert all(self.sut.settle(lsn, None) is Verdict.SETTLING for lsn in backlog)
         if refused:
             self.sut.unpurge(waiting, self.now)
         else:
             self.sut.purged(waiting)
-            self.model.messages = [m for m in self.model.messages if m.dot not in backlog]
+            self.model.messages = [m for m in self.model.messages if m.lsn not in backlog]
 
     @invariant()
     def counts_agree(self) -> None:
@@ -444,11 +444,11 @@ class DeliveryMachine(RuleBasedStateMachine):
             assert self.sut.length(queue) == len(mine)
             assert counts.in_flight == sum(m.where in ("leased", "settling") for m in mine)
             assert counts.oldest_ms is None or mine
-        held = {e.dot for e in self.sut.entries.values() if e.state is not State.GONE}
-        held |= {dot for batch in self.sut.in_flight for dot in range(batch.first, batch.last + 1)}
-        held |= {dot for queue in self.sut.by_name.values() for _, dot in queue.backlog.dots()}
+        held = {e.lsn for e in self.sut.entries.values() if e.state is not State.GONE}
+        held |= {lsn for batch in self.sut.in_flight for lsn in range(batch.first, batch.last + 1)}
+        held |= {lsn for queue in self.sut.by_name.values() for _, lsn in queue.backlog.lsns()}
         assert self.sut.held == len(held)
-        assert held == {m.dot for m in self.model.messages}
+        assert held == {m.lsn for m in self.model.messages}
 
 
 TestDelivery = DeliveryMachine.TestCase

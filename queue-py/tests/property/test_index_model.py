@@ -12,14 +12,14 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from message_queue.core.delivery.message import DedupeMark, MessageMeta, Plain, digest, encode_meta
 from message_queue.core.delivery.waiting import Backlog, PurgedBacklog
-from message_queue.core.ids import pack_dot, unpack_dot
+from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.sequence_sets import SequenceSet
 from message_queue.storage.index import FRAME_BYTES, Index, PartitionIndexView
 from message_queue.storage.segments import locate, segment_of
 from message_queue.storage.snapshot import MAGIC, End, encode, pages, parse
 
-DOTS = st.builds(
-    pack_dot,
+LSNS = st.builds(
+    pack_lsn,
     st.sampled_from([65, 129, 1 << 40]),
     # Within a block, at its edges, and in far ones.
     st.one_of(st.integers(1, 40), st.integers(1015, 1030), st.integers(1 << 39, (1 << 39) + 3)),
@@ -42,33 +42,33 @@ class IndexMachine(RuleBasedStateMachine):
         self.model: dict[int, tuple[int, bytes, int]] = {}
 
     @rule(
-        dots=st.lists(DOTS, min_size=1, max_size=30), segment=st.integers(1, 4), meta=METAS,
+        lsns=st.lists(LSNS, min_size=1, max_size=30), segment=st.integers(1, 4), meta=METAS,
         size=st.integers(0, 5000),
     )  # fmt: skip
-    def put(self, dots: list[int], segment: int, meta: bytes, size: int) -> None:
-        for dot in dots:
-            locator = locate(segment, dot % 1000, size + 50)
-            self.sut.put(7, dot, locator, meta, size)
-            self.model[dot] = locator, meta, size
+    def put(self, lsns: list[int], segment: int, meta: bytes, size: int) -> None:
+        for lsn in lsns:
+            locator = locate(segment, lsn % 1000, size + 50)
+            self.sut.put(7, lsn, locator, meta, size)
+            self.model[lsn] = locator, meta, size
 
     @rule(
-        dot=DOTS, segment=st.integers(1, 3), meta=METAS,
+        lsn=LSNS, segment=st.integers(1, 3), meta=METAS,
         sizes=st.lists(st.integers(0, 5000), min_size=1, max_size=40),
     )  # fmt: skip
-    def put_run(self, dot: int, segment: int, meta: bytes, sizes: list[int]) -> None:
-        locator = locate(segment, dot % 1000, sum(sizes) + 50)
-        self.sut.put_run(7, dot, locator, meta, array("I", sizes))
+    def put_run(self, lsn: int, segment: int, meta: bytes, sizes: list[int]) -> None:
+        locator = locate(segment, lsn % 1000, sum(sizes) + 50)
+        self.sut.put_run(7, lsn, locator, meta, array("I", sizes))
         for offset, size in enumerate(sizes):
-            self.model[dot + offset] = locator, meta, size
+            self.model[lsn + offset] = locator, meta, size
 
-    @rule(dot=DOTS)
-    def drop(self, dot: int) -> None:
-        self.sut.drop(7, dot)
-        self.model.pop(dot, None)
+    @rule(lsn=LSNS)
+    def drop(self, lsn: int) -> None:
+        self.sut.drop(7, lsn)
+        self.model.pop(lsn, None)
 
-    @rule(low=DOTS, width=st.sampled_from([0, 3, 9, 1200, 1 << 38]))
+    @rule(low=LSNS, width=st.sampled_from([0, 3, 9, 1200, 1 << 38]))
     def drop_span(self, low: int, width: int) -> None:
-        epoch, first = unpack_dot(low)
+        epoch, first = unpack_lsn(low)
         self.sut.drop_spans(7, ((epoch, first, first + width),))
         self.model = {d: p for d, p in self.model.items() if not low <= d <= low + width}
 
@@ -82,13 +82,13 @@ class IndexMachine(RuleBasedStateMachine):
     @invariant()
     def agree(self) -> None:
         sut = self.sut
-        assert list(sut.dots(7)) == sorted(self.model)
+        assert list(sut.lsns(7)) == sorted(self.model)
         assert sut.count() == len(self.model)
         live: dict[int, tuple[int, int]] = {}
-        for dot, (locator, meta, size) in self.model.items():
-            place = sut.get(7, dot)
+        for lsn, (locator, meta, size) in self.model.items():
+            place = sut.get(7, lsn)
             assert place is not None
-            assert place.locator == locator == sut.locator(7, dot)
+            assert place.locator == locator == sut.locator(7, lsn)
             assert place.body_bytes == size
             index_entry = digest(meta)
             assert index_entry == (place.plain if place.plain is not None else place.meta)
@@ -102,8 +102,8 @@ class IndexMachine(RuleBasedStateMachine):
     @invariant()
     def a_takeover_sees_every_message_once(self) -> None:
         held = SequenceSet()
-        for dot in self.model:
-            held.add(*unpack_dot(dot))
+        for lsn in self.model:
+            held.add(*unpack_lsn(lsn))
         held.add(65, 900)  # one that is not on this disk
         index_view = PartitionIndexView(self.sut, 7)
         seen: dict[int, int] = {}
@@ -111,17 +111,17 @@ class IndexMachine(RuleBasedStateMachine):
         for chunk in held.numbered():
             part = index_view.part(*chunk)
             for _, _, bits, total in part.plain:
-                dots = [part.base + n for n in range(1024) if bits >> n & 1]
-                assert total == sum(self.model[dot][2] for dot in dots)
-                assert not seen.keys() & set(dots)
-                seen.update(dict.fromkeys(dots, 1))
-            for dot, _, size in part.others:
-                assert size == self.model[dot][2]
-                assert dot not in seen
-                seen[dot] = 2
+                lsns = [part.base + n for n in range(1024) if bits >> n & 1]
+                assert total == sum(self.model[lsn][2] for lsn in lsns)
+                assert not seen.keys() & set(lsns)
+                seen.update(dict.fromkeys(lsns, 1))
+            for lsn, _, size in part.others:
+                assert size == self.model[lsn][2]
+                assert lsn not in seen
+                seen[lsn] = 2
             missing += [part.base + n for n in range(1024) if part.missing >> n & 1]
         assert sorted(seen) == sorted(self.model)
-        assert missing == [pack_dot(65, 900)]
+        assert missing == [pack_lsn(65, 900)]
 
 
 TestIndex = IndexMachine.TestCase
@@ -133,21 +133,21 @@ TestIndex.settings = settings(
 )
 
 STEPS = st.lists(
-    st.tuples(st.sampled_from(["add", "first", "name", "purge"]), st.integers(0, 9), DOTS),
+    st.tuples(st.sampled_from(["add", "first", "name", "purge"]), st.integers(0, 9), LSNS),
     max_size=60,
 )
 
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(STEPS, st.booleans())
-def test_a_backlog_is_a_list_sorted_by_priority_and_dot(
+def test_a_backlog_is_a_list_sorted_by_priority_and_lsn(
     steps: list[tuple[str, int, int]], refused: bool
 ) -> None:
     sut, model = Backlog(), set[tuple[int, int]]()
-    for what, priority, dot in steps:
-        if what == "add" and all(dot != other for _, other in model):
-            sut.add_run(dot, 1, priority, 3)
-            model.add((-priority, dot))
+    for what, priority, lsn in steps:
+        if what == "add" and all(lsn != other for _, other in model):
+            sut.add_run(lsn, 1, priority, 3)
+            model.add((-priority, lsn))
         elif what == "first" and model:
             head = sut.head()
             assert head is not None
@@ -156,11 +156,11 @@ def test_a_backlog_is_a_list_sorted_by_priority_and_dot(
             sut.bytes -= 3
             model.remove(min(model))
         elif what == "name":
-            assert sut.has(dot, priority) == ((-priority, dot) in model)
-            left = sut.take_span(priority, dot, dot)
-            assert left == ((-priority, dot) in model)
+            assert sut.has(lsn, priority) == ((-priority, lsn) in model)
+            left = sut.take_span(priority, lsn, lsn)
+            assert left == ((-priority, lsn) in model)
             sut.bytes -= 3 * left
-            model.discard((-priority, dot))
+            model.discard((-priority, lsn))
         elif what == "purge":
             levels: dict[int, SequenceSet] = {}
             for base, level, bits in sut.chunks(1 << 99):

@@ -1,4 +1,4 @@
-"""Sets of dots and the union of record sets, against naive models."""
+"""Sets of LSNs and the union of record sets, against naive models."""
 
 from __future__ import annotations
 
@@ -30,32 +30,32 @@ def flat(spans: object) -> set[tuple[int, int]]:
 
 @settings(deadline=None)
 @given(SPANS, SPANS, SPANS)
-def test_a_dot_set_is_a_set_of_dots(added: list, removed: list, other: list) -> None:
-    dots = SequenceSet(added)
+def test_an_lsn_set_is_a_set_of_lsns(added: list, removed: list, other: list) -> None:
+    lsns = SequenceSet(added)
     model = flat(added)
     for span in removed:
-        assert flat(dots.remove_range(*span)) == model & flat([span])
+        assert flat(lsns.remove_range(*span)) == model & flat([span])
         model -= flat([span])
-    assert len(dots) == len(model)
-    assert set(dots.dots()) == model
-    assert well_formed(dots.spans())
-    assert flat(dots.minus(SequenceSet(other)).spans()) == model - flat(other)
+    assert len(lsns) == len(model)
+    assert set(lsns.lsns()) == model
+    assert well_formed(lsns.spans())
+    assert flat(lsns.minus(SequenceSet(other)).spans()) == model - flat(other)
     for span in other:
-        assert flat(dots.within(span)) == model & flat([span])
-        assert flat(dots.outside((span,))) == flat([span]) - model
-    assert set(dots.common(SequenceSet(other)).dots()) == model & flat(other)
-    assert well_formed_chunks(dots.chunks())
-    assert SequenceSet.of(dots.chunks()) == dots
-    assert len(SequenceSet.of(dots.chunks())) == len(dots)
-    union = dots.copy()
+        assert flat(lsns.within(span)) == model & flat([span])
+        assert flat(lsns.outside((span,))) == flat([span]) - model
+    assert set(lsns.common(SequenceSet(other)).lsns()) == model & flat(other)
+    assert well_formed_chunks(lsns.chunks())
+    assert SequenceSet.of(lsns.chunks()) == lsns
+    assert len(SequenceSet.of(lsns.chunks())) == len(lsns)
+    union = lsns.copy()
     union.update(SequenceSet(other))
-    assert set(union.dots()) == model | flat(other)
+    assert set(union.lsns()) == model | flat(other)
     assert len(union) == len(model | flat(other))
 
 
 @settings(deadline=None)
 @given(SPANS, SPANS)
-def test_intervals_are_a_set_of_dots(added: list, removed: list) -> None:
+def test_intervals_are_a_set_of_lsns(added: list, removed: list) -> None:
     intervals = Intervals(added)
     model = flat(added)
     for span in removed:
@@ -73,9 +73,9 @@ def test_intervals_are_a_set_of_dots(added: list, removed: list) -> None:
 
 
 def test_a_hostile_span_costs_no_more_than_what_is_there() -> None:
-    dots = SequenceSet([(65, 1, 10)])
-    assert dots.remove_range(65, 1, 2**53) == ((65, 1, 10),)
-    assert dots.within((65, 1, 2**53)) == ()
+    lsns = SequenceSet([(65, 1, 10)])
+    assert lsns.remove_range(65, 1, 2**53) == ((65, 1, 10),)
+    assert lsns.within((65, 1, 2**53)) == ()
 
 
 @st.composite

@@ -76,7 +76,7 @@ class Cluster:
         }
         self.cuts: set[tuple[int, int]] = set()
         self.ledger = CommitHistory()
-        self.dots: dict[str, tuple[int, int]] = {}
+        self.lsns: dict[str, tuple[int, int]] = {}
         self.pending: dict[str, tuple[int, int, int]] = {}  # what -> (node, epoch, seq)
         self.outcome: dict[str, str] = {}
         self.marks: dict[int, int] = {}
@@ -179,7 +179,7 @@ class Cluster:
                 check_node(node.core)
                 state = node.core.state(P)
                 check_state(state)
-                bare = [dot for dot in state.held.dots() if dot not in node.bodies]
+                bare = [lsn for lsn in state.held.lsns() if lsn not in node.bodies]
                 assert not bare, f"node {i} holds {bare} without their bodies"
                 if node.core.may_serve(P, self.now_ms):
                     self.ledger.check_held(P, node.core.state(P))
@@ -204,7 +204,7 @@ class Cluster:
                 self._keep(node, record)
         if damaged:
             state = replay(node.log)
-            lost = tuple((e, s, s) for e, s in state.bodies().dots() if (e, s) not in node.bodies)
+            lost = tuple((e, s, s) for e, s in state.bodies().lsns() if (e, s) not in node.bodies)
             node.log.append(WithdrawRecord(P, lost))
             node.synced = len(node.log)
         states = {P: replay(node.log)}

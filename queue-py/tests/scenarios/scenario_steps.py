@@ -169,10 +169,10 @@ class Steps(Cluster):
         if first is not None:
             epoch = self.pending[names[0]][1] if names[0] in self.pending else self._epoch(i)
             for k, name in enumerate(names):
-                self.dots[name] = (epoch, first + k)
+                self.lsns[name] = (epoch, first + k)
 
     def ack(self, i: int, name: str) -> None:
-        epoch, seq = self.dots[name]
+        epoch, seq = self.lsns[name]
         self._propose(i, (AckDraft(((epoch, seq, seq),)),), f"ack {name}")
 
     def _epoch(self, i: int) -> int:
@@ -201,7 +201,7 @@ class Steps(Cluster):
     def damage(self, i: int, name: str) -> None:
         """Node i finds a message's body unreadable while it runs."""
         core = self.nodes[i].core
-        epoch, seq = self.dots[name]
+        epoch, seq = self.lsns[name]
         if core is not None:
             self.run(i, core.damaged(P, ((epoch, seq, seq),), self.now_ms))
 
@@ -249,8 +249,8 @@ class Steps(Cluster):
         return replay(self.nodes[i].log) if core is None else core.state(P)
 
     def _held(self, i: int) -> list[str]:
-        names = {dot: name for name, dot in self.dots.items()}
-        return sorted(names.get(dot, str(dot)) for dot in self._state(i).held.dots())
+        names = {lsn: name for name, lsn in self.lsns.items()}
+        return sorted(names.get(lsn, str(lsn)) for lsn in self._state(i).held.lsns())
 
 
 STEPS = {

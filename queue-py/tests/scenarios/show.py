@@ -111,7 +111,7 @@ class RecordedSteps(Steps):
         return str(timedelta(seconds=self.now_ms // 1000))
 
     def rows(self) -> dict[str, Row]:
-        tones = {text: tone for tone, text in enumerate(self.dots, 1)}
+        tones = {text: tone for tone, text in enumerate(self.lsns, 1)}
         rows: dict[str, Row] = {}
         for i, node in enumerate(self.nodes):
             state = self._state(i)

@@ -16,7 +16,7 @@ from message_queue.core.delivery.in_flight import Taken, receipts_of, singly
 from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.machine import SETTINGS_KEY, PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, Receipt, decode_meta
-from message_queue.core.ids import message_id, pack_dot, parse_id, unpack_dot
+from message_queue.core.ids import message_id, pack_lsn, parse_id, unpack_lsn
 from message_queue.core.messages import AppendRecord
 from message_queue.core.operations import (
     Answer,
@@ -55,9 +55,9 @@ class DeliveryNode(SimNode):
         partition = gained.partition
         state = self.core.state(partition)
         machine = PartitionMachine(
-            partition, gained.epoch, lambda dot: state.records.context.has(*unpack_dot(dot))
+            partition, gained.epoch, lambda lsn: state.records.context.has(*unpack_lsn(lsn))
         )
-        held = [(pack_dot(*dot), *self.stored(partition, dot)) for dot in sorted(state.held.dots())]
+        held = [(pack_lsn(*lsn), *self.stored(partition, lsn)) for lsn in sorted(state.held.lsns())]
         settings = {
             key: setting.value
             for key, setting in state.records.settings.items()
@@ -69,8 +69,8 @@ class DeliveryNode(SimNode):
         self.owners[partition] = machine
         self.after(partition)
 
-    def stored(self, partition: int, dot: tuple[int, int]) -> tuple[bytes, int]:
-        meta, body = self.bodies[partition, dot[0], dot[1]]
+    def stored(self, partition: int, lsn: tuple[int, int]) -> tuple[bytes, int]:
+        meta, body = self.bodies[partition, lsn[0], lsn[1]]
         return meta, len(body)
 
     def committed(self, done: Committed, first: int) -> None:
@@ -125,26 +125,26 @@ class DeliveryNode(SimNode):
                 reply.resolve(self.rendered(partition, grant.entries))
         assert not machine.dead_letters, "the queues have no limit of deliveries"
         check(machine.queues)
-        if machine.gathered and not machine.in_flight:
+        if machine.batched and not machine.in_flight:
             self.flush(partition)
 
     def flush(self, partition: int) -> None:
         assert self.core is not None
         machine = self.owners[partition]
-        drafts, gathered = machine.gather(1 << 20)
+        drafts, batched = machine.take_batch(1 << 20)
         now_ms = self.cluster_ms()
         if not drafts:
-            machine.proposed(gathered, 0, now_ms)
+            machine.proposed(batched, 0, now_ms)
             self.after(partition)
             return
         outcome = self.core.propose(partition, drafts, self.host.now_ms())
         if not isinstance(outcome, Accepted):
-            machine.refused(gathered, now_ms)
+            machine.refused(batched, now_ms)
             self.finish(machine)
             return
         record = outcome.effects.persist[0]
         assert isinstance(record, AppendRecord)
-        machine.proposed(gathered, outcome.first, now_ms)
+        machine.proposed(batched, outcome.first, now_ms)
         self.run(outcome.effects)
 
     def rendered(self, partition: int, taken: list[Taken]) -> list[dict[str, Any]]:
@@ -154,8 +154,8 @@ class DeliveryNode(SimNode):
                 self.host.cover("redelivered")
         return [
             {
-                "id": message_id(partition, entry.dot),
-                "body": self.bodies[partition, *unpack_dot(entry.dot)][1].decode(),
+                "id": message_id(partition, entry.lsn),
+                "body": self.bodies[partition, *unpack_lsn(entry.lsn)][1].decode(),
                 "receipt": str(Receipt(entry.epoch, entry.attempt)),
             }
             for entry in entries
@@ -308,7 +308,7 @@ class DeliveryHarness(Stopping):
             if world.rng.random() < 0.1:
                 world.coverage.hit("nacked")
                 nack = world.history.invoke(me, "nack", key=f"q{partition}", argument=message["id"])
-                back = Nack(partition, name.dot, message["receipt"], 50)
+                back = Nack(partition, name.lsn, message["receipt"], 50)
                 reply = await self.do(partition, back, ANSWER_WITHIN_MS)
                 if isinstance(reply, Answer) and reply.status == 200:
                     world.history.ok(nack)
@@ -323,7 +323,7 @@ class DeliveryHarness(Stopping):
         name = parse_id(message_id)
         assert name is not None
         operation = world.history.invoke(me, "ack", key=f"q{partition}", argument=message_id)
-        answer = await self.do(partition, Settle(partition, (name.dot,), (None,)), ANSWER_WITHIN_MS)
+        answer = await self.do(partition, Settle(partition, (name.lsn,), (None,)), ANSWER_WITHIN_MS)
         if isinstance(answer, Answer) and answer.status == 200:
             (status,) = results_decoder.decode(answer.body).statuses
             if status == 200:
@@ -344,9 +344,9 @@ class DeliveryHarness(Stopping):
             if isinstance(node, DeliveryNode) and partition in node.owners
         )
         return [
-            message_id(partition, pack_dot(*dot))
-            for dot in state.held.dots()
-            if isinstance(decode_meta(node.bodies[partition, *dot][0]), MessageMeta)
+            message_id(partition, pack_lsn(*lsn))
+            for lsn in state.held.lsns()
+            if isinstance(decode_meta(node.bodies[partition, *lsn][0]), MessageMeta)
         ]
 
 

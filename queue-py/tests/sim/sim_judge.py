@@ -109,8 +109,8 @@ class QueueHarness(Harness[SimNode]):
             if node is not None and node.core is not None:
                 for partition, replica in node.core.replicas.items():
                     check_state(replica.state)
-                    for dot in replica.state.held.dots():
-                        assert (partition, *dot) in node.bodies, "held without a body"
+                    for lsn in replica.state.held.lsns():
+                        assert (partition, *lsn) in node.bodies, "held without a body"
             check_leaders(
                 (other.core, other.host.now_ms())
                 for other in self.world.nodes.values()
@@ -256,7 +256,7 @@ class QueueHarness(Harness[SimNode]):
 
     def leftovers(self, partition: int, state: PartitionState) -> list[str]:
         """The ids of the messages still stored."""
-        return [f"{partition}-{epoch}-{seq}" for epoch, seq in state.held.dots()]
+        return [f"{partition}-{epoch}-{seq}" for epoch, seq in state.held.lsns()]
 
     def stop_clients(self) -> None:
         self.stopped = True

@@ -122,7 +122,7 @@ class SimNode:
             state = states.setdefault(partition, PartitionState(partition))
             lost = tuple(
                 (epoch, seq, seq)
-                for epoch, seq in state.bodies().dots()
+                for epoch, seq in state.bodies().lsns()
                 if (partition, epoch, seq) not in self.bodies
             )
             record = WithdrawRecord(partition, lost)
@@ -177,8 +177,8 @@ class SimNode:
                 # Not one that was paused while it was elected, and is long deposed.
                 self.harness.commits.gained(gained.partition, state)
             self.marks[gained.partition, gained.epoch] = 0
-            for dot in state.held.dots():
-                assert (gained.partition, *dot) in self.bodies, "held without a body"
+            for lsn in state.held.lsns():
+                assert (gained.partition, *lsn) in self.bodies, "held without a body"
             self.gained(gained)
         for partition, spans in fx.forget:
             self.forget(partition, spans)
@@ -205,7 +205,7 @@ class SimNode:
     def gained(self, gained: Gained) -> None:
         assert self.core is not None
         held = self.core.state(gained.partition).held
-        self.ready[gained.partition] = dict.fromkeys(held.dots(), 0.0)
+        self.ready[gained.partition] = dict.fromkeys(held.lsns(), 0.0)
 
     def committed(self, done: Committed, first: int) -> None:
         assert self.core is not None
@@ -338,20 +338,20 @@ class SimNode:
             reply.resolve(("moved", None if owner == self.position else owner))
             return
         messages = []
-        for dot, due_ms in self.ready[partition].items():
+        for lsn, due_ms in self.ready[partition].items():
             if due_ms <= now_ms and len(messages) < most:
-                if (partition, *dot) in self.harness.delivered:
+                if (partition, *lsn) in self.harness.delivered:
                     self.host.cover("redelivered")
-                self.harness.delivered.add((partition, *dot))
-                self.ready[partition][dot] = now_ms + VISIBILITY_MS
-                body = self.bodies[partition, dot[0], dot[1]][1].decode()
-                messages.append({"id": f"{partition}-{dot[0]}-{dot[1]}", "body": body})
+                self.harness.delivered.add((partition, *lsn))
+                self.ready[partition][lsn] = now_ms + VISIBILITY_MS
+                body = self.bodies[partition, lsn[0], lsn[1]][1].decode()
+                messages.append({"id": f"{partition}-{lsn[0]}-{lsn[1]}", "body": body})
         reply.resolve(messages)
 
-    def ack(self, partition: int, dot: tuple[int, int], reply: Any) -> None:
+    def ack(self, partition: int, lsn: tuple[int, int], reply: Any) -> None:
         self.propose(
             partition,
-            (AckDraft(((dot[0], dot[1], dot[1]),)),),
+            (AckDraft(((lsn[0], lsn[1], lsn[1]),)),),
             lambda epoch, first: "acknowledged",
             reply,
         )

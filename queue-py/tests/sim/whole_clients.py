@@ -156,12 +156,12 @@ class Whole:
                 for name in operation.result:
                     parsed = parse_id(name)
                     assert parsed is not None
-                    stored.append((parsed.dot, name))
+                    stored.append((parsed.lsn, name))
         if certain:
             # Whatever refused some of them, and whoever owned the queue meanwhile.
             assert stored == sorted(stored), f"order lost: {stored}"
             self.coverage.hit("ordered_sessions")
-            if len({dot >> 40 for dot, _ in stored}) > 1:
+            if len({lsn >> 40 for lsn, _ in stored}) > 1:
                 self.coverage.hit("sessions_across_owners")
 
     def _record(self, operation: Recorded, answer: Answer | None, field: str) -> None:
@@ -221,24 +221,24 @@ class Whole:
     async def ack(self, me: str, queue: str, messages: list[dict[str, Any]], receipt: str) -> None:
         """One by one in a list, or as the delivery that they were."""
         operation = self.history.invoke(me, "ack", queue, [m["id"] for m in messages])
-        dots = [name.dot for m in messages if (name := parse_id(m["id"])) is not None]
+        lsns = [name.lsn for m in messages if (name := parse_id(m["id"])) is not None]
         partition = partition_of(queue)
         op: Direct
         receipts = [m["receipt"] for m in messages]
         if receipt and self.rng.random() < 0.5:
-            op = SettleRuns(partition, _runs(dots, receipts))
+            op = SettleRuns(partition, _runs(lsns, receipts))
         else:
-            op = Settle(partition, tuple(dots), tuple(receipts))
+            op = Settle(partition, tuple(lsns), tuple(receipts))
         answer = await self.direct(op)
         if answer is None or answer.status != 200:
             self._record(operation, answer, "")
             return
-        gone = [200] * len(dots)
+        gone = [200] * len(lsns)
         if isinstance(op, SettleRuns):
             told = settled_runs_decoder.decode(answer.body)
             self.coverage.hit("acked_as_a_run")
             assert not told.unknown, "issued, and unknown"
-            gone = [409 if dot in told.overtaken else 200 for dot in dots]
+            gone = [409 if lsn in told.overtaken else 200 for lsn in lsns]
         else:
             gone = list(results_decoder.decode(answer.body).statuses)
         assert set(gone) <= {200, 409}, f"issued, and unknown: {gone}"
@@ -254,7 +254,7 @@ class Whole:
         operation = self.history.invoke(me, "nack", queue, message["id"])
         name = parse_id(message["id"])
         assert name is not None
-        answer = await self.direct(Nack(partition_of(queue), name.dot, message["receipt"], 20))
+        answer = await self.direct(Nack(partition_of(queue), name.lsn, message["receipt"], 20))
         if answer is not None and answer.status == 200:
             self.coverage.hit("nacked")
             self.history.ok(operation)
@@ -458,8 +458,8 @@ class Whole:
                 return found
             messages = json.loads(answer.body)["messages"]
             found += messages
-            dots = tuple(name.dot for m in messages if (name := parse_id(m["id"])) is not None)
-            gone = await self.certain(Settle(partition_of(queue), dots, (None,) * len(dots)))
+            lsns = tuple(name.lsn for m in messages if (name := parse_id(m["id"])) is not None)
+            gone = await self.certain(Settle(partition_of(queue), lsns, (None,) * len(lsns)))
             assert set(results_decoder.decode(gone.body).statuses) == {200}
 
 
@@ -472,15 +472,15 @@ def _resolve(answered: asyncio.Future[Any], answer: Any) -> None:
         answered.set_result(answer)
 
 
-def _runs(dots: Sequence[int], receipts: Sequence[str]) -> tuple[Run, ...]:
+def _runs(lsns: Sequence[int], receipts: Sequence[str]) -> tuple[Run, ...]:
     """Those that follow each other and were given under one receipt, as one."""
     found: list[Run] = []
-    for dot, receipt in zip(dots, receipts, strict=True):
+    for lsn, receipt in zip(lsns, receipts, strict=True):
         last = found[-1] if found else None
-        if last is not None and last.first + last.count == dot and last.receipt == receipt:
+        if last is not None and last.first + last.count == lsn and last.receipt == receipt:
             found[-1] = Run(last.first, last.count + 1, receipt)
         else:
-            found.append(Run(dot, 1, receipt))
+            found.append(Run(lsn, 1, receipt))
     return tuple(found)
 
 

@@ -59,7 +59,7 @@ class Links:
         """Positions that are dialled, and let in."""
         self.up: dict[int, int] = {}
         """Position -> which connection this is."""
-        self._gathered: list[tuple[int, AnyMessage]] | None = None
+        self._batched: list[tuple[int, AnyMessage]] | None = None
 
     @property
     def connected(self) -> frozenset[int]:
@@ -86,17 +86,17 @@ class Links:
 
     @contextmanager
     def together(self) -> Iterator[None]:
-        if self._gathered is not None:
+        if self._batched is not None:
             yield
             return
-        self._gathered = []
+        self._batched = []
         yield
-        gathered, self._gathered = self._gathered, None
-        self.send_all(gathered)
+        batched, self._batched = self._batched, None
+        self.send_all(batched)
 
     def send_all(self, messages: Sequence[tuple[int, AnyMessage]]) -> None:
-        if self._gathered is not None:
-            self._gathered += messages
+        if self._batched is not None:
+            self._batched += messages
             return
         frames: dict[int, list[AnyMessage]] = {}
         for position, message in messages:

@@ -20,7 +20,7 @@ from message_queue import config as configuration
 from message_queue.api.routes import NAME, api
 from message_queue.api.service import Service
 from message_queue.api.stream import Streams
-from message_queue.core.ids import unpack_dot
+from message_queue.core.ids import unpack_lsn
 from message_queue.core.operations import (
     Answer,
     Consume,
@@ -125,11 +125,11 @@ class FakeNode:
             case Settle(partition=part):
                 if part == NOWHERE:
                     return unknown_outcome("No quorum")
-                statuses = tuple(self._status(one) for one in operation.dots)
+                statuses = tuple(self._status(one) for one in operation.lsns)
                 body = b"?" if part == ODD else msgspec.msgpack.encode(Results(statuses))
                 return Answer(200, body)
             case Nack():
-                status = self._status(operation.dot)
+                status = self._status(operation.lsn)
                 if status == 200:
                     return Answer(200, b'{"status":"returned"}')
                 return refusal(status, "Message not found", id="x")
@@ -138,7 +138,7 @@ class FakeNode:
 
     @staticmethod
     def _status(packed: int) -> int:
-        seq = unpack_dot(packed)[1]
+        seq = unpack_lsn(packed)[1]
         return 404 if seq % 5 == 0 else 409 if seq % 7 == 0 else 200
 
     async def _consume(self, operation: Consume) -> Delivered:

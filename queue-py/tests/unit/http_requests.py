@@ -15,13 +15,13 @@ NOWHERE, ODD, WAIT = 62, 61, 60
 nonsense, that of the third answers when the test says so."""
 
 
-def dot(seq: int) -> int:
+def lsn(seq: int) -> int:
     return 5 << 40 | seq
 
 
 def name(partition: int, seq: int) -> str:
     """An id: seqs that 5 divides were never issued, those that 7 divides are overtaken."""
-    return message_id(partition, dot(seq))
+    return message_id(partition, lsn(seq))
 
 
 def get(path: bytes, head: bytes = HEAD) -> bytes:

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from message_queue.core.delivery.machine import NOTE_KEY, SETTINGS_KEY, PartitionMachine
-from message_queue.core.ids import parse_id, unpack_dot
+from message_queue.core.ids import parse_id, unpack_lsn
 from message_queue.core.messages import (
     Ack,
     AppendRecord,
@@ -103,7 +103,7 @@ class SoloNode:
         index_view = self.store.index_view(partition)
         context = state.records.context
         machine = PartitionMachine(
-            partition, epoch, lambda dot: context.has(*unpack_dot(dot)), index_view
+            partition, epoch, lambda lsn: context.has(*unpack_lsn(lsn)), index_view
         )
         settings = {k: s.value for k, s in state.records.settings.items()}
         queues = {k: v for k, v in settings.items() if k.startswith(SETTINGS_KEY)}
@@ -162,7 +162,7 @@ class SoloNode:
 
     def flush(self, leader: PartitionLeader) -> None:
         leader.flushing = False
-        drafts, gathered = leader.machine.gather(1 << 22)
+        drafts, batched = leader.machine.take_batch(1 << 22)
         if leader.ended:
             return
         state = self.store.states[leader.partition]
@@ -175,7 +175,7 @@ class SoloNode:
             self.waiting[self.batch] = leader, last_seq(entries[-1])
             self.store.persist(self.batch, [record])
             self.store.forget(leader.partition, gone)
-        leader.machine.proposed(gathered, first if entries else 0, self.now_ms)
+        leader.machine.proposed(batched, first if entries else 0, self.now_ms)
         leader.after()
 
     def durable(self, batch: int) -> None:
@@ -236,7 +236,7 @@ async def exhaust(node: SoloNode, queue: str, count: int) -> None:
     for message in await consume(node, queue, count):
         name = parse_id(message["id"])
         assert name is not None
-        answer = await perform(leader, Nack(name.partition, name.dot))
+        answer = await perform(leader, Nack(name.partition, name.lsn))
         assert answer is not None
         assert answer.status == 200
 

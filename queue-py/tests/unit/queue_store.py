@@ -68,10 +68,10 @@ class StoreBench:
 
     async def bodies(self, partition: int) -> dict[int, bytes]:
         state = self.store.states[partition]
-        dots = list(state.held.dots())
-        found, damaged = await self.store.read(partition, dots)
+        lsns = list(state.held.lsns())
+        found, damaged = await self.store.read(partition, lsns)
         assert not damaged
-        assert len(found) == len(dots)
+        assert len(found) == len(lsns)
         return {seq: body for _, seq, _, body in found}
 
 

@@ -18,7 +18,7 @@ class Bench:
     def __init__(self) -> None:
         self.sut = PartitionQueues(EPOCH)
         self.sut.configure("q", Settings(max_deliveries=3, dead_letter="d"), 0)
-        self.sut.put(Entry(dot=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+        self.sut.put(Entry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
         self.now = 0
 
     def take(self, *, prefetch: bool = True) -> Entry:
@@ -106,7 +106,7 @@ def test_a_lease_that_is_taken_up_again_can_be_released_or_end_again() -> None:
 def test_what_was_given_back_cannot_be_taken_up_again() -> None:
     """Two connections: the extension was on its way when the message went back."""
     bench = Bench()
-    for given_back in (bench.sut.release, lambda dot, its, now: bench.sut.nack(dot, its, 0, now)):
+    for given_back in (bench.sut.release, lambda lsn, its, now: bench.sut.nack(lsn, its, 0, now)):
         entry = bench.take()
         receipt = Receipt(entry.epoch, entry.attempt)
         given_back(1, receipt, bench.now)
@@ -123,7 +123,7 @@ def test_a_successor_counts_as_its_predecessor_would() -> None:
         leases = decode_leases(encode_leases(bench.sut.delivered.values(), bench.sut.in_flight))
         later = Bench()
         later.sut = PartitionQueues(EPOCH + 1)
-        later.sut.put(Entry(dot=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+        later.sut.put(Entry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
         for lease in leases:
             later.sut.restore_lease(lease, 0)
         later.lapse()

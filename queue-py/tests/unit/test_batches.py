@@ -14,30 +14,30 @@ from message_queue.core.delivery.machine import SHARED_MS, PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, decode_meta
 from message_queue.core.delivery.partition_queues import QUEUE_BYTES, PartitionQueues
 from message_queue.core.delivery.waiting import IndexEntry
-from message_queue.core.ids import message_id, pack_dot
+from message_queue.core.ids import message_id, pack_lsn
 from message_queue.core.operations import ONE_ACKED, NewMessage, Produce, Settle
 from message_queue.core.replication import AckDraft, RunDraft
 
 RUN = 20
 
 
-def body(dot: int) -> bytes:
-    return b"body %d" % dot
+def body(lsn: int) -> bytes:
+    return b"body %d" % lsn
 
 
 def store(
     sut: PartitionQueues, first: int, count: int = RUN, ready_at_ms: int = 0, keep: bool = True
 ) -> None:
     meta = MessageMeta("q", 0, 7, ready_at_ms=ready_at_ms)
-    sut.put_run(first, meta, [body(dot) for dot in range(first, first + count)], keep, 0)
+    sut.put_run(first, meta, [body(lsn) for lsn in range(first, first + count)], keep, 0)
     check(sut)
 
 
 def take(sut: PartitionQueues, most: int, now: int = 0) -> list[int]:
     taken = singly(sut.take("q", most, 100, now))
     check(sut)
-    assert [entry.body for entry in taken] == [body(entry.dot) for entry in taken]
-    return [entry.dot for entry in taken]
+    assert [entry.body for entry in taken] == [body(entry.lsn) for entry in taken]
+    return [entry.lsn for entry in taken]
 
 
 def test_a_large_take_keeps_the_order_of_what_waits_and_of_what_its_delay_brings_among_it() -> None:
@@ -79,10 +79,10 @@ def test_what_comes_back_among_the_waiting_keeps_its_place_also_for_who_takes_on
 def test_a_purge_of_waiting_messages_gives_their_memory_back() -> None:
     sut = PartitionQueues(3)
     store(sut, 1)
-    assert sut.memory_bytes >= sum(len(body(dot)) for dot in range(1, RUN + 1))
-    dots, waiting, _ = sut.purge("q", RUN, 1000)
+    assert sut.memory_bytes >= sum(len(body(lsn)) for lsn in range(1, RUN + 1))
+    lsns, waiting, _ = sut.purge("q", RUN, 1000)
     assert waiting is not None
-    assert not dots
+    assert not lsns
     sut.purged(waiting)
     check(sut)
     assert sut.memory_bytes == QUEUE_BYTES
@@ -94,11 +94,11 @@ class LaggingShelf:
     def __init__(self) -> None:
         self.upto = 0
 
-    def index_entry(self, dot: int) -> IndexEntry | None:
-        return IndexEntry("q", 0, len(body(dot)), 0) if dot < self.upto else None
+    def index_entry(self, lsn: int) -> IndexEntry | None:
+        return IndexEntry("q", 0, len(body(lsn)), 0) if lsn < self.upto else None
 
     def sizes(self, first: int, count: int) -> array[int]:
-        return array("I", [len(body(dot)) for dot in range(first, first + count)])
+        return array("I", [len(body(lsn)) for lsn in range(first, first + count)])
 
 
 def test_a_full_memory_keeps_what_only_the_other_disks_have_until_this_one_has_it_too() -> None:
@@ -109,17 +109,17 @@ def test_a_full_memory_keeps_what_only_the_other_disks_have_until_this_one_has_i
     for first in (1, 1 + RUN):
         store(sut, first, keep=False)
     assert len(sut.entries) == 0
-    assert sorted(sut.waiting_batches.dots()) == list(range(1, 1 + 2 * RUN))
+    assert sorted(sut.waiting_batches.lsns()) == list(range(1, 1 + 2 * RUN))
     index_view.upto = 1 + RUN
     store(sut, 1 + 2 * RUN, keep=False)
-    assert sorted(sut.waiting_batches.dots()) == list(range(1 + RUN, 1 + 3 * RUN))
+    assert sorted(sut.waiting_batches.lsns()) == list(range(1 + RUN, 1 + 3 * RUN))
     first, *others = sut.take("q", 2 * RUN, 100, 0)
     assert isinstance(first, InFlightBatch)
     assert (first.first, first.count, first.bodies) == (1, RUN, None), "from disk"
-    assert [entry.body for entry in singly(others)] == [body(dot) for dot in range(21, 41)]
+    assert [entry.body for entry in singly(others)] == [body(lsn) for lsn in range(21, 41)]
     index_view.upto = 10 * RUN
     store(sut, 1 + 3 * RUN, keep=False)
-    assert list(sut.waiting_batches.dots()) == []
+    assert list(sut.waiting_batches.lsns()) == []
     assert sut.waiting_batches.bytes == 0
 
 
@@ -130,7 +130,7 @@ def produced(machine: PartitionMachine, now_ms: int, body: bytes, **fields: int)
 
 def runs_of(machine: PartitionMachine) -> list[int]:
     """Puts in each run, as the replication will stamp what waits."""
-    drafts, _ = machine.gather(1 << 20)
+    drafts, _ = machine.take_batch(1 << 20)
     return [len(draft.bodies) for draft in drafts if isinstance(draft, RunDraft)]
 
 
@@ -148,7 +148,7 @@ def test_a_delay_and_a_lifetime_are_counted_from_the_moment_of_their_own_request
         produced(machine, ms, b"1", delay_ms=50)
     for ms in (104, 107):
         produced(machine, ms, b"2", ttl_ms=50)
-    drafts, _ = machine.gather(1 << 20)
+    drafts, _ = machine.take_batch(1 << 20)
     metas = [decode_meta(draft.meta) for draft in drafts if isinstance(draft, RunDraft)]
     assert [m.ready_at_ms or m.expires_ms for m in metas if isinstance(m, MessageMeta)] == [
         150, 153, 154, 157,
@@ -169,13 +169,13 @@ def test_produces_that_are_stored_together_are_each_answered_with_their_own_ids(
     for token, names in enumerate(("ab", "cad", "d", "bee"), 1):
         messages = tuple(NewMessage(b"1", dedupe_id=name) for name in names)
         assert machine.produce(token, Produce("q", messages, batch=True), 0, 0) is None
-    drafts, gathered = machine.gather(1 << 20)
+    drafts, batched = machine.take_batch(1 << 20)
     assert len(drafts) == 1 + 5, "one run, and its marks"
-    machine.proposed(gathered, 1, 0)
+    machine.proposed(batched, 1, 0)
     machine.committed(9, 0)
     assert not machine.finished, "the last mark is not stored"
     machine.committed(10, 0)
-    a, b, c, d, e = (message_id(1, pack_dot(1, seq)) for seq in range(1, 6))
+    a, b, c, d, e = (message_id(1, pack_lsn(1, seq)) for seq in range(1, 6))
     told = {token: msgspec.json.decode(answer.body) for token, answer in machine.finished if answer}
     assert {token: (its["ids"], its.get("duplicates")) for token, its in told.items()} == {
         1: ([a, b], None), 2: ([c, a, d], [1]), 3: ([d], [0]), 4: ([b, e, e], [0, 2]),
@@ -186,13 +186,13 @@ def test_acks_of_many_clients_are_one_record_and_each_is_answered_when_it_is_sto
     machine = PartitionMachine(1, 1, lambda _: False)
     for _ in range(5):
         produced(machine, 0, b"1")
-    machine.proposed(machine.gather(1 << 20)[1], 1, 0)
+    machine.proposed(machine.take_batch(1 << 20)[1], 1, 0)
     machine.committed(5, 0)
     for seq in (2, 5, 1):
-        assert machine.settle(seq, Settle(1, (pack_dot(1, seq),), (None,))) is None
-    drafts, gathered = machine.gather(1 << 20)
+        assert machine.settle(seq, Settle(1, (pack_lsn(1, seq),), (None,))) is None
+    drafts, batched = machine.take_batch(1 << 20)
     assert drafts == (AckDraft(((1, 1, 2), (1, 5, 5))),)
-    machine.proposed(gathered, 6, 0)
+    machine.proposed(batched, 6, 0)
     assert not machine.finished
     machine.committed(6, 0)
     assert machine.finished == [(2, ONE_ACKED), (5, ONE_ACKED), (1, ONE_ACKED)]
@@ -203,6 +203,6 @@ def test_messages_that_are_alike_but_for_their_queue_each_get_into_their_own() -
     machine = PartitionMachine(1, 1, lambda _: False)
     for queue in "qrq":
         assert machine.produce(0, Produce(queue, (NewMessage(b"1"),)), 100, 5_100) is None
-    machine.proposed(machine.gather(1 << 20)[1], 1, 100)
+    machine.proposed(machine.take_batch(1 << 20)[1], 1, 100)
     machine.committed(3, 100)
     assert (machine.queues.length("q"), machine.queues.length("r")) == (2, 1)

@@ -34,14 +34,14 @@ def test_a_batch_waits_while_each_turn_brings_more_and_no_longer() -> None:
 class Machine:
     """Takes what is proposed."""
 
-    epoch, assigned, gathered, gathered_bytes = 64, 0, 0, 0
+    epoch, assigned, batched, batched_bytes = 64, 0, 0, 0
 
-    def gather(self, _: int) -> tuple[tuple[object, ...], list[object]]:
-        taken, self.gathered = self.gathered, 0
+    def take_batch(self, _: int) -> tuple[tuple[object, ...], list[object]]:
+        taken, self.batched = self.batched, 0
         return (object(),) * taken, [object()] * taken
 
-    def proposed(self, gathered: list[object], first: int, _: int) -> None:
-        self.assigned = first + len(gathered) - 1
+    def proposed(self, batched: list[object], first: int, _: int) -> None:
+        self.assigned = first + len(batched) - 1
 
 
 class Core:
@@ -77,7 +77,7 @@ async def test_two_batches_are_under_way_and_the_rest_gathers_until_one_is_store
     )
 
     async def ask() -> None:
-        machine.gathered += 1
+        machine.batched += 1
         node.flush_soon(leader)  # type: ignore[arg-type]  # all that it asks
         for _ in range(TURNS + 2):
             await asyncio.sleep(0)
@@ -90,7 +90,7 @@ async def test_two_batches_are_under_way_and_the_rest_gathers_until_one_is_store
         assert list(leader.batches) == [1, 2]
         leader.batches.popleft()
         await ask()
-        assert core.batches == [1, 1, 4], "all that gathered meanwhile, as one"
+        assert core.batches == [1, 1, 4], "all that came meanwhile, as one"
 
 
 def test_a_large_batch_waits_for_nobody() -> None:

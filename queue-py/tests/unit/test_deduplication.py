@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from message_queue.core.delivery.machine import PartitionMachine, repeats
 from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
-from message_queue.core.ids import pack_dot
+from message_queue.core.ids import pack_lsn
 from message_queue.core.operations import Answer, Configure, NewMessage, Produce, Purge
 from message_queue.core.replication import AckDraft, RunDraft
 
@@ -19,7 +19,7 @@ class Bench:
 
     def __init__(self) -> None:
         self.issued = 0
-        self.machine = PartitionMachine(5, EPOCH, lambda dot: dot <= pack_dot(EPOCH, self.issued))
+        self.machine = PartitionMachine(5, EPOCH, lambda lsn: lsn <= pack_lsn(EPOCH, self.issued))
         self.acked = 0
 
     def produce(self, token: int, *ids: str | None, batch: bool = False) -> Answer | None:
@@ -28,13 +28,13 @@ class Bench:
         return self.machine.produce(token, op, NOW, WALL)
 
     def propose(self) -> None:
-        drafts, gathered = self.machine.gather(1 << 20)
+        drafts, batched = self.machine.take_batch(1 << 20)
         first = self.issued + 1 if drafts else 0
         for draft in drafts:
             self.issued += len(draft.bodies) if isinstance(draft, RunDraft) else 1
             if isinstance(draft, AckDraft):
                 self.acked += sum(last - low + 1 for _, low, last in draft.targets)
-        self.machine.proposed(gathered, first, NOW)
+        self.machine.proposed(batched, first, NOW)
 
     def store(self) -> dict[int, Answer | None]:
         self.propose()
@@ -101,13 +101,13 @@ def test_a_purge_leaves_the_dedupe_id_of_a_message_that_it_did_not_reach() -> No
     bench.store()
     bench.produce(2, "proposed")
     bench.propose()
-    bench.produce(3, "gathered")
+    bench.produce(3, "batched")
     bench.machine.purge(4, Purge("q", delete=False), NOW)
     answers = bench.store()
     assert [status(answers[token]) for token in (2, 3, 4)] == [201, 201, 200]
     assert bench.acked == 2, "the first message and its mark"
     assert bench.machine.queues.length("q") == 2
-    for token, name in ((5, "proposed"), (6, "gathered"), (7, "early")):
+    for token, name in ((5, "proposed"), (6, "batched"), (7, "early")):
         bench.produce(token, name)
     answers = bench.store()
     assert [status(answers[token]) for token in (5, 6, 7)] == [200, 200, 201]

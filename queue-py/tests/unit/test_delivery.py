@@ -12,21 +12,21 @@ from message_queue.core.delivery.partition_queues import PartitionQueues
 EPOCH = 3
 
 
-def machine(*dots: int, **fields: Any) -> PartitionQueues:
+def machine(*lsns: int, **fields: Any) -> PartitionQueues:
     sut = PartitionQueues(EPOCH)
-    for dot in dots:
-        put(sut, dot, **fields)
+    for lsn in lsns:
+        put(sut, lsn, **fields)
     return sut
 
 
-def put(sut: PartitionQueues, dot: int, now: int = 0, **fields: Any) -> None:
-    entry = Entry(dot=dot, queue="q", body=b"1", body_bytes=1, enqueued_ms=now, **fields)
+def put(sut: PartitionQueues, lsn: int, now: int = 0, **fields: Any) -> None:
+    entry = Entry(lsn=lsn, queue="q", body=b"1", body_bytes=1, enqueued_ms=now, **fields)
     sut.put(entry, now)
     check(sut)
 
 
 def take(sut: PartitionQueues, most: int = 10, lease: int = 100, now: int = 0) -> list[int]:
-    taken = [entry.dot for entry in singly(sut.take("q", most, lease, now))]
+    taken = [entry.lsn for entry in singly(sut.take("q", most, lease, now))]
     check(sut)
     return taken
 
@@ -35,7 +35,7 @@ def granted(sut: PartitionQueues) -> dict[int, list[int]]:
     grants, endings = sut.drain()
     assert not endings
     check(sut)
-    return {grant.token: [entry.dot for entry in singly(grant.entries)] for grant in grants}
+    return {grant.token: [entry.lsn for entry in singly(grant.entries)] for grant in grants}
 
 
 def test_a_group_waits_while_its_head_is_in_flight_whatever_arrives() -> None:
@@ -106,7 +106,7 @@ def test_a_lease_that_ends_wakes_a_waiter_and_keeps_the_place_in_line() -> None:
     sut.wait(7, "q", 10, 100)
     sut.tick(200)
     assert granted(sut) == {7: [1]}
-    assert [sut.entries[dot].attempt for dot in (1, 2)] == [3, 1]
+    assert [sut.entries[lsn].attempt for lsn in (1, 2)] == [3, 1]
 
 
 def test_a_delivery_that_reached_nobody_was_no_attempt() -> None:
@@ -156,7 +156,7 @@ def test_retention_set_later_applies_to_what_is_there() -> None:
     assert sut.drain()[1] == []
     sut.tick(100)
     [ending] = sut.drain()[1]
-    assert ending.entry.dot == 1
+    assert ending.entry.lsn == 1
 
 
 def test_without_a_place_for_dead_letters_a_message_is_delivered_on() -> None:
@@ -169,11 +169,11 @@ def test_without_a_place_for_dead_letters_a_message_is_delivered_on() -> None:
 
 def test_thousands_of_settled_messages_leave_nothing_behind() -> None:
     sut = machine()
-    for dot in range(1, 5_001):
-        sut.put(Entry(dot=dot, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+    for lsn in range(1, 5_001):
+        sut.put(Entry(lsn=lsn, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
         [entry] = singly(sut.take("q", 1, 30_000, 0))
-        sut.settle(entry.dot, None)
-        sut.gone_all([(entry.dot, entry.dot)], 0)
+        sut.settle(entry.lsn, None)
+        sut.gone_all([(entry.lsn, entry.lsn)], 0)
     check(sut)
     assert sut.length("q") == 0
     assert len(sut.timers.all()) <= 1_100, "stale timers are trimmed"

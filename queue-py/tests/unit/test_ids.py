@@ -10,20 +10,20 @@ from message_queue.core.ids import (
     id_bytes,
     ids_of,
     message_id,
-    pack_dot,
+    pack_lsn,
     parse_delivery,
     parse_id,
     parse_ids,
-    unpack_dot,
+    unpack_lsn,
 )
 
 
 @settings(deadline=None)
 @given(st.integers(0, 4095), st.integers(1, 2**53), st.integers(1, 2**40 - 1))
 def test_an_id_names_its_message(partition: int, epoch: int, seq: int) -> None:
-    dot = pack_dot(epoch, seq)
-    assert unpack_dot(dot) == (epoch, seq)
-    assert parse_id(message_id(partition, dot)) == (partition, dot)
+    lsn = pack_lsn(epoch, seq)
+    assert unpack_lsn(lsn) == (epoch, seq)
+    assert parse_id(message_id(partition, lsn)) == (partition, lsn)
 
 
 # With digits that are no ASCII, which `int` would take. (All of Unicode costs four seconds.)
@@ -45,9 +45,9 @@ def test_made_up_ids_are_none(text: str) -> None:
 def test_ids_of_neighbours_are_the_same_as_one_by_one(
     partition: int, epoch: int, seq: int, count: int, wrong: set[int]
 ) -> None:
-    first = pack_dot(epoch, seq)
+    first = pack_lsn(epoch, seq)
     ids = ids_of(partition, first, count)
-    assert ids == [id_bytes(partition, dot) for dot in range(first, first + count)]
+    assert ids == [id_bytes(partition, lsn) for lsn in range(first, first + count)]
     texts = [name.decode() for name in ids]
     for at in wrong:
         texts[at % count] += "0"
@@ -71,7 +71,7 @@ def test_ids_of_neighbours_are_the_same_as_one_by_one(
 def test_a_delivery_is_named_and_no_other_text_names_it(
     partition: int, named: list[tuple[tuple[int, int], int, int, int]]
 ) -> None:
-    runs = [(pack_dot(*dot), count, epoch, attempt) for dot, count, epoch, attempt in named]
+    runs = [(pack_lsn(*lsn), count, epoch, attempt) for lsn, count, epoch, attempt in named]
     text = delivery_text(partition, runs)
     assert parse_delivery(text) == (partition, runs)
     for at in range(len(text)):
@@ -83,7 +83,7 @@ def test_a_delivery_is_named_and_no_other_text_names_it(
 
 
 def test_a_changed_character_is_noticed() -> None:
-    name = message_id(0x3F, pack_dot(0x1C2, 7))
+    name = message_id(0x3F, pack_lsn(0x1C2, 7))
     for at in range(len(name)):
         for other in "0123456789abcdef-+_ x":
             changed = name[:at] + other + name[at + 1 :]

@@ -28,8 +28,8 @@ COUNT = 20
 DONE, SETTLING, OVERTAKEN = Verdict.DONE, Verdict.SETTLING, Verdict.OVERTAKEN
 
 
-def body(dot: int) -> bytes:
-    return b"body %d" % dot
+def body(lsn: int) -> bytes:
+    return b"body %d" % lsn
 
 
 def machine(epoch: int = EPOCH, first: int = 1, **settings: int) -> PartitionQueues:
@@ -37,7 +37,7 @@ def machine(epoch: int = EPOCH, first: int = 1, **settings: int) -> PartitionQue
     sut = PartitionQueues(epoch)
     if settings:
         sut.configure("q", Settings(dead_letter="d", **settings), 0)
-    bodies = [body(dot) for dot in range(first, first + COUNT)]
+    bodies = [body(lsn) for lsn in range(first, first + COUNT)]
     sut.put_run(first, MessageMeta("q", 0, 7), bodies, True, 0)
     check(sut)
     return sut
@@ -46,8 +46,8 @@ def machine(epoch: int = EPOCH, first: int = 1, **settings: int) -> PartitionQue
 def take(sut: PartitionQueues, now: int = 0, most: int = COUNT) -> list[int]:
     taken = singly(sut.take("q", most, 100, now))
     check(sut)
-    assert all(entry.body == body(entry.dot) for entry in taken)
-    return [entry.dot for entry in taken]
+    assert all(entry.body == body(entry.lsn) for entry in taken)
+    return [entry.lsn for entry in taken]
 
 
 def test_what_is_in_flight_can_be_read_and_stays_as_it_is() -> None:
@@ -56,7 +56,7 @@ def test_what_is_in_flight_can_be_read_and_stays_as_it_is() -> None:
     sut.settle_span(1, 3, "3.1")
     working = frozenset({State.LEASED, State.SETTLING})
     seen = singly(sut.browse_held("q", working, 100))
-    assert [entry.dot for entry in seen] == list(range(1, COUNT - 4))
+    assert [entry.lsn for entry in seen] == list(range(1, COUNT - 4))
     assert sut.browse_held("q", frozenset({State.DELAYED}), 100) == []
     assert sut.browse_held("another", working, 100) == []
     assert (sut.counts("q").in_flight, sut.counts("q").arrived) == (COUNT - 5, COUNT)
@@ -130,7 +130,7 @@ def test_a_batch_that_reached_nobody_was_no_attempt_and_its_receipt_is_good_for_
     sut.release_all(spans, 0)
     check(sut)
     again = singly(sut.take("q", COUNT, 100, 0))
-    assert [entry.dot for entry in again] == [1, 2, *range(5, COUNT + 1)]
+    assert [entry.lsn for entry in again] == [1, 2, *range(5, COUNT + 1)]
     assert {entry.seen for entry in again} == {1}
     assert [verdict for *_, verdict in sut.settle_span(1, 2, "3.1")] == [OVERTAKEN] * 2
     assert not sut.drain()[1]
@@ -157,7 +157,7 @@ def test_who_waits_for_several_gets_several_when_a_batch_comes_back() -> None:
     sut.wait(7, "q", COUNT, 100)
     sut.tick(100)
     (grant,) = sut.drain()[0]
-    assert [entry.dot for entry in singly(grant.entries)] == list(range(1, COUNT + 1))
+    assert [entry.lsn for entry in singly(grant.entries)] == list(range(1, COUNT + 1))
 
 
 def test_the_last_attempt_of_a_batch_ends_with_its_lease() -> None:
@@ -165,8 +165,8 @@ def test_the_last_attempt_of_a_batch_ends_with_its_lease() -> None:
     take(sut)
     sut.tick(100)
     endings = sut.drain()[1]
-    assert [(e.entry.dot, e.reason) for e in endings] == [
-        (dot, Ended.EXHAUSTED) for dot in range(1, COUNT + 1)
+    assert [(e.entry.lsn, e.reason) for e in endings] == [
+        (lsn, Ended.EXHAUSTED) for lsn in range(1, COUNT + 1)
     ]
     check(sut)
 
@@ -197,7 +197,7 @@ def test_a_successor_honours_a_batch_to_its_end_and_takes_its_receipt() -> None:
     take(sut)
     sut.settle_span(1, 4, None)  # not stored when the owner went
     leases = decode_leases(encode_leases(sut.delivered.values(), sut.in_flight))
-    assert [(lease.dot, lease.count) for lease in leases] == [(1, 4), (5, 16)]
+    assert [(lease.lsn, lease.count) for lease in leases] == [(1, 4), (5, 16)]
     later = machine(EPOCH + 1)
     for lease in leases:
         later.restore_lease(lease, 10)
@@ -231,7 +231,7 @@ def test_leases_of_more_messages_than_a_node_tells_of_are_not_taken_up() -> None
 
 def test_bodies_that_were_read_too_late_or_twice_are_not_kept() -> None:
     sut = machine()
-    meta, bodies = MessageMeta("q", 0, 7), [body(dot) for dot in range(1, COUNT + 1)]
+    meta, bodies = MessageMeta("q", 0, 7), [body(lsn) for lsn in range(1, COUNT + 1)]
     before = sut.memory_bytes
     assert not sut.fill("q", 1, meta, bodies), "they are here"
     assert take(sut, most=16) == list(range(1, 17))

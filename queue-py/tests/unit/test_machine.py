@@ -18,7 +18,7 @@ from message_queue.core.delivery.machine import (
 )
 from message_queue.core.delivery.message import Entry, Receipt, dead_letter_queue
 from message_queue.core.delivery.partition_queues import SLICE
-from message_queue.core.ids import message_id, pack_dot, parse_id
+from message_queue.core.ids import message_id, pack_lsn, parse_id
 from message_queue.core.operations import (
     Answer,
     Configure,
@@ -58,24 +58,24 @@ class Bench:
         self.machine = machine or PartitionMachine(PARTITION, EPOCH, self.covers)
         self.proposed: list[tuple[Draft, ...]] = []
 
-    def covers(self, dot: int) -> bool:
-        return 0 < dot <= pack_dot(EPOCH, self.issued)
+    def covers(self, lsn: int) -> bool:
+        return 0 < lsn <= pack_lsn(EPOCH, self.issued)
 
     def propose(self) -> None:
-        drafts, gathered = self.machine.gather(1 << 20)
+        drafts, batched = self.machine.take_batch(1 << 20)
         first = self.issued + 1 if drafts else 0
         for draft in one_by_one(drafts):
             self.issued += 1
             match draft:
                 case PutDraft(meta, body):
-                    self.held[pack_dot(EPOCH, self.issued)] = (meta, body)
+                    self.held[pack_lsn(EPOCH, self.issued)] = (meta, body)
                 case AckDraft(targets):
                     for epoch, low, high in targets:
                         for seq in range(low, high + 1):
-                            self.held.pop(pack_dot(epoch, seq), None)
+                            self.held.pop(pack_lsn(epoch, seq), None)
                 case SetDraft(key, value):
                     self.settings[key] = value
-        self.machine.proposed(gathered, first, self.now)
+        self.machine.proposed(batched, first, self.now)
         self.drain()
 
     def commit(self) -> None:
@@ -84,7 +84,7 @@ class Bench:
 
     def store(self) -> None:
         """Until nothing more comes of it."""
-        while self.machine.gathered:
+        while self.machine.batched:
             self.propose()
             self.commit()
 
@@ -103,9 +103,9 @@ class Bench:
             self.answers[self.token] = answer
         return self.token
 
-    def settle(self, *dots: int, receipt: str | None = None) -> int:
+    def settle(self, *lsns: int, receipt: str | None = None) -> int:
         self.token += 1
-        op = Settle(PARTITION, dots, tuple(receipt for _ in dots))
+        op = Settle(PARTITION, lsns, tuple(receipt for _ in lsns))
         answer = self.machine.settle(self.token, op)
         if answer is not None:
             self.answers[self.token] = answer
@@ -121,11 +121,11 @@ class Bench:
         assert answer is not None
         return {"http": answer.status, **msgspec.json.decode(answer.body)}
 
-    def dot(self, token: int) -> int:
+    def lsn(self, token: int) -> int:
         name = parse_id(self.body(token)["id"])
         assert name is not None
         assert name.partition == PARTITION
-        return name.dot
+        return name.lsn
 
     def take(self, queue: str, most: int = 1, visibility_ms: int = 100) -> list[Entry]:
         taken = singly(self.machine.queues.take(queue, most, visibility_ms, self.now))
@@ -141,7 +141,7 @@ class Bench:
         """Another node takes over what is stored."""
         bench = Bench(PartitionMachine(PARTITION, EPOCH + 1, lambda _: True))
         bench.now = self.now
-        held = [(dot, meta, len(body)) for dot, (meta, body) in sorted(self.held.items())]
+        held = [(lsn, meta, len(body)) for lsn, (meta, body) in sorted(self.held.items())]
         assert bench.machine.restore(held, self.settings, leases, self.now) == []
         bench.drain()
         return bench
@@ -161,7 +161,7 @@ def test_a_produce_is_answered_and_delivered_only_when_stored() -> None:
     bench.commit()
     assert bench.body(token) == {
         "http": 201,
-        "id": message_id(PARTITION, pack_dot(EPOCH, 1)),
+        "id": message_id(PARTITION, pack_lsn(EPOCH, 1)),
         "queue": "q",
         "status": "created",
     }
@@ -172,20 +172,20 @@ def test_a_produce_is_answered_and_delivered_only_when_stored() -> None:
 def test_what_gathers_goes_out_as_one_batch_bounded_in_bytes() -> None:
     bench = Bench()
     tokens = [bench.produce("q", NewMessage(b'"' + b"x" * INTAKE_BYTES + b'"')) for _ in range(5)]
-    drafts, gathered = bench.machine.gather(5 * INTAKE_BYTES // 2)
-    assert (len(drafts), len(gathered)) == (2, 2)
-    bench.machine.proposed(gathered, 1, bench.now)
+    drafts, batched = bench.machine.take_batch(5 * INTAKE_BYTES // 2)
+    assert (len(drafts), len(batched)) == (2, 2)
+    bench.machine.proposed(batched, 1, bench.now)
     bench.issued = 2
     bench.store()
-    assert [bench.dot(t) & 0xFF for t in tokens] == [1, 2, 3, 4, 5]
+    assert [bench.lsn(t) & 0xFF for t in tokens] == [1, 2, 3, 4, 5]
 
 
 def test_a_single_message_larger_than_a_batch_still_goes_out() -> None:
     bench = Bench()
     token = bench.produce("q", NewMessage(b'"' + b"x" * 5_000 + b'"'))
-    drafts, gathered = bench.machine.gather(100)
+    drafts, batched = bench.machine.take_batch(100)
     assert len(drafts) == 1
-    bench.machine.proposed(gathered, 1, bench.now)
+    bench.machine.proposed(batched, 1, bench.now)
     bench.issued = 1
     bench.commit()
     assert bench.body(token)["http"] == 201
@@ -196,13 +196,13 @@ def test_an_ack_is_answered_when_stored_and_a_retry_says_the_same() -> None:
     produced = bench.produce("q", text("a"))
     bench.store()
     [entry] = bench.take("q")
-    first = bench.settle(entry.dot, receipt=f"{EPOCH}.1")
-    second = bench.settle(entry.dot, receipt=f"{EPOCH}.1")
+    first = bench.settle(entry.lsn, receipt=f"{EPOCH}.1")
+    second = bench.settle(entry.lsn, receipt=f"{EPOCH}.1")
     assert first not in bench.answers
     assert second not in bench.answers
     bench.store()
     assert bench.statuses(first) == bench.statuses(second) == (200,)
-    third = bench.settle(bench.dot(produced), receipt=f"{EPOCH}.1")
+    third = bench.settle(bench.lsn(produced), receipt=f"{EPOCH}.1")
     assert bench.statuses(third) == (200,)
     assert bench.held == {}
 
@@ -214,9 +214,9 @@ def test_acks_of_never_issued_and_overtaken_deliveries_settle_nothing() -> None:
     [entry] = bench.take("q", visibility_ms=10)
     bench.pass_ms(11)
     assert len(bench.take("q")) == 1
-    token = bench.settle(entry.dot, pack_dot(EPOCH, 99), receipt=f"{EPOCH}.1")
+    token = bench.settle(entry.lsn, pack_lsn(EPOCH, 99), receipt=f"{EPOCH}.1")
     assert bench.statuses(token) == (409, 404)
-    assert not bench.machine.gathered
+    assert not bench.machine.batched
     assert len(bench.held) == 1
 
 
@@ -225,7 +225,7 @@ def test_a_message_whose_ack_is_in_doubt_is_not_delivered_again() -> None:
     bench.produce("q", text("a"))
     bench.store()
     [entry] = bench.take("q", visibility_ms=10)
-    bench.settle(entry.dot)
+    bench.settle(entry.lsn)
     bench.propose()
     bench.pass_ms(1_000)
     assert bench.take("q") == []
@@ -245,7 +245,7 @@ def test_two_simultaneous_produces_with_one_dedupe_id_store_one_message() -> Non
     for token in (second, third):
         assert bench.body(token)["http"] == 200
         assert bench.body(token)["duplicate"] is True
-        assert bench.dot(token) == bench.dot(first)
+        assert bench.lsn(token) == bench.lsn(first)
     assert len(bench.take("q", 10)) == 1
 
 
@@ -253,14 +253,14 @@ def test_the_dedupe_window_outlives_its_message_a_failover_and_then_closes() -> 
     bench = Bench()
     first = bench.produce("q", text("a", dedupe_id="d"))
     bench.store()
-    bench.settle(bench.dot(first))
+    bench.settle(bench.lsn(first))
     bench.store()
     later = bench.successor()
     later.pass_ms(299_000)
     repeated = later.produce("q", text("a", dedupe_id="d"))
     later.propose()
     assert later.body(repeated)["duplicate"] is True
-    assert later.dot(repeated) == bench.dot(first)
+    assert later.lsn(repeated) == bench.lsn(first)
     later.pass_ms(2_000)
     later.store()
     again = later.produce("q", text("a", dedupe_id="d"))
@@ -305,15 +305,15 @@ def test_a_batch_of_unlike_messages_keeps_order_bodies_and_ids() -> None:
     taken = bench.take("q", 50)
     assert [entry.body for entry in taken] == [b'"2"', b'"0"', b'"1"', b'"3"', b'"4"', b'"5"']
     assert [entry.headers for entry in taken] == [None, None, None, b'{"a":1}', None, None]
-    names = {entry.body: entry.dot for entry in taken}
+    names = {entry.body: entry.lsn for entry in taken}
     assert ids == [(PARTITION, names[b'"%d"' % n]) for n in range(6)]
 
 
 def test_a_refused_batch_asks_elsewhere_and_frees_its_dedupe_ids() -> None:
     bench = Bench()
     token = bench.produce("q", text("a", dedupe_id="d"))
-    _, gathered = bench.machine.gather(1 << 20)
-    bench.machine.refused(gathered, bench.now)
+    _, batched = bench.machine.take_batch(1 << 20)
+    bench.machine.refused(batched, bench.now)
     bench.drain()
     assert bench.answers == {token: None}
     again = bench.produce("q", text("a", dedupe_id="d"))
@@ -345,7 +345,7 @@ def test_a_full_queue_counts_what_is_still_being_stored() -> None:
     assert bench.body(third)["http"] == 429
     bench.store()
     [entry] = bench.take("q")
-    bench.settle(entry.dot)
+    bench.settle(entry.lsn)
     bench.store()
     fourth = bench.produce("q", text("d"))
     bench.store()
@@ -418,7 +418,7 @@ def test_a_large_purge_goes_in_slices_and_spares_what_comes_meanwhile(kind: str)
         check(bench.machine.queues)
     assert bench.body(77)["messages"] == MANY
     [grant] = bench.machine.grants
-    assert [entry.dot for entry in singly(grant.entries)] == list(bench.held) == [bench.dot(late)]
+    assert [entry.lsn for entry in singly(grant.entries)] == list(bench.held) == [bench.lsn(late)]
     assert bench.machine.queues.counts("q").bytes == len(text("new").body)
 
 
@@ -430,11 +430,11 @@ def test_a_purge_that_is_refused_midway_is_in_doubt(kind: str, stored: int) -> N
     for _ in range(stored):
         bench.propose()
         bench.commit()
-    bench.machine.refused(bench.machine.gather(1 << 20)[1], bench.now)
+    bench.machine.refused(bench.machine.take_batch(1 << 20)[1], bench.now)
     bench.drain()
     assert bench.body(77)["definite"] is False if stored else bench.answers[77] is None
     check(bench.machine.queues)
-    assert sorted(entry.dot for entry in bench.take("q", MANY)) == list(bench.held) != []
+    assert sorted(entry.lsn for entry in bench.take("q", MANY)) == list(bench.held) != []
 
 
 @pytest.mark.parametrize("kind", ["mortal", "delayed", "grouped", "backlog"])
@@ -455,7 +455,7 @@ def test_a_new_retention_ends_a_slice_a_tick_and_delivers_none_of_the_rest(kind:
             bench.machine.tick(bench.now)
     bench.store()
     taken += [entry for grant in bench.machine.grants for entry in singly(grant.entries)]
-    assert [entry.dot for entry in taken] == list(bench.held) == [bench.dot(late)]
+    assert [entry.lsn for entry in taken] == list(bench.held) == [bench.lsn(late)]
     check(queues)
 
 
@@ -469,13 +469,13 @@ def test_leases_that_were_passed_on_are_honoured_by_the_successor() -> None:
     assert bench.machine.leases() is None, "nothing changed since"
     later = bench.successor(leases)
     assert [e.body for e in later.take("q", 10)] == [None]
-    assert later.settle(entry.dot, receipt=str(Receipt(EPOCH, 1)))
+    assert later.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
     later.store()
     assert later.statuses(later.token) == (200,)
     # One that did not hear of the lease delivers again, and the old receipt is overtaken then.
     deaf = bench.successor()
     assert len(deaf.take("q", 10)) == 2
-    token = deaf.settle(entry.dot, receipt=str(Receipt(EPOCH, 1)))
+    token = deaf.settle(entry.lsn, receipt=str(Receipt(EPOCH, 1)))
     assert deaf.statuses(token) == (409,)
 
 
@@ -508,7 +508,7 @@ def test_an_exhausted_message_waits_for_its_burial() -> None:
     assert bench.machine.dead_letters == [entry]
     bench.store()
     assert len(bench.held) == 1, "not removed before it is stored elsewhere"
-    bench.machine.remove([entry.dot])
+    bench.machine.remove([entry.lsn])
     bench.store()
     assert bench.held == {}
 
@@ -517,19 +517,19 @@ def test_nack_and_extend_need_a_delivery_that_is_the_last_one() -> None:
     bench = Bench()
     token = bench.produce("q", text("a"))
     bench.store()
-    dot = bench.dot(token)
-    unknown = pack_dot(EPOCH, 77)
+    lsn = bench.lsn(token)
+    unknown = pack_lsn(EPOCH, 77)
     now = bench.now
     assert bench.machine.nack(Nack(PARTITION, unknown), now).status == 404
-    assert bench.machine.extend(Extend(PARTITION, dot, None, 10), now).status == 409
+    assert bench.machine.extend(Extend(PARTITION, lsn, None, 10), now).status == 409
     bench.take("q")
     assert (
-        bench.machine.extend(Extend(PARTITION, dot, f"{EPOCH}.1", 13 * 3600_000), now).status == 400
+        bench.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 13 * 3600_000), now).status == 400
     )
-    assert bench.machine.extend(Extend(PARTITION, dot, f"{EPOCH}.1", 60_000), now).status == 200
+    assert bench.machine.extend(Extend(PARTITION, lsn, f"{EPOCH}.1", 60_000), now).status == 200
     bench.pass_ms(30_000)
     assert bench.take("q") == []
-    assert bench.machine.nack(Nack(PARTITION, dot, f"{EPOCH}.1", 0), bench.now).status == 200
+    assert bench.machine.nack(Nack(PARTITION, lsn, f"{EPOCH}.1", 0), bench.now).status == 200
     assert len(bench.take("q")) == 1
 
 
@@ -537,17 +537,17 @@ def test_restore_reports_what_it_cannot_read_and_keeps_the_rest() -> None:
     bench = Bench()
     bench.produce("q", text("a"))
     bench.store()
-    dot, (meta, body) = next(iter(bench.held.items()))
+    lsn, (meta, body) = next(iter(bench.held.items()))
     machine = PartitionMachine(PARTITION, EPOCH + 1, lambda _: True)
-    held = [(dot, meta, len(body)), (dot + 1, b"\xc1", 0)]
+    held = [(lsn, meta, len(body)), (lsn + 1, b"\xc1", 0)]
     sentences = machine.restore(held, {SETTINGS_KEY + "q": b"{"}, b"", 0)
     assert len(sentences) == 2
     assert machine.queues.length("q") == 1
 
 
 def test_spans_are_sorted_and_joined() -> None:
-    dots = [pack_dot(2, 5), pack_dot(1, 2), pack_dot(1, 1), pack_dot(2, 6), pack_dot(1, 9)]
-    assert spans.unpacked(spans.joined((dot, dot) for dot in dots)) == (
+    lsns = [pack_lsn(2, 5), pack_lsn(1, 2), pack_lsn(1, 1), pack_lsn(2, 6), pack_lsn(1, 9)]
+    assert spans.unpacked(spans.joined((lsn, lsn) for lsn in lsns)) == (
         (1, 1, 2),
         (1, 9, 9),
         (2, 5, 6),
@@ -569,13 +569,13 @@ def test_attempts_that_were_passed_on_count_at_the_successor() -> None:
     assert later.machine.dead_letters == []
     later.pass_ms(20)
     # The one that had its last delivery is dead, the other one has one delivery left.
-    assert [e.dot for e in later.machine.dead_letters] == [first.dot]
-    assert [(e.dot, e.attempt) for e in later.take("q", 2)] == [(second.dot, 2)]
+    assert [e.lsn for e in later.machine.dead_letters] == [first.lsn]
+    assert [(e.lsn, e.attempt) for e in later.take("q", 2)] == [(second.lsn, 2)]
     # Exhausted and not yet buried when the owner went: the successor buries it.
     bench.pass_ms(20)
     leases = bench.machine.leases()
     assert leases is not None
-    assert [e.dot for e in bench.successor(leases).machine.dead_letters] == [first.dot]
+    assert [e.lsn for e in bench.successor(leases).machine.dead_letters] == [first.lsn]
 
 
 def test_a_dead_letter_queue_always_has_a_name_that_clients_can_ask_for() -> None:

@@ -136,7 +136,7 @@ async def test_a_purge_is_overdue_only_when_its_last_slice_is(
         patch.setattr(node, "flush_soon", lambda _: None)
         patch.setattr(loop, "time", lambda: 0.0)
         leader.begin(Purge("q"), answers.append)
-        leader.machine.proposed(leader.machine.gather(1 << 20)[1], 11, node.now_ms)
+        leader.machine.proposed(leader.machine.take_batch(1 << 20)[1], 11, node.now_ms)
         patch.setattr(loop, "time", lambda: 1.0)
         leader.committed(11, node.now_ms)
         leader.tick(2.0, node.now_ms)
@@ -151,7 +151,7 @@ async def test_an_ack_of_what_is_being_purged_waits_for_the_purge(node: SoloNode
     name = parse_id((await fill(node, "q", 3))[1])
     assert name is not None
     leader.machine.purge(99, Purge("q", delete=False), node.now_ms)
-    assert leader.machine.settle(98, Settle(name.partition, (name.dot,), (None,))) is None
+    assert leader.machine.settle(98, Settle(name.partition, (name.lsn,), (None,))) is None
     node.flush(leader)
     await until(lambda: not leader.machine.in_flight)
     assert length(node, "q") == 0
@@ -320,7 +320,7 @@ async def test_without_room_messages_are_refused_and_acks_are_taken(
     for message in got:
         name = parse_id(message["id"])
         assert name is not None
-        acked = await perform(leader, Settle(name.partition, (name.dot,), (None,)))
+        acked = await perform(leader, Settle(name.partition, (name.lsn,), (None,)))
         assert acked is not None
     assert length(node, "q") == 0
 

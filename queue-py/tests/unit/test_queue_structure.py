@@ -13,8 +13,8 @@ import pytest
 import message_queue
 
 PACKAGE = Path(message_queue.__file__).parent
-SAME_NAMES = ("message_queue.blocking", "message_queue.sqs")
-"""On purpose: those of the asynchronous client, and those of Amazon's model."""
+SAME_NAMES = "message_queue.blocking"
+"""On purpose: those of the asynchronous client."""
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ EPOCH = 3
 
 def machine() -> PartitionQueues:
     sut = PartitionQueues(EPOCH)
-    sut.put(Entry(dot=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+    sut.put(Entry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
     return sut
 
 
@@ -60,7 +60,7 @@ def test_a_successor_knows_which_deliveries_were_no_attempts() -> None:
     receipt, _ = take(sut)
     (lease,) = decode_leases(encode_leases(sut.delivered.values(), sut.in_flight))
     successor = PartitionQueues(EPOCH + 1)
-    successor.put(Entry(dot=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+    successor.put(Entry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
     successor.restore_lease(lease, 0)
     entry = successor.entries[1]
     assert (Receipt(entry.epoch, entry.attempt), entry.seen) == (receipt, 1)

@@ -36,7 +36,7 @@ async def write_with_snapshot(directory: Path) -> StoreBench:
 def seen(found: Recovered) -> tuple[object, ...]:
     """What a start makes of a directory."""
     return tuple(
-        (p, found.states[p].summary(), found.states[p].status, list(found.index.dots(p)))
+        (p, found.states[p].summary(), found.states[p].status, list(found.index.lsns(p)))
         for p in sorted(found.states)
     ) + tuple(sorted((s, live.puts, live.bytes) for s, live in found.index.live.items()))
 

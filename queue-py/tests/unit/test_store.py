@@ -6,7 +6,7 @@ import asyncio
 import sys
 from pathlib import Path
 
-from message_queue.core.ids import unpack_dot
+from message_queue.core.ids import unpack_lsn
 from message_queue.core.messages import EpochRecord, ReplicaStatus
 from message_queue.storage.recovery import recover
 from message_queue.storage.segments import HEADER, LogFrame, scan, segment_path, segments_in
@@ -157,9 +157,9 @@ async def test_a_cut_at_every_byte_recovers_a_prefix(tmp_path: Path) -> None:
         found = recover(directory)
         assert found.damaged == {}
         state = found.states.get(1)
-        held = tuple(seq for _, seq in state.held.dots()) if state else ()
+        held = tuple(seq for _, seq in state.held.lsns()) if state else ()
         assert held in ((), (1, 2, 3), (1, 3), (1, 3, 5, 6)), "a run is there as a whole or not"
-        assert {unpack_dot(dot)[1] for dot in found.index.dots(1)} == set(held)
+        assert {unpack_lsn(lsn)[1] for lsn in found.index.lsns(1)} == set(held)
         assert not found.withdrawn
         # What is cut stays cut: a second start finds a clean log.
         again = recover(directory)
@@ -194,8 +194,8 @@ async def test_a_flip_of_every_byte_withdraws_the_partition_or_cuts_the_tail(
         assert state.status is (
             ReplicaStatus.VOTER if before_the_seal else ReplicaStatus.RECOVERING
         )
-        for epoch, seq in state.held.dots():
-            assert any(dot for dot in found.index.dots(1) if unpack_dot(dot) == (epoch, seq))
+        for epoch, seq in state.held.lsns():
+            assert any(lsn for lsn in found.index.lsns(1) if unpack_lsn(lsn) == (epoch, seq))
 
 
 async def test_a_damaged_segment_goes_to_quarantine_and_its_good_part_stays(

@@ -41,7 +41,7 @@ _first = attrgetter("first")
 
 @final
 class InFlightBatch(Struct, eq=False, gc=False):
-    """Messages with consecutive dots, delivered once (attempt 1), together; never across a multiple
+    """Messages with consecutive LSNs, delivered once (attempt 1), together; never across a multiple
     of 1,024. LEASED, or all SETTLING. Times are cluster time."""
 
     first: int
@@ -65,7 +65,7 @@ class InFlightBatch(Struct, eq=False, gc=False):
 
     @property
     def last(self) -> int:
-        """The last one's dot."""
+        """The last one's LSN."""
         return self.first + self.count - 1
 
     @property
@@ -101,7 +101,7 @@ def receipts_of(taken: Sequence[Taken]) -> Spanned:
     spans = []
     for its in taken:
         if type(its) is Entry:
-            spans.append((its.dot, its.dot, Receipt(its.epoch, its.attempt)))
+            spans.append((its.lsn, its.lsn, Receipt(its.epoch, its.attempt)))
         else:
             spans.append((its.first, its.last, Receipt(its.epoch, 1)))
     return spans
@@ -111,12 +111,12 @@ def singles(batch: InFlightBatch) -> list[Entry]:
     """A batch's messages, each with an entry, in the state they are in."""
     found: list[Entry] = []
     for offset, size in enumerate(batch.sizes):
-        dot = batch.first + offset
+        lsn = batch.first + offset
         body = batch.bodies[offset] if batch.bodies is not None else None
         if batch.meta is not None:
-            entry = entry_of(dot, batch.meta, body, size)
+            entry = entry_of(lsn, batch.meta, body, size)
         else:
-            entry = Entry(dot, batch.queue, body, size, batch.enqueued_ms, priority=batch.priority)
+            entry = Entry(lsn, batch.queue, body, size, batch.enqueued_ms, priority=batch.priority)
         entry.state = batch.state
         entry.attempt, entry.epoch, entry.prefetched = 1, batch.epoch, batch.prefetched
         entry.leased_ms, entry.due_ms = batch.leased_ms, batch.due_ms
@@ -137,13 +137,13 @@ class InFlight:
 
     def __init__(self) -> None:
         self._blocks: dict[int, list[InFlightBatch]] = {}
-        """By first dot >> 10, in order."""
+        """By first LSN >> 10, in order."""
         self.count = 0
         self.messages = 0
         self.bodies = 0
 
     def add(self, batch: InFlightBatch) -> None:
-        """None of its dots is here. O(1) for dots later than all."""
+        """None of its LSNs is here. O(1) for LSNs later than all."""
         self.count += 1
         self.messages += batch.count
         if batch.bodies is not None:
@@ -179,19 +179,19 @@ class InFlight:
             self.add(piece)
         return pieces
 
-    def holding(self, dot: int) -> InFlightBatch | None:
+    def holding(self, lsn: int) -> InFlightBatch | None:
         """The batch that a message is in; None: in none."""
-        block = self._blocks.get(dot >> _BLOCK_BITS)
+        block = self._blocks.get(lsn >> _BLOCK_BITS)
         if block is None:
             return None
-        at = bisect_right(block, dot, key=_first) - 1
+        at = bisect_right(block, lsn, key=_first) - 1
         if at < 0:
             return None
         batch = block[at]
-        return batch if dot < batch.first + batch.count else None
+        return batch if lsn < batch.first + batch.count else None
 
-    def __contains__(self, dot: object) -> bool:
-        return isinstance(dot, int) and self.holding(dot) is not None
+    def __contains__(self, lsn: object) -> bool:
+        return isinstance(lsn, int) and self.holding(lsn) is not None
 
     def __iter__(self) -> Iterator[InFlightBatch]:
         for block in self._blocks.values():
@@ -209,7 +209,7 @@ class Lease(Struct, frozen=True, array_like=True):
     lost or late. A successor that knows a lease honours it to its end, and counts the attempts that
     it knows of; one that does not delivers the message again, as new."""
 
-    dot: int
+    lsn: int
     epoch: int
     attempt: int
     due_ms: int
@@ -239,7 +239,7 @@ def encode_leases(delivered: Iterable[Entry], batches: Iterable[InFlightBatch]) 
         )
     for e in islice(delivered, max(0, MAX_LEASES - messages)):
         due_ms = e.due_ms if e.state is LEASED else 0
-        told.append((e.dot, e.epoch, e.attempt, due_ms, e.leased_ms, e.unseen, 1, e.prefetched))
+        told.append((e.lsn, e.epoch, e.attempt, due_ms, e.leased_ms, e.unseen, 1, e.prefetched))
     return _encoder.encode(told)
 
 
@@ -260,7 +260,7 @@ def decode_leases(raw: bytes) -> list[Lease]:
 
 
 class Timers:
-    """(due_ms, dot), a heap, lazily invalid: whoever is told looks whether it still means
+    """(due_ms, LSN), a heap, lazily invalid: whoever is told looks whether it still means
     anything."""
 
     __slots__ = ("_heap", "_peak")
@@ -270,16 +270,16 @@ class Timers:
         self._peak = 0
         """The most things that were held since the last `replace`."""
 
-    def add(self, due_ms: int, dot: int) -> None:
+    def add(self, due_ms: int, lsn: int) -> None:
         """Something may be due then. O(log n)."""
-        heappush(self._heap, (due_ms, dot))
+        heappush(self._heap, (due_ms, lsn))
 
     def next_ms(self) -> int | None:
         """The first moment, None: never. O(1)."""
         return self._heap[0][0] if self._heap else None
 
     def pop(self, now_ms: int) -> int | None:
-        """The dot of a timer whose moment has come, None when there is none."""
+        """The LSN of a timer whose moment has come, None when there is none."""
         if self._heap and self._heap[0][0] <= now_ms:
             return heappop(self._heap)[1]
         return None

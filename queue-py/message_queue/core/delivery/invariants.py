@@ -4,33 +4,33 @@ from __future__ import annotations
 
 from message_queue.core.delivery.message import State
 from message_queue.core.delivery.partition_queues import CHUNK_BITS, PartitionQueues, Queue
-from message_queue.core.ids import pack_dot
+from message_queue.core.ids import pack_lsn
 
 
 def check(queues: PartitionQueues) -> None:
     """Raise AssertionError naming the first invariant that does not hold. O(messages)."""
     timers: dict[int, int] = {}
-    for due_ms, dot in queues.timers.all():
-        timers[dot] = min(due_ms, timers.get(dot, due_ms))
-    for dot, entry in queues.entries.items():
+    for due_ms, lsn in queues.timers.all():
+        timers[lsn] = min(due_ms, timers.get(lsn, due_ms))
+    for lsn, entry in queues.entries.items():
         # A held message is somewhere.
-        assert entry.dot == dot
+        assert entry.lsn == lsn
         assert entry.state is not State.GONE
         # What waits for a moment has a timer no later than that moment.
         if entry.state in (State.DELAYED, State.LEASED):
-            assert timers.get(dot, entry.due_ms + 1) <= entry.due_ms, "no timer"
+            assert timers.get(lsn, entry.due_ms + 1) <= entry.due_ms, "no timer"
         # Who was leased has a receipt of this epoch or an earlier one.
         assert 0 <= entry.epoch <= queues.epoch
         # No more deliveries reached nobody than there were.
         assert 0 <= entry.unseen <= entry.attempt
-    delivered = {dot for dot, entry in queues.entries.items() if entry.attempt}
-    leased = {dot for dot, entry in queues.entries.items() if entry.state is State.LEASED}
+    delivered = {lsn for lsn, entry in queues.entries.items() if entry.attempt}
+    leased = {lsn for lsn, entry in queues.entries.items() if entry.state is State.LEASED}
     assert delivered | leased <= set(queues.delivered) <= set(queues.entries), "untold deliveries"
     in_batches: set[int] = set()
     for batch in queues.in_flight:
-        dots = set(range(batch.first, batch.last + 1))
+        lsns = set(range(batch.first, batch.last + 1))
         # A message is in one place.
-        assert not dots & (in_batches | set(queues.entries)), "in a batch and elsewhere"
+        assert not lsns & (in_batches | set(queues.entries)), "in a batch and elsewhere"
         assert batch.first >> CHUNK_BITS == batch.last >> CHUNK_BITS
         assert len(batch.sizes) == batch.count > 0
         assert batch.body_bytes == sum(batch.sizes)
@@ -38,12 +38,12 @@ def check(queues: PartitionQueues) -> None:
         assert 0 < batch.epoch <= queues.epoch
         if not batch.settling:
             assert timers.get(batch.first, batch.due_ms + 1) <= batch.due_ms, "no timer for a batch"
-        in_batches |= dots
+        in_batches |= lsns
     assert len(in_batches) == queues.in_flight.messages
     assert queues.in_flight.count == sum(1 for _ in queues.in_flight)
-    all_waiting = {pack_dot(*dot) for dot in queues.ending.dots()}
+    all_waiting = {pack_lsn(*lsn) for lsn in queues.ending.lsns()}
     for queue in queues.by_name.values():
-        waiting = {dot for _, dot in queue.backlog.dots()}
+        waiting = {lsn for _, lsn in queue.backlog.lsns()}
         assert not waiting & (set(queues.entries) | in_batches), "in play and in the backlog"
         all_waiting |= waiting
         _check_queue(queues, queue, waiting)
@@ -51,7 +51,7 @@ def check(queues: PartitionQueues) -> None:
     resident += [batch.body_bytes for batch in queues.in_flight if batch.bodies is not None]
     assert queues.resident_bytes == sum(resident), "memory that is not counted"
     # A body that waits in memory is that of a message that waits (or ends, purged).
-    assert set(queues.waiting_batches.dots()) <= all_waiting, "a body outlives its message"
+    assert set(queues.waiting_batches.lsns()) <= all_waiting, "a body outlives its message"
 
 
 def _check_queue(queues: PartitionQueues, queue: Queue, waiting: set[int]) -> None:
@@ -67,7 +67,7 @@ def _check_queue(queues: PartitionQueues, queue: Queue, waiting: set[int]) -> No
     sizes = [e.body_bytes for e in members] + [batch.body_bytes for batch in batches]
     assert queue.bytes == sum(sizes)
     assert len(waiting) == queue.backlog.count
-    found = [queues.waiting_batches.entry(dot) for dot in waiting]
+    found = [queues.waiting_batches.entry(lsn) for lsn in waiting]
     sizes = [known.body_bytes for known in found if known is not None]
     assert len(sizes) < len(waiting) or sum(sizes) == queue.backlog.bytes, "backlog's bytes"
     # Nobody waits while something is ready for him.
@@ -82,6 +82,6 @@ def _check_queue(queues: PartitionQueues, queue: Queue, waiting: set[int]) -> No
             continue
         among = [entry for entry in members if entry.group == name]
         assert group.head in among
-        assert group.head.dot == min(e.dot for e in among), "a group's head is not its first member"
+        assert group.head.lsn == min(e.lsn for e in among), "a group's head is not its first member"
         in_play = [e for e in among if e.state not in (State.BEHIND, State.SETTLING)]
         assert in_play in ([], [group.head])

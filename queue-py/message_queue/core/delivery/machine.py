@@ -2,7 +2,7 @@
 answers.
 
 ```
-operation ──▶ produce/settle/…  ──▶ drafts ──gather──▶ (the replication proposes and stores) ─┐
+operation ──▶ produce/settle/…  ──▶ drafts ──batch───▶ (the replication proposes and stores) ─┐
                     │                                                                         │
                     └─▶ an Answer at once                   answers ◀── committed(upto) ◀─────┘
 ```
@@ -43,7 +43,7 @@ from message_queue.core.delivery.message import (
 )
 from message_queue.core.delivery.partition_queues import SLICE, PartitionQueues
 from message_queue.core.delivery.waiting import IndexChunk, IndexView, PurgedBacklog
-from message_queue.core.ids import id_bytes, ids_of, message_id, pack_dot, unpack_dot
+from message_queue.core.ids import id_bytes, ids_of, message_id, pack_lsn, unpack_lsn
 from message_queue.core.operations import (
     ONE_ACKED,
     Answer,
@@ -80,8 +80,8 @@ _IN_DOUBT = unknown_outcome("Owner changed before the answer")
 _json = msgspec.json.Encoder()
 _msgpack = msgspec.msgpack.Encoder()
 _settings_decoder = msgspec.json.Decoder(Settings)
-DotSpans = Iterable[tuple[int, int]]
-"""(first, last) of dots that follow each other."""
+LsnSpans = Iterable[tuple[int, int]]
+"""(first, last) of LSNs that follow each other."""
 
 
 # --- produces -------------------------------------------------------------------------------------
@@ -90,9 +90,9 @@ DotSpans = Iterable[tuple[int, int]]
 class Mark(Struct, eq=False, gc=False):
     """One id in use."""
 
-    message_dot: int
-    """0: not proposed yet, as `mark_dot`."""
-    mark_dot: int
+    message_lsn: int
+    """0: not proposed yet, as `mark_lsn`."""
+    mark_lsn: int
     until_ms: int
 
 
@@ -130,14 +130,14 @@ class DedupeWindow:
         return self._order[0][0] if self._order else None
 
     def expire(self, now_ms: int) -> list[int]:
-        """Forget ids whose window closed; the dots of their marks, to be acked."""
+        """Forget ids whose window closed; the LSNs of their marks, to be acked."""
         closed = []
         while self._order and self._order[0][0] <= now_ms:
             until_ms, key = self._order.popleft()
             mark = self._marks.get(key)
             if mark is not None and mark.until_ms == until_ms:
                 del self._marks[key]
-                closed.append(mark.mark_dot)
+                closed.append(mark.mark_lsn)
         return closed
 
     def keys(self) -> list[Key]:
@@ -145,12 +145,12 @@ class DedupeWindow:
         return list(self._marks)
 
     def purge(self, keys: list[Key], queue: str, upto: int) -> list[int]:
-        """Of these ids, forget those of a queue's messages up to a dot; the dots of their marks."""
+        """Of these ids, forget those of a queue's messages up to an LSN; their marks' LSNs."""
         marks = self._marks
         return [
-            marks.pop(key).mark_dot
+            marks.pop(key).mark_lsn
             for key in keys
-            if key[0] == queue and key in marks and 0 < marks[key].message_dot <= upto
+            if key[0] == queue and key in marks and 0 < marks[key].message_lsn <= upto
         ]
 
     def __len__(self) -> int:
@@ -267,9 +267,9 @@ class Intake(Struct, eq=False):
         return drafts
 
     def proposed(self, first: int) -> int:
-        """Its drafts have the dots from `first` on. How many they are."""
-        for dot, (offset, _, mark) in enumerate(self.marks, first + self.messages):
-            mark.message_dot, mark.mark_dot = first + offset, dot
+        """Its drafts have the LSNs from `first` on. How many they are."""
+        for lsn, (offset, _, mark) in enumerate(self.marks, first + self.messages):
+            mark.message_lsn, mark.mark_lsn = first + offset, lsn
         return self.messages + len(self.marks)
 
 
@@ -302,7 +302,7 @@ class Purging(Struct, eq=False):
     token: int
     op: Purge
     upto: int
-    """The last dot that was stored when it began. A message that was on its way to the disks stays,
+    """The last LSN that was stored when it began. A message that was on its way to the disks stays,
     and so does its mark."""
     keys: list[Key]
     """Of the dedupe window, yet to be looked at."""
@@ -314,7 +314,7 @@ class Settling(Struct, eq=False):
     """Ends of messages that came one after the other: one record for all of them."""
 
     spans: list[tuple[int, int]] = []
-    """(first, last) of dots; sorted and disjoint once the record is made."""
+    """(first, last) of LSNs; sorted and disjoint once the record is made."""
     answers: list[tuple[int, Answer | None]] = []
     """By token, for when it is stored."""
     purged: PurgedBacklog | None = None
@@ -353,7 +353,7 @@ Proposal = Intake | Settling | Configuring
 
 
 class PartitionMachine:
-    """`covers(dot)`: whether the replication's context covers it (then it was issued).
+    """`covers(lsn)`: whether the replication's context covers it (then it was issued).
     `index_view`: what the disk knows of messages that are not in memory; None: all of them are."""
 
     def __init__(
@@ -374,21 +374,21 @@ class PartitionMachine:
         """Exhausted messages: to be stored at their dead letter queue, then `remove`d."""
         self.window = DedupeWindow()
         """Ids that were used, by messages that are stored or about to be."""
-        self.gathered = 0
+        self.batched = 0
         """Operations that wait to be proposed, about; 0: none."""
-        self.gathered_bytes = 0
+        self.batched_bytes = 0
         """Their bodies."""
         self.storing_bytes = 0
-        """Bodies gathered or proposed; the node's backpressure."""
+        """Bodies batched or proposed; the node's backpressure."""
         self.assigned = 0
         """The last seq that a batch was given."""
         self._covers = covers
         self._metas = Metas()
-        self._gathered: list[Proposal] = []
+        self._batched: list[Proposal] = []
         self._proposed: deque[tuple[int, Proposal]] = deque()
         """Each with the seq at which it is done, in that order."""
         self._storing: dict[str, int] = {}
-        """Messages gathered or proposed, by queue (for `max_length`)."""
+        """Messages batched or proposed, by queue (for `max_length`)."""
         self.half_done: set[int] = set()
         """Tokens of purges of which a slice is stored: nobody may say that nothing was done."""
         self._upto = 0
@@ -403,7 +403,7 @@ class PartitionMachine:
         leases: bytes,
         now_ms: int,
     ) -> list[str]:
-        """Rebuild from what is stored: (dot, meta, body_bytes) in the order of dots, settings by
+        """Rebuild from what is stored: (LSN, meta, body_bytes) in the order of LSNs, settings by
         key, and the last leader's leases. Returns what could not be read, as sentences."""
         unreadable = self.restore_settings(settings, now_ms)
         unreadable += self.restore_messages(held, now_ms)
@@ -426,19 +426,19 @@ class PartitionMachine:
     def restore_messages(self, held: Iterable[tuple[int, bytes, int]], now_ms: int) -> list[str]:
         """Then: what they hold. May be called for one part after the other."""
         unreadable: list[str] = []
-        for dot, raw, body_bytes in held:
+        for lsn, raw, body_bytes in held:
             try:
                 meta = decode_meta(raw)
             except msgspec.MsgspecError as e:
-                unreadable.append(f"message {message_id(self.partition, dot)}: {e}")
+                unreadable.append(f"message {message_id(self.partition, lsn)}: {e}")
                 continue
             match meta:
                 case MessageMeta():
-                    self.queues.put(entry_of(dot, meta, None, body_bytes), now_ms)
+                    self.queues.put(entry_of(lsn, meta, None, body_bytes), now_ms)
                 case DedupeMark(queue, dedupe_id, back, until_ms, moved):
                     if until_ms <= now_ms:  # while all nodes were stopped: nobody could repeat it
                         until_ms = now_ms + DEDUPE_WINDOW_MS
-                    self.window.add((queue, dedupe_id, moved), Mark(dot - back, dot, until_ms))
+                    self.window.add((queue, dedupe_id, moved), Mark(lsn - back, lsn, until_ms))
         return unreadable
 
     def restore_part(self, part: IndexChunk, now_ms: int) -> list[str]:
@@ -456,10 +456,10 @@ class PartitionMachine:
         self.collect()
 
     def exhaust(self, letters: Iterable[tuple[int, int]]) -> None:
-        """The last leader was about to move these (dot, attempts) to their dead letter queue. They
+        """The last leader was about to move these (LSN, attempts) to their dead letter queue. They
         come out of `dead_letters`."""
-        for dot, attempts in letters:
-            self.queues.exhaust(dot, attempts)
+        for lsn, attempts in letters:
+            self.queues.exhaust(lsn, attempts)
 
     # ── operations ──────────────────────────────────────────────────────────────────────────────
 
@@ -475,14 +475,14 @@ class PartitionMachine:
                 new = count_new(op, self.window, now_ms)
             if new and held + new > limit:
                 return refusal(429, "Queue is full", 1, queue=queue, max_length=limit)
-        intake = self._gathered[-1] if self._gathered else None
+        intake = self._batched[-1] if self._batched else None
         if type(intake) is not Intake or intake.queue != queue or intake.body_bytes >= INTAKE_BYTES:
             intake = Intake(queue)
-            self._gathered.append(intake)
+            self._batched.append(intake)
         new, size = intake.add(token, op, self.window, self._metas, now_ms, wall_ms)
         self._storing[queue] = self._storing.get(queue, 0) + new
-        self.gathered += 1
-        self.gathered_bytes += size
+        self.batched += 1
+        self.batched_bytes += size
         self.storing_bytes += size
         return None
 
@@ -496,14 +496,14 @@ class PartitionMachine:
 
     def _settle(self, op: Settle) -> tuple[Answer, list[tuple[int, int]]]:
         """Messages by their names; which ones are SETTLING now."""
-        dot = op.dots[0]
-        if len(op.dots) == len(op.receipts) == 1 and dot in self.queues.entries:  # most are
+        lsn = op.lsns[0]
+        if len(op.lsns) == len(op.receipts) == 1 and lsn in self.queues.entries:  # most are
             text = op.receipts[0]
-            if self.queues.settle(dot, None if text is None else parse_receipt(text)) is DONE:
-                return ONE_ACKED, [(dot, dot)]
+            if self.queues.settle(lsn, None if text is None else parse_receipt(text)) is DONE:
+                return ONE_ACKED, [(lsn, lsn)]
         statuses: list[int] = []
         ending: list[tuple[int, int]] = []
-        for first, last, receipt in _runs(op.dots, op.receipts):
+        for first, last, receipt in _runs(op.lsns, op.receipts):
             for low, high, verdict in self.queues.settle_span(first, last, receipt):
                 match verdict:
                     case Verdict.DONE | Verdict.SETTLING:
@@ -513,8 +513,8 @@ class PartitionMachine:
                     case Verdict.OVERTAKEN:
                         statuses += [409] * (high - low + 1)
                     case _:
-                        dots = range(low, high + 1)
-                        statuses += [200 if self._covers(dot) else 404 for dot in dots]
+                        lsns = range(low, high + 1)
+                        statuses += [200 if self._covers(lsn) else 404 for lsn in lsns]
         return Answer(200, _msgpack.encode(Results(tuple(statuses)))), ending
 
     def _settle_runs(self, op: SettleRuns) -> tuple[Answer, list[tuple[int, int]]]:
@@ -531,7 +531,7 @@ class PartitionMachine:
                     case Verdict.OVERTAKEN:
                         overtaken += range(low, high + 1)
                     case _:
-                        unknown += [dot for dot in range(low, high + 1) if not self._covers(dot)]
+                        unknown += [lsn for lsn in range(low, high + 1) if not self._covers(lsn)]
         done = sum(run.count for run in op.runs) - len(overtaken) - len(unknown)
         body = _msgpack.encode(SettledRuns(done, tuple(overtaken), tuple(unknown)))
         return Answer(200, body), ending
@@ -540,18 +540,18 @@ class PartitionMachine:
         """Give back."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
         if op.unseen and receipt is not None:
-            verdict = self.queues.release(op.dot, receipt, now_ms)
+            verdict = self.queues.release(op.lsn, receipt, now_ms)
         else:
-            verdict = self.queues.nack(op.dot, receipt, op.delay_ms, now_ms)
+            verdict = self.queues.nack(op.lsn, receipt, op.delay_ms, now_ms)
         self.collect()
-        return returned(self.partition, op.dot, verdict, "returned")
+        return returned(self.partition, op.lsn, verdict, "returned")
 
     def extend(self, op: Extend, now_ms: int) -> Answer:
         """Lengthen a lease."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
-        verdict = self.queues.extend(op.dot, receipt, op.visibility_ms, now_ms, op.begun)
+        verdict = self.queues.extend(op.lsn, receipt, op.visibility_ms, now_ms, op.begun)
         self.collect()
-        return returned(self.partition, op.dot, verdict, "extended")
+        return returned(self.partition, op.lsn, verdict, "extended")
 
     def configure(self, token: int, op: Configure) -> Answer | None:
         """Change settings: those named in `changes`, the others stay."""
@@ -572,7 +572,7 @@ class PartitionMachine:
     def purge(self, token: int, op: Purge, now_ms: int) -> None:
         """End every message of a queue and clear its dedupe window; `delete`: its settings too."""
         self.queues.begin_purge(op.queue)
-        upto = pack_dot(self.epoch, self._upto)
+        upto = pack_lsn(self.epoch, self._upto)
         self._purge_slice(Purging(token, op, upto, self.window.keys()), now_ms)
 
     def _purge_slice(self, purging: Purging, now_ms: int) -> None:
@@ -599,10 +599,10 @@ class PartitionMachine:
         else:
             item.answers.append((token, Answer(200, body)))
 
-    def remove(self, dots: Sequence[int], note: str | None = None) -> None:
+    def remove(self, lsns: Sequence[int], note: str | None = None) -> None:
         """End messages that are already SETTLING (they are stored at their target), and with them
         the note about their move."""
-        self._end(0, singly(dots), None)
+        self._end(0, singly(lsns), None)
         if note is not None:
             self.keep_note(0, note, b"")
 
@@ -611,30 +611,30 @@ class PartitionMachine:
         self._add(Configuring(token, Answer(200), SetDraft(key, value)))
 
     def _add(self, item: Proposal) -> None:
-        self._gathered.append(item)
-        self.gathered += 1
+        self._batched.append(item)
+        self.batched += 1
 
-    def _end(self, token: int, messages: DotSpans, answer: Answer | None, expired: int = 0) -> None:
-        item = self._gathered[-1] if self._gathered else None
+    def _end(self, token: int, messages: LsnSpans, answer: Answer | None, expired: int = 0) -> None:
+        item = self._batched[-1] if self._batched else None
         if type(item) is not Settling:
             item = Settling()
-            self._gathered.append(item)
+            self._batched.append(item)
         item.spans += messages
         item.expired += expired
         if token:
             item.answers.append((token, answer))
-        self.gathered += 1
+        self.batched += 1
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────
 
     def tick(self, now_ms: int) -> None:
         """Let time end what it ends. A slice is stored before the next is cut, or one commit would
         have to forget many."""
-        under_way = [*self._gathered, *(item for _, item in self._proposed)]
+        under_way = [*self._batched, *(item for _, item in self._proposed)]
         if sum([item.expired for item in under_way if type(item) is Settling]) < SLICE:
             self.queues.tick(now_ms)
         self.collect()
-        closed = [dot for dot in self.window.expire(now_ms) if dot]
+        closed = [lsn for lsn in self.window.expire(now_ms) if lsn]
         if closed:
             self._end(0, singly(closed), None)
 
@@ -664,9 +664,9 @@ class PartitionMachine:
         return self.queues.memory_bytes + MARK_BYTES * len(self.window)
 
     @property
-    def last_dot(self) -> int:
-        """No message that is stored here has a higher dot."""
-        return pack_dot(self.epoch, self.assigned)
+    def last_lsn(self) -> int:
+        """No message that is stored here has a higher LSN."""
+        return pack_lsn(self.epoch, self.assigned)
 
     def leases(self) -> bytes | None:
         """The leases as a successor should know them; None if nothing changed since last asked."""
@@ -682,36 +682,36 @@ class PartitionMachine:
         """Proposals that are not yet stored on a majority."""
         return len(self._proposed)
 
-    def gather(self, max_bytes: int) -> tuple[tuple[Draft, ...], list[Proposal]]:
+    def take_batch(self, max_bytes: int) -> tuple[tuple[Draft, ...], list[Proposal]]:
         """What waits to be proposed, as one batch: all of it, or about as much as fits into
         `max_bytes` (at least one operation)."""
         drafts: list[Draft] = []
         size = count = 0
-        for item in self._gathered:
+        for item in self._batched:
             its = item.body_bytes if type(item) is Intake else 0
             if count and size + its > max_bytes:
                 break
             drafts += item.drafts()
             size += its
             count += 1
-        gathered, self._gathered = self._gathered[:count], self._gathered[count:]
-        self.gathered = len(self._gathered)
-        self.gathered_bytes -= size
-        return tuple(drafts), gathered
+        batched, self._batched = self._batched[:count], self._batched[count:]
+        self.batched = len(self._batched)
+        self.batched_bytes -= size
+        return tuple(drafts), batched
 
-    def proposed(self, gathered: list[Proposal], first: int, now_ms: int) -> None:
+    def proposed(self, batched: list[Proposal], first: int, now_ms: int) -> None:
         """The batch got the seqs from `first` on (0: it had no drafts)."""
         at = first or self.assigned + 1
-        for item in gathered:
-            at += item.proposed(pack_dot(self.epoch, at)) if type(item) is Intake else 1
+        for item in batched:
+            at += item.proposed(pack_lsn(self.epoch, at)) if type(item) is Intake else 1
             self._proposed.append((at - 1, item))
         self.assigned = at - 1
         if self._proposed and self._proposed[0][0] <= self._upto:  # repetitions store nothing
             self.committed(self._upto, now_ms)
 
-    def refused(self, gathered: list[Proposal], now_ms: int) -> None:
+    def refused(self, batched: list[Proposal], now_ms: int) -> None:
         """Not proposed: this node is not the leader. Everyone may ask elsewhere."""
-        for item in gathered:
+        for item in batched:
             if type(item) is Intake:
                 self._storing_ends(item)
                 for _, _, mark in item.marks:
@@ -752,10 +752,10 @@ class PartitionMachine:
 
     def _stored(self, intake: Intake, seq: int, now_ms: int) -> None:
         self._storing_ends(intake)
-        first = dot = pack_dot(self.epoch, seq)
+        first = lsn = pack_lsn(self.epoch, seq)
         for run in intake.runs:
-            self.queues.put_run(dot, run.meta, run.bodies, self.keep_bodies, now_ms)
-            dot += len(run.bodies)
+            self.queues.put_run(lsn, run.meta, run.bodies, self.keep_bodies, now_ms)
+            lsn += len(run.bodies)
         ids, queue = ids_of(self.partition, first, intake.messages), _json.encode(intake.queue)
         for request in intake.requests:
             if request.token:
@@ -768,12 +768,12 @@ class PartitionMachine:
 
     def lost(self, clean: bool) -> None:
         """The leadership ended. Finishes everything."""
-        for item in self._gathered:
+        for item in self._batched:
             self._finish(item, None)
         for _, item in self._proposed:
             self._finish(item, None if clean else _IN_DOUBT)
-        self._gathered.clear()
-        self.gathered = self.gathered_bytes = 0
+        self._batched.clear()
+        self.batched = self.batched_bytes = 0
         self._proposed.clear()
 
     def _finish(self, item: Proposal, answer: Answer | None) -> None:
@@ -796,20 +796,20 @@ class PartitionMachine:
         if grants:
             self.grants += grants
         if endings:
-            expired = [e.entry.dot for e in endings if e.reason is EXPIRED]
+            expired = [e.entry.lsn for e in endings if e.reason is EXPIRED]
             if expired:
                 self._end(0, singly(expired), None, len(expired))
             self.dead_letters += [e.entry for e in endings if e.reason is EXHAUSTED]
 
 
-# --- spans of dots --------------------------------------------------------------------------------
+# --- spans of LSNs --------------------------------------------------------------------------------
 
 
-def joined(spans: DotSpans) -> list[tuple[int, int]]:
-    """(first, last) of packed dots: sorted, joined where they touch or overlap."""
+def joined(spans: LsnSpans) -> list[tuple[int, int]]:
+    """(first, last) of packed LSNs: sorted, joined where they touch or overlap."""
     out: list[tuple[int, int]] = []
     for first, last in sorted(spans):
-        # No epoch has so many records that the next one's dots would follow on its own.
+        # No epoch has so many records that the next one's LSNs would follow on its own.
         if out and first <= out[-1][1] + 1:
             if last > out[-1][1]:
                 out[-1] = (out[-1][0], last)
@@ -818,27 +818,27 @@ def joined(spans: DotSpans) -> list[tuple[int, int]]:
     return out
 
 
-def unpacked(spans: DotSpans) -> Spans:
+def unpacked(spans: LsnSpans) -> Spans:
     """What `joined` gave, as records have it."""
-    return tuple([(*unpack_dot(first), unpack_dot(last)[1]) for first, last in spans])
+    return tuple([(*unpack_lsn(first), unpack_lsn(last)[1]) for first, last in spans])
 
 
-def singly(dots: Iterable[int]) -> list[tuple[int, int]]:
-    """Dots as spans of one each."""
-    return [(dot, dot) for dot in dots]
+def singly(lsns: Iterable[int]) -> list[tuple[int, int]]:
+    """LSNs as spans of one each."""
+    return [(lsn, lsn) for lsn in lsns]
 
 
 def _runs(
-    dots: Sequence[int], receipts: Sequence[str | None]
+    lsns: Sequence[int], receipts: Sequence[str | None]
 ) -> Iterator[tuple[int, int, str | None]]:
-    """(first, last, receipt) of dots that follow each other with one receipt, in their order."""
+    """(first, last, receipt) of LSNs that follow each other with one receipt, in their order."""
     first, last, receipt = -1, -2, None
-    for dot, its in zip(dots, receipts, strict=False):
-        if dot != last + 1 or its != receipt:
+    for lsn, its in zip(lsns, receipts, strict=False):
+        if lsn != last + 1 or its != receipt:
             if first >= 0:
                 yield first, last, receipt
-            first, receipt = dot, its
-        last = dot
+            first, receipt = lsn, its
+        last = lsn
     if first >= 0:
         yield first, last, receipt
 
@@ -854,7 +854,7 @@ def created(partition: int, queue: bytes, request: ProduceRequest, stored: list[
     ids = stored[request.offset : request.offset + new]
     if request.repeated:
         for place, mark in request.repeated.items():
-            ids.insert(place, id_bytes(partition, mark.message_dot))
+            ids.insert(place, id_bytes(partition, mark.message_lsn))
         if request.batch:
             tail = b',"duplicates":' + _json.encode(list(request.repeated))
         tail += b',"duplicate":false' if new else b',"duplicate":true'
@@ -865,7 +865,7 @@ def created(partition: int, queue: bytes, request: ProduceRequest, stored: list[
     return Answer(201 if new else 200, text, 0, new)
 
 
-def returned(partition: int, dot: int, verdict: Verdict, word: str) -> Answer:
+def returned(partition: int, lsn: int, verdict: Verdict, word: str) -> Answer:
     """Of a nack or an extend."""
     match verdict:
         case Verdict.DONE:
@@ -879,6 +879,6 @@ def returned(partition: int, dot: int, verdict: Verdict, word: str) -> Answer:
         case Verdict.SETTLING:
             return refusal(409, "Message is being settled")
         case Verdict.UNKNOWN:
-            return refusal(404, "Message not found", id=message_id(partition, dot))
+            return refusal(404, "Message not found", id=message_id(partition, lsn))
         case _:
             assert_never(verdict)

@@ -108,12 +108,12 @@ def dead_letter_queue(queue: str) -> str:
 class Entry(msgspec.Struct, eq=False, gc=False):
     """One held message. Mutable, owned by exactly one `PartitionQueues`.
 
-    `dot` orders messages: it packs the epoch and the sequence number under which the record was
+    `lsn` orders messages: it packs the epoch and the sequence number under which the record was
     stored. `body` and `headers` are JSON texts; `body` is None while it lies only on disk.
     Times are cluster time in milliseconds.
     """
 
-    dot: int
+    lsn: int
     queue: str
     body: bytes | None
     body_bytes: int
@@ -174,8 +174,8 @@ NEVER_GIVEN = Receipt(-1, -1)
 @lru_cache(maxsize=256)
 def parse_receipt(text: str) -> Receipt:
     """The receipt that `str` gave; `NEVER_GIVEN` when the text is none of ours."""
-    epoch, dot, attempt = text.partition(".")
-    if not (dot and len(text) <= 40 and epoch.isdecimal() and attempt.isdecimal()):
+    epoch, lsn, attempt = text.partition(".")
+    if not (lsn and len(text) <= 40 and epoch.isdecimal() and attempt.isdecimal()):
         return NEVER_GIVEN
     if not (epoch.isascii() and attempt.isascii()):
         return NEVER_GIVEN
@@ -353,10 +353,10 @@ def complete(entry: Entry, raw: bytes) -> None:
         entry.wall_ms, entry.headers, entry.origin = meta.wall_ms, meta.headers, meta.origin
 
 
-def entry_of(dot: int, meta: MessageMeta, body: bytes | None, body_bytes: int) -> Entry:
+def entry_of(lsn: int, meta: MessageMeta, body: bytes | None, body_bytes: int) -> Entry:
     """The leader's view of a stored message."""
     return Entry(
-        dot, meta.queue, body, body_bytes, meta.enqueued_ms, meta.wall_ms, meta.headers,
+        lsn, meta.queue, body, body_bytes, meta.enqueued_ms, meta.wall_ms, meta.headers,
         meta.origin, meta.group, meta.priority and min(max(meta.priority, 0), 9), meta.ready_at_ms,
         meta.expires_ms,
     )  # fmt: skip

@@ -67,7 +67,7 @@ from message_queue.core.delivery.waiting import (
     ReadyList,
     WaitingBatches,
 )
-from message_queue.core.ids import unpack_dot
+from message_queue.core.ids import unpack_lsn
 from message_queue.core.operations import MAX_ANSWER_BYTES
 from message_queue.core.sequence_sets import SequenceSet
 
@@ -147,7 +147,7 @@ class Queue:
         self.waiters: OrderedDict[int, Waiter] = OrderedDict()
         self.arrivals: deque[Entry] = deque()
         self.recalled: deque[Entry] = deque()
-        """Entries that came out of the backlog; both deques are in the order of dots, nearly."""
+        """Entries that came out of the backlog; both deques are in the order of LSNs, nearly."""
 
     @property
     def held(self) -> int:
@@ -306,9 +306,9 @@ class PartitionQueues:
     # ── what is stored ──────────────────────────────────────────────────────────────────────────
 
     def put(self, entry: Entry, now_ms: int) -> None:
-        """A message became durable (or was found at takeover: then in the order of dots)."""
+        """A message became durable (or was found at takeover: then in the order of LSNs)."""
         queue = self._queue(entry.queue)
-        if entry.dot in self.entries or queue.backlog.has(entry.dot, entry.priority):
+        if entry.lsn in self.entries or queue.backlog.has(entry.lsn, entry.priority):
             return
         queue.used = True
         queue.arrived += 1
@@ -327,7 +327,7 @@ class PartitionQueues:
             entry.state = DELAYED
             queue.counts[DELAYED] += 1
             entry.due_ms = entry.ready_at_ms
-            self.timers.add(entry.due_ms, entry.dot)
+            self.timers.add(entry.due_ms, entry.lsn)
             return
         entry.state = READY
         queue.counts[READY] += 1
@@ -338,7 +338,7 @@ class PartitionQueues:
     def put_run(
         self, first: int, meta: MessageMeta, bodies: Sequence[bytes], keep: bool, now_ms: int
     ) -> None:
-        """Messages with consecutive dots and one meta became durable; `keep`: there is room for
+        """Messages with consecutive LSNs and one meta became durable; `keep`: there is room for
         their bodies in memory. Plain ones join the backlog, several at once, or one behind others:
         that costs little more for many than for one."""
         queue = self._queue(meta.queue)
@@ -348,8 +348,8 @@ class PartitionQueues:
             or not waits_for_nothing(meta)
             or not self.waiting_batches.take_in(first, meta, bodies, keep)
         ):
-            for dot, body in enumerate(bodies, first):
-                self.put(entry_of(dot, meta, body if keep else None, len(body)), now_ms)
+            for lsn, body in enumerate(bodies, first):
+                self.put(entry_of(lsn, meta, body if keep else None, len(body)), now_ms)
             return
         queue.used = True
         queue.arrived += len(bodies)
@@ -362,7 +362,7 @@ class PartitionQueues:
     def restore_waiting(
         self, queue_name: str, base: int, bits: int, priority: int, body_bytes: int
     ) -> None:
-        """Plain messages join a backlog: those whose bit is set, counted from the dot `base`, a
+        """Plain messages join a backlog: those whose bit is set, counted from the LSN `base`, a
         multiple of 1,024. `body_bytes` of all together. For a takeover: O(1), however many."""
         queue = self._queue(queue_name)
         queue.used = True
@@ -447,12 +447,12 @@ class PartitionQueues:
         """The previous leader had delivered this message, or these."""
         if lease.epoch >= self.epoch or (lease.count > 1 and self._restore_batch(lease, now_ms)):
             return
-        for dot in range(lease.dot, lease.dot + lease.count):
-            self._restore_one(dot, lease, now_ms)
+        for lsn in range(lease.lsn, lease.lsn + lease.count):
+            self._restore_one(lsn, lease, now_ms)
 
     def _restore_batch(self, lease: Lease, now_ms: int) -> bool:
         """Several that still wait together, and whose lease runs, are a batch here too."""
-        first, last = lease.dot, lease.dot + lease.count - 1
+        first, last = lease.lsn, lease.lsn + lease.count - 1
         waiting = self.waiting_batches.entry(first)
         queue = self.by_name.get(waiting.queue) if waiting is not None else None
         if (
@@ -475,13 +475,13 @@ class PartitionQueues:
             first += batch.count
         return True
 
-    def _restore_one(self, dot: int, lease: Lease, now_ms: int) -> None:
-        entry = self._find(dot)
+    def _restore_one(self, lsn: int, lease: Lease, now_ms: int) -> None:
+        entry = self._find(lsn)
         if entry is None or entry.state is not READY:
             return
         queue = self.by_name[entry.queue]
         entry.epoch, entry.attempt, entry.unseen = lease.epoch, lease.attempt, lease.unseen
-        self.delivered[entry.dot] = entry
+        self.delivered[entry.lsn] = entry
         entry.prefetched = lease.prefetched
         # Also when it is over: it may be extended.
         entry.leased_ms = entry.due_ms = min(lease.leased_ms, now_ms)
@@ -491,12 +491,12 @@ class PartitionQueues:
         elif queue.lapsed(entry) if lease.due_ms else queue.exhausted(entry):
             self._end(queue, entry, EXHAUSTED)
 
-    def exhaust(self, dot: int, attempts: int) -> None:
+    def exhaust(self, lsn: int, attempts: int) -> None:
         """Its last delivery was one too many already."""
-        entry = self._find(dot)
+        entry = self._find(lsn)
         if entry is not None and entry.state in (READY, DELAYED, LEASED):
             entry.attempt = max(entry.attempt, attempts)
-            self.delivered[dot] = entry  # so it was, and its next leader should know
+            self.delivered[lsn] = entry  # so it was, and its next leader should know
             self.deliveries_changed += 1
             self._end(self.by_name[entry.queue], entry, EXHAUSTED)
 
@@ -595,9 +595,9 @@ class PartitionQueues:
 
     # ── acks, nacks, extensions ─────────────────────────────────────────────────────────────────
 
-    def settle(self, dot: int, receipt: Receipt | None) -> Verdict:
+    def settle(self, lsn: int, receipt: Receipt | None) -> Verdict:
         """Begin to end a message for a consumer: DONE moves it to SETTLING."""
-        entry = self._named(dot, receipt)
+        entry = self._named(lsn, receipt)
         if type(entry) is not Entry:
             return entry
         self._move(self.by_name[entry.queue], entry, SETTLING)
@@ -608,16 +608,16 @@ class PartitionQueues:
         for each part of them that has one."""
         receipt = parse_receipt(text) if text is not None else None
         found: list[SpanVerdict] = []
-        dot = first
-        while dot <= last:
-            batch = self.in_flight.holding(dot) if dot not in self.entries else None
-            upto = min(last, batch.last) if batch is not None else dot
+        lsn = first
+        while lsn <= last:
+            batch = self.in_flight.holding(lsn) if lsn not in self.entries else None
+            upto = min(last, batch.last) if batch is not None else lsn
             if batch is None:
-                verdict = self.settle(dot, receipt)
+                verdict = self.settle(lsn, receipt)
             else:
-                verdict = self._settle_batch(batch, dot, upto, receipt)
-            found.append((dot, upto, verdict))
-            dot = upto + 1
+                verdict = self._settle_batch(batch, lsn, upto, receipt)
+            found.append((lsn, upto, verdict))
+            lsn = upto + 1
         return found
 
     def _settle_batch(
@@ -647,16 +647,16 @@ class PartitionQueues:
             elif part.settling:
                 self._settling(part, settling=False)
 
-    def unsettle(self, dot: int, now_ms: int) -> None:
+    def unsettle(self, lsn: int, now_ms: int) -> None:
         """The end was refused for certain: the message stands where it stood."""
-        entry = self.entries.get(dot)
+        entry = self.entries.get(lsn)
         if entry is None or entry.state is not SETTLING:
             return
         queue = self.by_name[entry.queue]
         if entry.group is not None and queue.groups[entry.group].head is not entry:
             self._move(queue, entry, BEHIND)
             if expires_ms := queue.expires_ms(entry):
-                self.timers.add(expires_ms, dot)
+                self.timers.add(expires_ms, lsn)
         elif entry.due_ms > now_ms and entry.attempt:
             self._lease_until(queue, entry, entry.due_ms)
         else:
@@ -675,9 +675,9 @@ class PartitionQueues:
                         entry.given_back()
                     self._ready_all(self.by_name[part.queue], entries, now_ms)
 
-    def release(self, dot: int, receipt: Receipt, now_ms: int) -> Verdict:
+    def release(self, lsn: int, receipt: Receipt, now_ms: int) -> Verdict:
         """Undo a delivery that never reached its consumer: it was no attempt."""
-        entry = self._named(dot, receipt)
+        entry = self._named(lsn, receipt)
         if type(entry) is not Entry:
             return entry
         if entry.state is LEASED and receipt == Receipt(entry.epoch, entry.attempt):
@@ -686,9 +686,9 @@ class PartitionQueues:
             self._ready(self.by_name[entry.queue], entry, now_ms)
         return DONE
 
-    def nack(self, dot: int, receipt: Receipt | None, delay_ms: int, now_ms: int) -> Verdict:
+    def nack(self, lsn: int, receipt: Receipt | None, delay_ms: int, now_ms: int) -> Verdict:
         """Give a message back, to be delivered again after `delay_ms`."""
-        entry = self._named(dot, receipt)
+        entry = self._named(lsn, receipt)
         if type(entry) is not Entry:
             return entry
         queue = self.by_name[entry.queue]
@@ -704,12 +704,12 @@ class PartitionQueues:
         return DONE
 
     def extend(
-        self, dot: int, receipt: Receipt | None, visibility_ms: int, now_ms: int,
+        self, lsn: int, receipt: Receipt | None, visibility_ms: int, now_ms: int,
         begun: bool = False,
     ) -> Verdict:  # fmt: skip
         """Let a lease end `visibility_ms` from now. A lease that ended while nobody else took
         the message is taken up again: its holder still is the only one. `begun`: see `Extend`."""
-        entry = self._named(dot, receipt)
+        entry = self._named(lsn, receipt)
         if type(entry) is not Entry:
             return entry
         if entry.state is READY and not entry.attempt and receipt is not None:
@@ -724,7 +724,7 @@ class PartitionQueues:
                 return Verdict.TOO_LONG
             visibility_ms = left_ms  # else work under a lease of 12 hours could never begin
         if visibility_ms == 0:
-            return self.nack(dot, receipt, 0, now_ms)
+            return self.nack(lsn, receipt, 0, now_ms)
         if entry.state is READY and entry.prefetched:
             entry.unseen -= 1
         if begun:
@@ -733,18 +733,18 @@ class PartitionQueues:
         self._trim_timers()
         return DONE
 
-    def _named(self, dot: int, receipt: Receipt | None) -> Entry | Verdict:
+    def _named(self, lsn: int, receipt: Receipt | None) -> Entry | Verdict:
         """The message that a consumer means, or why it has no say about it."""
-        entry = self.entries.get(dot)
+        entry = self.entries.get(lsn)
         if entry is None:
-            batch = self.in_flight.holding(dot)
+            batch = self.in_flight.holding(lsn)
             if batch is not None and batch.settling:
                 return Verdict.SETTLING
             if batch is not None and self._stale(receipt, Receipt(batch.epoch, 1)):
                 return Verdict.OVERTAKEN
-            entry = self._find(dot)
+            entry = self._find(lsn)
         if entry is None:
-            return Verdict.SETTLING if self.ending.has(*unpack_dot(dot)) else Verdict.UNKNOWN
+            return Verdict.SETTLING if self.ending.has(*unpack_lsn(lsn)) else Verdict.UNKNOWN
         if entry.state is SETTLING:
             return Verdict.SETTLING
         stale = receipt is not None and self._stale(receipt, Receipt(entry.epoch, entry.attempt))
@@ -764,17 +764,17 @@ class PartitionQueues:
     def purge(
         self, queue_name: str, upto: int, most: int
     ) -> tuple[list[tuple[int, int]], PurgedBacklog | None, int]:
-        """Begin to end a queue's messages up to a dot, at about the cost of `most` entries. Returns
+        """Begin to end a queue's messages up to an LSN, at about the cost of `most` entries. Gives
         (first, last) of those in play, which are SETTLING now; those of the backlog (`purged` or
         `unpurge` follows); and what is left of `most`: if anything, there are no more."""
         queue = self.by_name.get(queue_name)
         if queue is None:
             return [], None, most
-        held = (e for e in queue.entries() if e.state < SETTLING and e.dot <= upto)
+        held = (e for e in queue.entries() if e.state < SETTLING and e.lsn <= upto)
         spans: list[tuple[int, int]] = []
         for entry in islice(held, most):
             self._move(queue, entry, SETTLING)
-            spans.append((entry.dot, entry.dot))
+            spans.append((entry.lsn, entry.lsn))
         most -= len(spans)
         for batch in self.in_flight:
             if most <= 0:
@@ -859,11 +859,11 @@ class PartitionQueues:
 
     def _fire_timers(self, now_ms: int) -> None:
         left = SLICE
-        while left > 0 and (dot := self.timers.pop(now_ms)) is not None:
+        while left > 0 and (lsn := self.timers.pop(now_ms)) is not None:
             left -= 1
-            entry = self.entries.get(dot)
+            entry = self.entries.get(lsn)
             if entry is None:
-                batch = self.in_flight.holding(dot)
+                batch = self.in_flight.holding(lsn)
                 if batch is not None and not batch.settling and batch.due_ms <= now_ms:
                     left -= batch.count
                     self._lease_over(batch, now_ms)
@@ -903,7 +903,7 @@ class PartitionQueues:
             if entry.state is LEASED or entry.state is SETTLING:
                 entry.leased_ms += by_ms
                 entry.due_ms += by_ms
-                self.timers.add(entry.due_ms, entry.dot)
+                self.timers.add(entry.due_ms, entry.lsn)
         self.deliveries_changed += 1
 
     def _trim_timers(self) -> None:
@@ -915,9 +915,9 @@ class PartitionQueues:
         """What there must be a timer for. One that is SETTLING may be refused its end."""
         for entry in self.entries.values():
             if entry.state is DELAYED or entry.state is LEASED:
-                yield entry.due_ms, entry.dot
+                yield entry.due_ms, entry.lsn
             if expires_ms := self.by_name[entry.queue].expires_ms(entry):
-                yield expires_ms, entry.dot
+                yield expires_ms, entry.lsn
         for batch in self.in_flight:
             yield batch.due_ms, batch.first
 
@@ -928,7 +928,7 @@ class PartitionQueues:
             while entries and left:
                 entry, left = entries.popleft(), left - 1
                 if entry.state is not GONE and (at_ms := self.by_name[name].expires_ms(entry)):
-                    self.timers.add(at_ms, entry.dot)
+                    self.timers.add(at_ms, entry.lsn)
             if not entries:
                 del self._untimed[name]
 
@@ -946,8 +946,8 @@ class PartitionQueues:
     def _watch_retention(self, queue: Queue) -> IndexEntry | None:
         """Look at the backlog again when its oldest message expires. That one, if it ever does."""
         kept_ms = queue.settings.retention_ms
-        dot = queue.backlog.oldest() if kept_ms is not None else None
-        waiting = self.waiting_batches.entry(dot) if dot is not None else None
+        lsn = queue.backlog.oldest() if kept_ms is not None else None
+        waiting = self.waiting_batches.entry(lsn) if lsn is not None else None
         if waiting is None or kept_ms is None:
             self._retained.pop(queue.name, None)
         else:
@@ -962,7 +962,7 @@ class PartitionQueues:
         queue.counts[entry.state] -= 1
         queue.counts[state] += 1
         if state is LEASED:
-            self.delivered[entry.dot] = entry
+            self.delivered[entry.lsn] = entry
             self.deliveries_changed += 1
         elif entry.state is LEASED:
             self.deliveries_changed += 1
@@ -985,12 +985,12 @@ class PartitionQueues:
     def _delay_until(self, queue: Queue, entry: Entry, due_ms: int) -> None:
         self._move(queue, entry, DELAYED)
         entry.due_ms = due_ms
-        self.timers.add(due_ms, entry.dot)
+        self.timers.add(due_ms, entry.lsn)
 
     def _lease_until(self, queue: Queue, entry: Entry, due_ms: int) -> None:
         self._move(queue, entry, LEASED)
         entry.due_ms = due_ms
-        self.timers.add(due_ms, entry.dot)
+        self.timers.add(due_ms, entry.lsn)
 
     def _end(self, queue: Queue, entry: Entry, reason: Ended) -> None:
         self._move(queue, entry, SETTLING)
@@ -1000,32 +1000,32 @@ class PartitionQueues:
 
     def _enter(self, queue: Queue, entry: Entry, among: deque[Entry]) -> None:
         """A message has an entry from now on."""
-        self.entries[entry.dot] = entry
+        self.entries[entry.lsn] = entry
         among.append(entry)
         queue.bytes += entry.body_bytes
         if entry.body is not None:
             self.resident_bytes += entry.body_bytes
         if expires_ms := queue.expires_ms(entry):
-            self.timers.add(expires_ms, entry.dot)
+            self.timers.add(expires_ms, entry.lsn)
 
-    def _find(self, dot: int) -> Entry | None:
-        """The message of a dot: in play, taken out of its batch, or called into play."""
-        entry = self.entries.get(dot)
+    def _find(self, lsn: int) -> Entry | None:
+        """The message of an LSN: in play, taken out of its batch, or called into play."""
+        entry = self.entries.get(lsn)
         if entry is not None:
             return entry
-        batch = self.in_flight.holding(dot)
+        batch = self.in_flight.holding(lsn)
         if batch is not None:
-            return self._apart(self._cut(batch, dot, dot))[0]
-        waiting = self.waiting_batches.entry(dot)
+            return self._apart(self._cut(batch, lsn, lsn))[0]
+        waiting = self.waiting_batches.entry(lsn)
         queue = self.by_name.get(waiting.queue) if waiting is not None else None
         if (
             waiting is None
             or queue is None
-            or not queue.backlog.take_span(waiting.priority, dot, dot)
+            or not queue.backlog.take_span(waiting.priority, lsn, lsn)
         ):
             return None
-        self._recall(queue, waiting.priority, dot, dot)
-        return self.entries[dot]
+        self._recall(queue, waiting.priority, lsn, lsn)
+        return self.entries[lsn]
 
     def _recall(self, queue: Queue, priority: int, first: int, last: int) -> None:
         """Messages that have just left the backlog get entries, and stand in line."""
@@ -1091,7 +1091,7 @@ class PartitionQueues:
         if entry is not None:
             if before(entry, head):
                 return []
-            below = entry.dot if entry.priority == head[0] else None
+            below = entry.lsn if entry.priority == head[0] else None
         drawn: list[InFlightBatch] = []
         for first, last in queue.backlog.take_first(head[0], most, below):
             while first <= last and room_bytes > 0:
@@ -1125,16 +1125,16 @@ class PartitionQueues:
         return messages
 
     def _parts(self, spans: Iterable[tuple[int, int]]) -> Iterator[InFlightBatch | int]:
-        """What (first, last) of messages in play are: batches, cut to fit, and single dots."""
-        for dot, last in spans:
-            while dot <= last:
-                batch = self.in_flight.holding(dot) if dot not in self.entries else None
+        """What (first, last) of messages in play are: batches, cut to fit, and single LSNs."""
+        for lsn, last in spans:
+            while lsn <= last:
+                batch = self.in_flight.holding(lsn) if lsn not in self.entries else None
                 if batch is None:
-                    yield dot
-                    dot += 1
+                    yield lsn
+                    lsn += 1
                 else:
-                    batch = self._cut(batch, dot, min(last, batch.last))
-                    dot += batch.count
+                    batch = self._cut(batch, lsn, min(last, batch.last))
+                    lsn += batch.count
                     yield batch
 
     def _cut(self, batch: InFlightBatch, first: int, last: int) -> InFlightBatch:
@@ -1152,12 +1152,12 @@ class PartitionQueues:
         found = singles(batch)
         self._leave(queue, batch)
         for entry in found:
-            stored = self.waiting_batches.on_disk(entry.dot) if batch.meta is None else None
+            stored = self.waiting_batches.on_disk(entry.lsn) if batch.meta is None else None
             if stored is not None:
                 entry.enqueued_ms = stored.enqueued_ms
             self._enter(queue, entry, queue.recalled)
-            self.delivered[entry.dot] = entry
-            self.timers.add(entry.due_ms, entry.dot)
+            self.delivered[entry.lsn] = entry
+            self.timers.add(entry.due_ms, entry.lsn)
         return found
 
     def _leave(self, queue: Queue, batch: InFlightBatch) -> None:
@@ -1187,24 +1187,24 @@ class PartitionQueues:
 
     def attach(self, entry: Entry, body: bytes) -> None:
         """A body was read ahead of its delivery."""
-        if entry.body is None and self.entries.get(entry.dot) is entry:
+        if entry.body is None and self.entries.get(entry.lsn) is entry:
             entry.body = body
             self.resident_bytes += entry.body_bytes
 
     def head(self, queue_name: str) -> tuple[int, int, int] | None:
-        """(priority, dot, mean body size) of a backlog: where it begins."""
+        """(priority, LSN, mean body size) of a backlog: where it begins."""
         queue = self.by_name.get(queue_name)
         head = queue.backlog.head() if queue is not None else None
         if queue is None or head is None:
             return None
         return *head, queue.backlog.bytes // queue.backlog.count
 
-    def behind(self, queue_name: str, priority: int, dot: int, most: int) -> list[tuple[int, int]]:
-        """Up to `most` messages of a backlog behind a dot: (first, last) of those that lie
+    def behind(self, queue_name: str, priority: int, lsn: int, most: int) -> list[tuple[int, int]]:
+        """Up to `most` messages of a backlog behind an LSN: (first, last) of those that lie
         together, in a waiting batch or on disk."""
         queue = self.by_name.get(queue_name)
         found: list[tuple[int, int]] = []
-        for first, last in queue.backlog.after(priority, dot, most) if queue is not None else ():
+        for first, last in queue.backlog.after(priority, lsn, most) if queue is not None else ():
             while first <= last:
                 end = self.waiting_batches.end(first)
                 found.append((first, min(last, end - 1)))
@@ -1230,5 +1230,5 @@ class PartitionQueues:
 
 
 def before(entry: Entry, head: tuple[int, int]) -> bool:
-    """Whether a message in play is delivered before a backlog's head, (priority, dot)."""
-    return entry.dot < head[1] if entry.priority == head[0] else entry.priority > head[0]
+    """Whether a message in play is delivered before a backlog's head, (priority, LSN)."""
+    return entry.lsn < head[1] if entry.priority == head[0] else entry.priority > head[0]

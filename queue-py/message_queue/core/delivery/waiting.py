@@ -1,7 +1,7 @@
 """What waits for its turn in a queue: messages in line, each with an `Entry`, and the backlog.
 
 A plain message that is ready and lies deep in line needs no more than a bit: its queue is known,
-its place in line is its dot, and the rest is on disk (`IndexView`), or in memory together with
+its place in line is its LSN, and the rest is on disk (`IndexView`), or in memory together with
 those that were stored with it (`WaitingBatch`). It becomes an `Entry`, or part of a batch in
 flight, when its turn comes or somebody names it.
 """
@@ -27,7 +27,7 @@ from message_queue.core.delivery.message import (
     Entry,
     MessageMeta,
 )
-from message_queue.core.ids import pack_dot, unpack_dot
+from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.sequence_sets import SequenceSet, mask
 
 SLOT_BYTES: Final = 48
@@ -56,7 +56,7 @@ class IndexEntry(NamedTuple):
 class IndexView(Protocol):
     """What this node's index knows of the messages of one partition."""
 
-    def index_entry(self, dot: int) -> IndexEntry | None:
+    def index_entry(self, lsn: int) -> IndexEntry | None:
         """Of a stored plain message; None for any other."""
 
     def sizes(self, first: int, count: int) -> array[int]:
@@ -64,14 +64,14 @@ class IndexView(Protocol):
 
 
 class IndexChunk(NamedTuple):
-    """The messages of one chunk of dots, as a takeover finds them in the index."""
+    """The messages of one chunk of LSNs, as a takeover finds them in the index."""
 
     base: int
-    """The chunk's first dot."""
+    """The chunk's first LSN."""
     plain: Sequence[tuple[str, int, int, int]]
     """(queue, priority, bits, bytes of all bodies)"""
     others: Sequence[tuple[int, bytes, int]]
-    """(dot, meta without headers, body bytes)"""
+    """(LSN, meta without headers, body bytes)"""
     missing: int
     """Bits of those that are held and not in the index."""
 
@@ -102,14 +102,14 @@ class ReadyList:
         fresh = self._fresh[level]
         if fresh is None:
             fresh = self._fresh[level] = deque()
-        if not fresh or fresh[-1].dot < entry.dot:
+        if not fresh or fresh[-1].lsn < entry.lsn:
             fresh.append(entry)
         else:
             returned = self._returned[level]
             if returned is None:
                 returned = self._returned[level] = []
-            # Entries have no order, and need none: equal dots are the same entry.
-            heappush(returned, (entry.dot, entry))
+            # Entries have no order, and need none: equal LSNs are the same entry.
+            heappush(returned, (entry.lsn, entry))
         self._levels |= 1 << level
 
     def peek(self) -> Entry | None:
@@ -121,7 +121,7 @@ class ReadyList:
                 fresh.popleft()
             while returned and returned[0][1].state is not READY:
                 heappop(returned)
-            if fresh and (not returned or fresh[0].dot <= returned[0][0]):
+            if fresh and (not returned or fresh[0].lsn <= returned[0][0]):
                 return fresh[0]
             if returned:
                 return returned[0][1]
@@ -134,11 +134,11 @@ class ReadyList:
         found: dict[int, Entry] = {}
         for level in range(PRIORITIES - 1, -1, -1):
             fresh, returned = self._fresh[level] or (), _in_order(self._returned[level] or [])
-            for _, entry in merge(((e.dot, e) for e in fresh), returned):
+            for _, entry in merge(((e.lsn, e) for e in fresh), returned):
                 if len(found) >= most:
                     return list(found.values())
                 if entry.state is READY:
-                    found[entry.dot] = entry
+                    found[entry.lsn] = entry
         return list(found.values())
 
     def trim(self, live: int) -> None:
@@ -183,10 +183,10 @@ class PurgedBacklog(NamedTuple):
 
     def all(self) -> SequenceSet:
         """The messages."""
-        dots = SequenceSet()
+        lsns = SequenceSet()
         for _, level in self.levels:
-            dots.update(level)
-        return dots
+            lsns.update(level)
+        return lsns
 
 
 class Backlog:
@@ -197,7 +197,7 @@ class Backlog:
     def __init__(self) -> None:
         self._levels: list[SequenceSet | None] = [None] * PRIORITIES
         self._head: tuple[int, int] | None = None
-        """(priority, dot) of the next in line, when it is known."""
+        """(priority, LSN) of the next in line, when it is known."""
         self.count = 0
         self.bytes = 0
         self.ending = 0
@@ -210,9 +210,9 @@ class Backlog:
         return self.count + self.ending
 
     def add_run(self, first: int, messages: int, priority: int, body_bytes: int) -> None:
-        """Messages with consecutive dots join, none of which is here yet; `body_bytes` of all of
+        """Messages with consecutive LSNs join, none of which is here yet; `body_bytes` of all of
         them. O(1) for a thousand."""
-        epoch, seq = unpack_dot(first)
+        epoch, seq = unpack_lsn(first)
         level = self._level(priority)
         before = len(level)
         level.add_range(epoch, seq, seq + messages - 1)
@@ -238,15 +238,15 @@ class Backlog:
         return level
 
     def take_first(self, priority: int, most: int, below: int | None) -> list[tuple[int, int]]:
-        """Up to `most` messages of a priority leave, in order, only those before the dot `below`:
+        """Up to `most` messages of a priority leave, in order, only those before the LSN `below`:
         (first, last) of spans, none across a chunk. The caller takes off `bytes` what their bodies
         take."""
         level = self._levels[priority]
         if level is None:
             return []
         spans = [
-            (pack_dot(epoch, first), pack_dot(epoch, last))
-            for epoch, first, last in level.take_first(most, unpack_dot(below) if below else None)
+            (pack_lsn(epoch, first), pack_lsn(epoch, last))
+            for epoch, first, last in level.take_first(most, unpack_lsn(below) if below else None)
         ]
         self._left(priority, sum([last - first + 1 for first, last in spans]))
         return spans
@@ -255,10 +255,10 @@ class Backlog:
         """Consecutive messages within a chunk leave, if all of them wait here. The caller takes off
         `bytes` what their bodies take."""
         level = self._levels[priority]
-        epoch, low = unpack_dot(first)
-        if level is None or not level.covers(epoch, low, unpack_dot(last)[1]):
+        epoch, low = unpack_lsn(first)
+        if level is None or not level.covers(epoch, low, unpack_lsn(last)[1]):
             return False
-        level.remove_range(epoch, low, unpack_dot(last)[1])
+        level.remove_range(epoch, low, unpack_lsn(last)[1])
         self._left(priority, last - first + 1)
         return True
 
@@ -268,33 +268,33 @@ class Backlog:
             self._levels[priority] = None
         self._head = None
 
-    def has(self, dot: int, priority: int) -> bool:
+    def has(self, lsn: int, priority: int) -> bool:
         """Whether a message waits here."""
         level = self._levels[priority]
-        return level is not None and level.has(*unpack_dot(dot))
+        return level is not None and level.has(*unpack_lsn(lsn))
 
     def covers(self, priority: int, first: int, last: int) -> bool:
         """Whether all of these wait here."""
         level = self._levels[priority]
-        epoch, low = unpack_dot(first)
-        return level is not None and level.covers(epoch, low, unpack_dot(last)[1])
+        epoch, low = unpack_lsn(first)
+        return level is not None and level.covers(epoch, low, unpack_lsn(last)[1])
 
     def first(self, priority: int, most: int = 1) -> list[int]:
         """Up to `most` messages of a priority, in order; they stay. O(chunks + most)."""
         level = self._levels[priority]
-        return [pack_dot(*dot) for dot in level.first(most)] if level is not None else []
+        return [pack_lsn(*lsn) for lsn in level.first(most)] if level is not None else []
 
-    def after(self, priority: int, dot: int, most: int) -> list[tuple[int, int]]:
-        """Up to `most` messages of a priority behind a dot, in order; they stay: (first, last) of
+    def after(self, priority: int, lsn: int, most: int) -> list[tuple[int, int]]:
+        """Up to `most` messages of a priority behind an LSN, in order; they stay: (first, last) of
         spans, none across a chunk."""
         level = self._levels[priority]
         if level is None:
             return []
-        spans = level.after(*unpack_dot(dot), most)
-        return [(pack_dot(epoch, first), pack_dot(epoch, last)) for epoch, first, last in spans]
+        spans = level.after(*unpack_lsn(lsn), most)
+        return [(pack_lsn(epoch, first), pack_lsn(epoch, last)) for epoch, first, last in spans]
 
     def head(self) -> tuple[int, int] | None:
-        """(priority, dot) of the next in line; O(1) while it stays the same."""
+        """(priority, LSN) of the next in line; O(1) while it stays the same."""
         if self._head is None and self.count:
             for priority in range(PRIORITIES - 1, -1, -1):
                 if self._levels[priority] is not None and (first := self.first(priority)):
@@ -303,16 +303,16 @@ class Backlog:
         return self._head
 
     def oldest(self) -> int | None:
-        """The smallest dot that waits."""
+        """The smallest LSN that waits."""
         firsts = [self.first(p)[0] for p, level in enumerate(self._levels) if level]
         return min(firsts, default=None)
 
     def chunks(self, upto: int) -> Iterator[tuple[int, int, int]]:
-        """(first dot of a chunk, priority, bits) of what waits up to a dot, in order."""
+        """(first LSN of a chunk, priority, bits) of what waits up to an LSN, in order."""
 
         def of(priority: int, level: SequenceSet) -> Iterator[tuple[int, int, int]]:
             for epoch, number, bits in level.numbered():
-                base = pack_dot(epoch, number << _BLOCK_BITS)
+                base = pack_lsn(epoch, number << _BLOCK_BITS)
                 if base <= upto and (wanted := bits & mask(0, upto - base)):
                     yield base, priority, wanted
 
@@ -320,9 +320,9 @@ class Backlog:
 
     def end(self, purged: PurgedBacklog) -> None:
         """These, which wait here, begin to end."""
-        for priority, dots in purged.levels:
-            self._levels[priority] = self._level(priority).minus(dots)
-            self._left(priority, len(dots))
+        for priority, lsns in purged.levels:
+            self._levels[priority] = self._level(priority).minus(lsns)
+            self._left(priority, len(lsns))
         self.bytes -= purged.bytes
         self.ending += purged.messages
         self.ending_bytes += purged.bytes
@@ -335,24 +335,24 @@ class Backlog:
     def back(self, purged: PurgedBacklog) -> None:
         """Their end was refused: they wait again."""
         self.gone(purged)
-        for priority, dots in purged.levels:
-            self._level(priority).update(dots)
-            self.count += len(dots)
+        for priority, lsns in purged.levels:
+            self._level(priority).update(lsns)
+            self.count += len(lsns)
         self.bytes += purged.bytes
         self._head = None
 
-    def dots(self) -> Iterator[tuple[int, int]]:
-        """(priority, dot) of all that wait."""
+    def lsns(self) -> Iterator[tuple[int, int]]:
+        """(priority, LSN) of all that wait."""
         for priority, level in enumerate(self._levels):
-            for dot in level.dots() if level is not None else ():
-                yield priority, pack_dot(*dot)
+            for lsn in level.lsns() if level is not None else ():
+                yield priority, pack_lsn(*lsn)
 
 
 # --- what is known of messages in backlogs --------------------------------------------------------
 
 
 class WaitingBatch(Struct, eq=False, gc=False):
-    """Messages with consecutive dots and one meta, as they were stored; never across a multiple of
+    """Messages with consecutive LSNs and one meta, as they were stored; never across a multiple of
     1,024. A body leaves when its message does.
 
     Invariant: `left` bodies are not None, at least one.
@@ -376,9 +376,9 @@ class WaitingBatches:
     def __init__(self, index_view: IndexView | None = None) -> None:
         self._index_view = index_view
         self._blocks: dict[int, list[WaitingBatch]] = {}
-        """By first dot >> 10, in order."""
+        """By first LSN >> 10, in order."""
         self._lent: deque[tuple[int, int]] = deque()
-        """(first, last) of runs in there that memory has no room for, in the order of dots: their
+        """(first, last) of runs in there that memory has no room for, in the order of LSNs: their
         only place until this node's own disk has them as well."""
         self.bytes = 0
 
@@ -408,23 +408,23 @@ class WaitingBatches:
             if self.holding(last) is not None:
                 if self.on_disk(last) is None:
                     return
-                self.drop(SequenceSet([(*unpack_dot(first), unpack_dot(last)[1])]))
+                self.drop(SequenceSet([(*unpack_lsn(first), unpack_lsn(last)[1])]))
             self._lent.popleft()
 
     def add(self, first: int, meta: MessageMeta, bodies: Sequence[bytes]) -> None:
-        """Bodies of messages that wait; none of these dots is here. O(1) for dots later than
+        """Bodies of messages that wait; none of these LSNs is here. O(1) for LSNs later than
         all."""
         self.bytes += sum(map(len, bodies)) + SLOT_BYTES * len(bodies)
         at = 0
         while at < len(bodies):
-            dot = first + at
-            part: list[bytes | None] = list(bodies[at : at + _BLOCK - (dot & _LOW)])
-            batch = WaitingBatch(dot, meta, part, len(part))
+            lsn = first + at
+            part: list[bytes | None] = list(bodies[at : at + _BLOCK - (lsn & _LOW)])
+            batch = WaitingBatch(lsn, meta, part, len(part))
             self.bytes += _shared_bytes(meta)
-            block = self._blocks.get(dot >> _BLOCK_BITS)
+            block = self._blocks.get(lsn >> _BLOCK_BITS)
             if block is None:
-                self._blocks[dot >> _BLOCK_BITS] = [batch]
-            elif block[-1].first < dot:
+                self._blocks[lsn >> _BLOCK_BITS] = [batch]
+            elif block[-1].first < lsn:
                 block.append(batch)
             else:
                 insort(block, batch, key=_first)
@@ -432,47 +432,47 @@ class WaitingBatches:
 
     # what is here
 
-    def entry(self, dot: int) -> IndexEntry | None:
+    def entry(self, lsn: int) -> IndexEntry | None:
         """What is known of a message that waits."""
-        batch = self.holding(dot)
-        body = batch.bodies[dot - batch.first] if batch is not None else None
+        batch = self.holding(lsn)
+        body = batch.bodies[lsn - batch.first] if batch is not None else None
         if batch is None or body is None:
-            return self.on_disk(dot)
+            return self.on_disk(lsn)
         meta = batch.meta
         return IndexEntry(meta.queue, meta.priority, len(body), meta.enqueued_ms)
 
-    def on_disk(self, dot: int) -> IndexEntry | None:
+    def on_disk(self, lsn: int) -> IndexEntry | None:
         """What the index says."""
-        return self._index_view.index_entry(dot) if self._index_view is not None else None
+        return self._index_view.index_entry(lsn) if self._index_view is not None else None
 
-    def holding(self, dot: int) -> WaitingBatch | None:
+    def holding(self, lsn: int) -> WaitingBatch | None:
         """The batch that a message's body lies in; None: it is on disk only."""
-        block = self._blocks.get(dot >> _BLOCK_BITS)
+        block = self._blocks.get(lsn >> _BLOCK_BITS)
         if block is None:
             return None
-        at = bisect_right(block, dot, key=_first) - 1 if len(block) > 1 else 0
+        at = bisect_right(block, lsn, key=_first) - 1 if len(block) > 1 else 0
         if at < 0:
             return None
         batch = block[at]
-        offset = dot - batch.first
+        offset = lsn - batch.first
         if 0 <= offset < len(batch.bodies) and batch.bodies[offset] is not None:
             return batch
         return None
 
-    def next_first(self, dot: int) -> int:
-        """Where the first batch behind `dot` begins; at the next multiple of 1,024 at most."""
-        block = self._blocks.get(dot >> _BLOCK_BITS, ())
-        at = bisect_right(block, dot, key=_first)
-        return block[at].first if at < len(block) else (dot | _LOW) + 1
+    def next_first(self, lsn: int) -> int:
+        """Where the first batch behind `lsn` begins; at the next multiple of 1,024 at most."""
+        block = self._blocks.get(lsn >> _BLOCK_BITS, ())
+        at = bisect_right(block, lsn, key=_first)
+        return block[at].first if at < len(block) else (lsn | _LOW) + 1
 
-    def end(self, dot: int) -> int:
+    def end(self, lsn: int) -> int:
         """Behind the last message that lies in the same batch, or is on disk like this one."""
-        batch = self.holding(dot)
-        return batch.first + len(batch.bodies) if batch is not None else self.next_first(dot)
+        batch = self.holding(lsn)
+        return batch.first + len(batch.bodies) if batch is not None else self.next_first(lsn)
 
-    def in_chunk(self, dot: int) -> int:
-        """How many batches lie in a dot's chunk."""
-        return len(self._blocks.get(dot >> _BLOCK_BITS, ()))
+    def in_chunk(self, lsn: int) -> int:
+        """How many batches lie in an LSN's chunk."""
+        return len(self._blocks.get(lsn >> _BLOCK_BITS, ()))
 
     def body_bytes(self, base: int, bits: int) -> int:
         """Of the messages of a chunk whose bits are set."""
@@ -486,7 +486,7 @@ class WaitingBatches:
         found = map(self.entry, compress(range(base, base + _BLOCK), wanted))
         return sum([its.body_bytes for its in found if its is not None])
 
-    def dots(self) -> Iterator[int]:
+    def lsns(self) -> Iterator[int]:
         """All whose bodies are here."""
         for block in self._blocks.values():
             for batch in block:
@@ -524,20 +524,20 @@ class WaitingBatches:
     def draw_each(self, queue: str, priority: int, first: int, last: int) -> list[Entry]:
         """Messages that have just left the backlog, each with an entry."""
         entries: list[Entry] = []
-        while (dot := first + len(entries)) <= last:
-            waiting = self.holding(dot)
+        while (lsn := first + len(entries)) <= last:
+            waiting = self.holding(lsn)
             if waiting is None:
                 # What turned out unreadable a moment ago is unknown: reading it will say so.
-                known = self.on_disk(dot) or IndexEntry(queue, priority, 0, 1 << 62)
+                known = self.on_disk(lsn) or IndexEntry(queue, priority, 0, 1 << 62)
                 entries.append(
-                    Entry(dot, queue, None, known.body_bytes, known.enqueued_ms, priority=priority)
+                    Entry(lsn, queue, None, known.body_bytes, known.enqueued_ms, priority=priority)
                 )
                 continue
-            meta, count = waiting.meta, min(last + 1, self.end(dot)) - dot
+            meta, count = waiting.meta, min(last + 1, self.end(lsn)) - lsn
             entries += [
                 Entry(at, queue, body, len(body), meta.enqueued_ms, meta.wall_ms, meta.headers,
                       meta.origin, None, priority)
-                for at, body in enumerate(self._take_run(waiting, dot, count), dot)
+                for at, body in enumerate(self._take_run(waiting, lsn, count), lsn)
             ]  # fmt: skip
         return entries
 
@@ -564,10 +564,10 @@ class WaitingBatches:
         else:
             del block[bisect_right(block, batch.first, key=_first) - 1]
 
-    def drop(self, dots: SequenceSet) -> None:
+    def drop(self, lsns: SequenceSet) -> None:
         """Messages that ended; those that are not here are passed over."""
-        for epoch, number, bits in dots.numbered():
-            base = pack_dot(epoch, number << _BLOCK_BITS)
+        for epoch, number, bits in lsns.numbered():
+            base = pack_lsn(epoch, number << _BLOCK_BITS)
             kept: list[WaitingBatch] = []
             for batch in self._blocks.pop(base >> _BLOCK_BITS, ()):
                 bodies = batch.bodies

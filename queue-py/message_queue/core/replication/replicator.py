@@ -258,7 +258,7 @@ class Replicator:
         return self._end(fx)
 
     def damaged(self, partition: int, lost: Spans, now_ms: int) -> Effects:
-        """Storage found records of these dots unreadable (checksum). They are withdrawn and fetched
+        """Storage found records of these LSNs unreadable (checksum). They are withdrawn and fetched
         again.
         """
         fx = self._begin(now_ms)

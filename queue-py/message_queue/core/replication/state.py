@@ -40,8 +40,8 @@ from message_queue.core.sequence_sets import Intervals, SequenceSet, Span, Spans
 
 
 class RecordSet:
-    """Puts held, settings in force, and the context. Invariant: every held dot and every setting's
-    dot is covered by the context."""
+    """Puts held, settings in force, and the context. Invariant: every held LSN and every setting's
+    LSN is covered by the context."""
 
     __slots__ = ("context", "held", "settings")
 
@@ -76,7 +76,7 @@ class RecordSet:
         )
 
     def apply(self, epoch: int, entry: LogEntry) -> Spans:
-        """One entry of ``epoch``; idempotent and in any order. Returns the dots no longer held."""
+        """One entry of ``epoch``; idempotent and in any order. Returns the LSNs no longer held."""
         seq = entry.seq
         if type(entry) is Puts:
             last = last_seq(entry)
@@ -194,13 +194,13 @@ class PartitionState:
         return self.records.held.has(epoch, seq) or self.copied.has(epoch, seq)
 
     def bodies(self) -> SequenceSet:
-        """All dots for which ``has_body`` is true."""
+        """All LSNs for which ``has_body`` is true."""
         bodies = self.records.held.copy()
         bodies.update(self.copied)
         return bodies
 
     def apply(self, record: LogRecord) -> Spans:
-        """Takes a record of this partition. Returns the dots whose bodies are needed no more."""
+        """Takes a record of this partition. Returns the LSNs whose bodies are needed no more."""
         match record:
             case AppendRecord():
                 epoch = record.epoch

@@ -12,7 +12,7 @@ order of the fields of `Effects` is the contract.
     5. ``pausing``: these partitions are about to be handed over, and nothing is delivered any more:
        tell the leases as they stand (``Replicator.paused``), however many they are.
     6. ``ring``: another ring is in force; keep it, and dial whom it names.
-    7. ``forget``: these dots are dead. The log may drop them from its index at once; they are safe
+    7. ``forget``: these LSNs are dead. The log may drop them from its index at once; they are safe
        to reclaim from disk only after a checkpoint is durable (see ``PartitionState.checkpoint``).
 
 A failed write or fsync ends the node: the core is never told that something was not durable.
@@ -108,7 +108,7 @@ class RunDraft(Struct, frozen=True):
 
 @final
 class AckDraft(Struct, frozen=True):
-    """Dots to be forgotten for ever. Dots that are not held are passed over."""
+    """LSNs to be forgotten for ever. LSNs that are not held are passed over."""
 
     targets: Spans
 
