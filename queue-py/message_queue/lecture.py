@@ -86,12 +86,14 @@ class Commentary:
                 continue
             self._silent_s[node] = silent_s
             patience_s = IN_CLASS["patience_ms"] // 1000
-            for partition, leader in self._leaders.items():
-                if leader == node and (queues := self._named(partition)):
-                    self._lecture.step(
-                        f"{queues}: {self._name(node)}, its leader, is silent for {silent_s} s:"
-                        f" it is replaced after {patience_s} s"
-                    )
+            led = [partition for partition, leader in self._leaders.items() if leader == node]
+            name = self._name(node)
+            named = [f"{queues}: {name}, its leader" for queues in map(self._named, led) if queues]
+            # A follower knows no queue's name unless a produce has come through it.
+            for who in named or [f"{name}, leader of {len(led)} partitions"]:
+                self._lecture.step(
+                    f"{who}, is silent for {silent_s} s: it is replaced after {patience_s} s"
+                )
 
     def noted(self, note: Note) -> None:
         """A step on the way to another leader."""

@@ -58,3 +58,15 @@ def test_a_lecture_hears_of_the_election(caplog: pytest.LogCaptureFixture) -> No
         "nama-antrean: epoch 2049: a majority votes for nodeB",
         "nama-antrean: record 4 of epoch 2049 is on a majority of the replicas",
     ]
+
+
+def test_a_follower_that_knows_no_queue_counts_down_too(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(LECTURE)
+    told = commentary({2})
+    for partition in (13, 14):
+        told.leads(partition, 0)
+    told.heard(0, 100.0)
+    told.count_down(103.0)
+    assert caplog.messages == [
+        "nodeA, leader of 2 partitions, is silent for 3 s: it is replaced after 9 s"
+    ]
