@@ -13,6 +13,10 @@ class Colour(enum.StrEnum):
     RED = "red"
 
 
+class Id(str):
+    pass
+
+
 @pytest.mark.parametrize(
     ("value", "text"),
     [
@@ -20,6 +24,7 @@ class Colour(enum.StrEnum):
         (1 << 70, b"1180591620717411303424"),
         ([Decimal("1.10"), Decimal("1E+400")], b"[1.10,1E+400]"),
         (Colour.RED, b'"red"'),
+        ({Id("parent"): Id("b-1")}, b'{"parent":"b-1"}'),
     ],
 )
 def test_what_json_has_is_written_as_it_is(value, text):

@@ -14,7 +14,21 @@ from typing import Any
 
 import msgspec
 
-encode = msgspec.json.Encoder(decimal_format="number").encode
+
+def _plain(value: object) -> object:
+    """A subclass of a type that JSON has (a message's id, NumPy's float64) as that type."""
+    match value:
+        case str():
+            return str.__str__(value)
+        case int():
+            return int(value)
+        case float():
+            return float(value)
+        case _:
+            raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+
+
+encode = msgspec.json.Encoder(decimal_format="number", enc_hook=_plain).encode
 decode_exactly = msgspec.json.Decoder(float_hook=Decimal).decode
 """Numbers stay as they were written: 1.50 is no 1.5."""
 _decode = msgspec.json.Decoder().decode
