@@ -185,11 +185,11 @@ def test_a_table_finds_what_it_has_and_says_what_is_allowed() -> None:
     assert caught.value.headers == (("Allow", "DELETE,GET,HEAD"),)
 
 
-async def test_an_empty_answer_has_no_length_and_json_the_type_that_the_service_gives_it() -> None:
+async def test_an_empty_answer_has_no_length_and_json_names_its_charset() -> None:
     def empty(call: Call) -> None:
         call.answer(b"", 204)
 
-    api = Api("node", [Route("POST", "/", empty, "")], Counts(), json="application/json")
+    api = Api("node", [Route("POST", "/", empty, "")], Counts())
     async with serving(api) as (_, port):
         for unusual in ((), ("Colour: red",)):
             status, head, body = await get(port, "/", *unusual, method="POST")
@@ -197,7 +197,7 @@ async def test_an_empty_answer_has_no_length_and_json_the_type_that_the_service_
             assert "Content-" not in head.replace("X-Content-", "")
             status, head, _ = await get(port, "/", *unusual)
             assert status == 405
-            assert "Content-Type: application/json\r\n" in head
+            assert "Content-Type: application/json; charset=utf-8\r\n" in head
 
 
 def test_the_document_describes_names_in_paths() -> None:

@@ -19,7 +19,7 @@ _EXTERNAL: Final = re.compile(r"""(src|href)\s*=\s*["']?\s*(https?:)?//""", re.I
 async def _json(target: Target, path: str) -> Any:
     reply = await target.request("GET", path)
     assert reply.status == 200, reply
-    assert "application/json" in reply.headers.get("content-type", ""), reply
+    assert reply.headers.get("content-type") == "application/json; charset=utf-8", reply
     return reply.json
 
 

@@ -16,7 +16,7 @@ DEEP: Final = 100_000
 def _error(reply: Reply, status: int) -> dict[str, Any]:
     """The JSON error body; every error has one, with a sentence in `error`."""
     assert reply.status == status, f"expected {status}: {reply}"
-    assert "application/json" in reply.headers.get("content-type", ""), reply
+    assert reply.headers.get("content-type") == "application/json; charset=utf-8", reply
     body = reply.json
     assert isinstance(body, dict), reply
     assert isinstance(body.get("error"), str), reply

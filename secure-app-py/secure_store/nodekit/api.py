@@ -50,12 +50,10 @@ class Api:
         tokens: Tokens | None = None,
         max_body_bytes: int = 1 << 20,
         headers: Headers = (),
-        json: str = JSON,
         otherwise: Callable[[], ApiError] | None = None,
     ) -> None:
-        """`name`: for `Server`, without a version; `headers`: more that stand in every answer;
-        `json`: its Content-Type. Without `tokens` everybody may do everything. `otherwise`: for
-        other paths than these."""
+        """`name`: for `Server`, without a version; `headers`: more that stand in every answer.
+        Without `tokens` everybody may do everything. `otherwise`: for other paths than these."""
         self.table = Table(routes, otherwise)
         self.counts = counts
         self.max_body_bytes = max_body_bytes
@@ -63,7 +61,6 @@ class Api:
         self._tokens = tokens
         self._common = (("Server", name), ("X-Content-Type-Options", "nosniff"), *headers)
         self._constant = _lines(self._common)
-        self._json = json
         self._dated = (0, "")
 
     # --- a call, whichever way it came ------------------------------------------------------------
@@ -91,8 +88,6 @@ class Api:
         if status == 204:  # nothing that could have a type or a length (RFC 9110, section 8.6)
             head = f"{_STATUS[204]}{more}X-Request-Id: {request_id}\r\n{self._dated[1]}"
             return head.encode("latin-1")
-        if content_type == JSON:
-            content_type = self._json
         head = (
             f"{_STATUS[status]}{more}Content-Type: {content_type}\r\n"
             f"Content-Length: {len(body)}\r\nX-Request-Id: {request_id}\r\n{self._dated[1]}"
@@ -134,8 +129,6 @@ class Api:
 
     def signed(self, response: web.StreamResponse, request_id: str) -> web.StreamResponse:
         """With the headers that stand in every answer."""
-        if response.headers.get("Content-Type") == JSON:
-            response.headers["Content-Type"] = self._json
         response.headers["X-Request-Id"] = request_id
         response.headers.extend(self._common)
         return response
