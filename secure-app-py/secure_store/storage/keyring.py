@@ -11,13 +11,16 @@ wrapped by it (one atomic write); if that fails, the old one is put back. Until 
 the old key lies beside as `master.key.was`, afterwards as `master.key.old`. A crash in between
 leaves a keyring that one of these opens: a start looks, and finishes. Two nodes that share one file
 do so one after the other: the second finds another key there than its own, and goes over to it.
+That node or a backup may need any old key, so `master.key.old` moves on to `.old.1`, `.old.2` …
 """
 
 from __future__ import annotations
 
 import base64
 import binascii
+import glob
 import hmac
+import itertools
 import logging
 import os
 import threading
@@ -244,6 +247,12 @@ def beside(path: Path, suffix: str) -> Path:
     return path.with_name(path.name + suffix)
 
 
+def old_suffixes(path: Path) -> list[str]:
+    """Those of the earlier master keys that lie beside this one: `.old`, `.old.1` …"""
+    found = path.parent.glob(glob.escape(path.name) + ".old*")
+    return sorted(each.name.removeprefix(path.name) for each in found)
+
+
 def open_keyring(keyring_path: Path, master_path: Path, *, finish: bool) -> Keyring:
     """A node's keyring by its master key file; if a change of master keys was interrupted, by one
     of those beside it. `finish`: then bring the change to its end. Raises ConfigError."""
@@ -268,7 +277,7 @@ def _opened(keyring_path: Path, master_path: Path) -> tuple[Keyring, str]:
     except ConfigError:
         if not (master_path.exists() and keyring_path.exists()):
             raise
-        for suffix in (".next", ".was", ".old"):
+        for suffix in (".next", ".was", *old_suffixes(master_path)):
             other = beside(master_path, suffix)
             if other.exists():
                 try:
@@ -323,6 +332,10 @@ def _tidy(master_path: Path) -> None:
     if was.read_bytes() == master_path.read_bytes():  # it was about to be replaced
         unlink(was)
     else:
-        replace(was, beside(master_path, ".old"))
+        old = beside(master_path, ".old")
+        if old.exists():
+            names = (beside(old, f".{number}") for number in itertools.count(1))
+            replace(old, next(name for name in names if not name.exists()))
+        replace(was, old)
         unlink(beside(master_path, ".next"), missing_ok=True)
     sync_directory(master_path.parent)

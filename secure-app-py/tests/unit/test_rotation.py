@@ -161,12 +161,16 @@ def test_a_change_of_master_keys_survives_a_crash_at_every_step(
     assert limit > 8
 
 
-def test_a_node_that_shares_the_file_follows_at_its_next_start(tmp_path: Path) -> None:
-    master = tmp_path / "master.key"
+@pytest.mark.parametrize("changes", [1, 3])
+def test_a_node_that_shares_the_file_follows_at_its_next_start(
+    tmp_path: Path, changes: int
+) -> None:
+    master = tmp_path / "master[1].key"
     one = Keyring.open_or_make(tmp_path / "one.json", make_master_key(master))
     other = Keyring.open_or_make(tmp_path / "two.json", read_master_key(master))
     sealed = other.seal(b"n", b"x")
-    replace_master(one, master)
+    for _ in range(changes):
+        replace_master(one, master)
     assert open_keyring(tmp_path / "two.json", master, finish=True).open(b"n", sealed) == b"x"
     again = Keyring.open_or_make(tmp_path / "two.json", read_master_key(master))
     assert again.open(b"n", sealed) == b"x"
