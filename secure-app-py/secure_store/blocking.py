@@ -57,6 +57,7 @@ class SecureClient(Blocking[client.SecureClient]):
         return self.inner().primary
 
     get = method(client.SecureClient.get)
+    get_json = method(client.SecureClient.get_json)
     set = method(client.SecureClient.set)
     delete = method(client.SecureClient.delete)
     undelete = method(client.SecureClient.undelete)

@@ -13,7 +13,7 @@ and is never shorter than a node's Retry-After; time in which the event loop was
 count. The token goes into the Authorization header of requests to nodes that `trust` has verified,
 and nowhere else: not into logs, errors or `repr`.
 
-A client belongs to the event loop and the process that opened it. What is under way when it is
+Each event loop and process opens it for itself, by `async with`. What is under way when it is
 closed, or when its caller is cancelled, may still happen.
 """
 
@@ -23,6 +23,7 @@ import asyncio
 import os
 import random
 import secrets
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Literal, Self
@@ -31,6 +32,7 @@ from urllib.parse import quote, urlsplit
 import aiohttp
 import msgspec
 
+from secure_store.nodekit.values import decode_exactly, to_json
 from secure_store.outcomes import (
     NOT_NOW,
     Answer,
@@ -61,6 +63,8 @@ PAGE = 500
 MAX_CONTEXTS = 16
 Rows = list[dict[str, Any]]  # (SecureClient has a method of the name `list`)
 Versions = list[int]
+_Place = tuple[int, asyncio.AbstractEventLoop]  # a process, and one of its event loops
+_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class SecureClient:
@@ -69,14 +73,14 @@ class SecureClient:
 
     def __init__(
         self,
-        urls: Sequence[str],
+        urls: str | Sequence[str],
         token: str,
         *,
         trust: Trust,
         persist_s: float = 15.0,
         read_from: Literal["primary", "any"] = "primary",
     ) -> None:
-        self._urls = [_checked(url) for url in urls]
+        self._urls = [_checked(url) for url in (urls.split(",") if isinstance(urls, str) else urls)]
         if not self._urls:
             raise ValueError("at least one URL is needed")
         if not token or not token.isascii() or not token.isprintable():
@@ -87,18 +91,23 @@ class SecureClient:
         self._read_from = read_from
         self._primary = self._urls[0]
         self._contexts: dict[str, NodeContext] = {}
-        self._session: aiohttp.ClientSession | None = None
-        self._process = 0
+        # A forked process keeps its parent's: to drop them would close the parent's connections.
+        self._sessions: dict[_Place, aiohttp.ClientSession] = {}
+        self._blocks = Counter[_Place]()  # of `async with`: the last one that ends closes
+        self._was_opened = False
 
     def __repr__(self) -> str:
         return f"SecureClient({self._urls!r})"
 
     async def __aenter__(self) -> Self:
-        self._process = os.getpid()
-        self._session = aiohttp.ClientSession(
-            timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
-            cookie_jar=aiohttp.DummyCookieJar(),
-        )
+        here = _here()
+        if here not in self._sessions:
+            self._sessions[here] = aiohttp.ClientSession(
+                timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
+                cookie_jar=aiohttp.DummyCookieJar(),
+            )
+        self._blocks[here] += 1
+        self._was_opened = True
         return self
 
     async def __aexit__(
@@ -107,9 +116,11 @@ class SecureClient:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        session, self._session = self._session, None
-        if session is not None and self._process == os.getpid():  # else they are another's sockets
-            await session.close()
+        here = _here()
+        if self._blocks[here] > 1:
+            self._blocks[here] -= 1
+        elif self._blocks.pop(here, 0):  # (a forked process leaves its parent's block, too)
+            await self._sessions.pop(here).close()
 
     @property
     def primary(self) -> str:
@@ -127,10 +138,17 @@ class SecureClient:
 
     # --- keys ---------------------------------------------------------------------------------
 
-    async def get(self, key: str, *, version: int | None = None) -> Entry:
-        """Raises NotFound, Forbidden, Unavailable …"""
+    async def get(self, key: str, *, version: int | None = None, exact: bool = False) -> Entry:
+        """`exact`: Decimals with all their digits instead of floats. Raises NotFound, Forbidden,
+        Unavailable …"""
         answer = await self._read("/get", {"key": key, "version": version})
-        return Entry(answer.body["value"], answer.version or 0)
+        body = decode_exactly(answer.raw) if exact else answer.body
+        return Entry(body["value"], answer.version or 0)
+
+    async def get_json(self, key: str, *, version: int | None = None) -> Entry:
+        """As `get`, but the value is its JSON text, a `msgspec.Raw`, which `set` takes too."""
+        answer = await self._read("/get", {"key": key, "version": version})
+        return Entry(_fields(answer.raw)["value"].copy(), answer.version or 0)
 
     async def set(
         self,
@@ -140,9 +158,10 @@ class SecureClient:
         expected_version: int | None = None,
         ttl_ms: int | None = None,
     ) -> Written:
-        """`expected_version`: what a read gives now, 0 for nothing; raises Conflict if not so."""
+        """`expected_version`: what a read gives now, 0 for nothing; raises Conflict if not so.
+        Raises TypeError or ValueError for what JSON would change: infinity, bytes, a date."""
         body = _given(key=key, expected_version=expected_version, ttl_ms=ttl_ms)
-        return await self._write("/set", {**body, "value": value})
+        return await self._write("/set", {**body, "value": _json(value, "value")})
 
     async def delete(self, key: str, *, expected_version: int | None = None) -> Written:
         """Soft: `undelete` brings it back."""
@@ -157,7 +176,11 @@ class SecureClient:
 
     async def txn(self, ops: Iterable[Mapping[str, Any]]) -> Versions:
         """All or nothing; `ops` as in POST /txn. Gives the version of each operation's key."""
-        answer = await self._change("POST", "/txn", {"ops": [dict(op) for op in ops]})
+        encoded = [
+            {name: _json(value, f"ops[{at}].{name}") for name, value in dict(op).items()}
+            for at, op in enumerate(ops)
+        ]
+        answer = await self._change("POST", "/txn", {"ops": encoded})
         versions: Versions = answer.body["versions"]
         return versions
 
@@ -176,9 +199,12 @@ class SecureClient:
         versions: Rows = (await self._read("/history", {"key": key})).body["versions"]
         return versions
 
-    async def watch(self, prefix: str = "", *, last_id: str = "") -> AsyncIterator[Change]:
+    async def watch(
+        self, prefix: str = "", *, last_id: str = "", exact: bool = False
+    ) -> AsyncIterator[Change]:
         """Changes as they are decided, for as long as the caller listens. A broken stream is taken
         up where it broke, at whichever node answers (`last_id`: where an earlier one ended).
+        `exact`: as in `get`.
 
         Raises Unauthenticated when the token is revoked, Unavailable when no node answers."""
         silent = 0  # streams in a row that ended without a word
@@ -186,7 +212,7 @@ class SecureClient:
             response = await self._open_watch(prefix, last_id)
             silent += 1
             try:
-                async for change in _changes(response):
+                async for change in _changes(response, exact):
                     silent, last_id = 0, change.id or last_id
                     if change.kind:
                         yield change
@@ -201,14 +227,15 @@ class SecureClient:
 
     async def create_token(
         self,
-        roles: Sequence[str],
+        roles: str | Sequence[str],
         *,
         ttl_ms: int | None = None,
         uses: int | None = None,
         name: str = "",
     ) -> NewToken:
         """Not repeated if its outcome is unknown (a token that nobody has seen may exist then)."""
-        body = {"roles": list(roles), "name": name, **_given(ttl_ms=ttl_ms, uses=uses)}
+        named = [roles] if isinstance(roles, str) else list(roles)
+        body = _given(roles=named, name=name, ttl_ms=ttl_ms, uses=uses)
         answer = await self._change("POST", "/tokens", body, repeatable=False)
         return msgspec.convert(answer.body, NewToken)
 
@@ -364,15 +391,17 @@ class SecureClient:
 
     @property
     def _opened(self) -> aiohttp.ClientSession:
-        if self._process not in (0, os.getpid()):
-            raise RuntimeError("this client was opened in another process: open one in this one")
-        if self._session is None:
-            raise RuntimeError("use it by `async with`")
-        return self._session
+        if (session := self._sessions.get(_here())) is not None:
+            return session
+        if self._sessions:
+            raise RuntimeError(
+                "this client was opened in another process or event loop: use `async with` here too"
+            )
+        raise RuntimeError("use it by `async with`")
 
     @property
     def _is_closed(self) -> bool:
-        return self._session is None and self._process > 0
+        return self._was_opened and not self._sessions
 
     async def _open_watch(self, prefix: str, last_id: str) -> aiohttp.ClientResponse:
         loop = asyncio.get_running_loop()
@@ -387,7 +416,7 @@ class SecureClient:
             url, wait_s = search.url, 0.0
             try:
                 response = await self._opened.get(
-                    url + "/watch", params={"prefix": prefix}, headers=headers,
+                    url + "/watch", params=_texts({"prefix": prefix}), headers=headers,
                     allow_redirects=False, ssl=self.context(url),
                     timeout=aiohttp.ClientTimeout(
                         total=None, connect=CONNECT_TIMEOUT_S, sock_read=SILENCE_S
@@ -413,6 +442,10 @@ class SecureClient:
         raise Unavailable(f"gave up after {self._persist_s:g} s: {why}", definite=True)
 
 
+def _here() -> _Place:
+    return os.getpid(), asyncio.get_running_loop()
+
+
 def _pause_s(tries: int, at_least_s: float) -> float:
     """How long to wait after so many tries."""
     most_s = min(BACKOFF_S[1], BACKOFF_S[0] * 2 ** min(tries, 10))
@@ -434,8 +467,9 @@ def _told(answer: Answer) -> str | None:
         return None
 
 
-async def _changes(response: aiohttp.ClientResponse) -> AsyncIterator[Change]:
+async def _changes(response: aiohttp.ClientResponse, exact: bool) -> AsyncIterator[Change]:
     """The events of a stream, until it ends. One without a kind only says where it is."""
+    decode = decode_exactly if exact else msgspec.json.decode
     fields: dict[str, str] = {}
     buffer = b""
     async for chunk in response.content.iter_any():
@@ -448,23 +482,29 @@ async def _changes(response: aiohttp.ClientResponse) -> AsyncIterator[Change]:
                 kind, data = fields.get("event", ""), fields.get("data", "{}")
                 if kind != "end":
                     yield msgspec.convert(
-                        {**msgspec.json.decode(data), "kind": kind, "id": fields.get("id", "")},
-                        Change,
+                        {**decode(data), "kind": kind, "id": fields.get("id", "")}, Change
                     )
                 fields = {}
 
 
+def _json(value: Any, name: str) -> msgspec.Raw:
+    """Encoded once, so that each try sends the same. Raises TypeError, ValueError."""
+    return value if isinstance(value, msgspec.Raw) else msgspec.Raw(to_json(value, name))
+
+
 def _given(**fields: Any) -> dict[str, Any]:
-    return {name: value for name, value in fields.items() if value is not None}
+    return {name: _json(value, name) for name, value in fields.items() if value is not None}
 
 
 def _texts(query: Mapping[str, Any]) -> dict[str, str]:
-    return {name: str(value) for name, value in query.items() if value is not None}
+    """Raises as `_json` does: a URL would drop half a surrogate pair, and so name another key."""
+    return {name: str(query[name]) for name in _given(**query)}
 
 
 def _checked(url: str) -> str:
     """`https://host:port`; raises ValueError."""
-    parts = urlsplit(url)
-    if parts.scheme != "https" or not parts.netloc or parts.path not in ("", "/") or parts.query:
+    parts = urlsplit(url.strip())
+    is_host = parts.hostname and parts.port != 0  # (`port` raises ValueError if it is no number)
+    if parts.scheme != "https" or not is_host or parts.path not in ("", "/") or parts.query:
         raise ValueError(f"expected https://host:port, got {url!r}")
     return f"https://{parts.netloc}"

@@ -13,6 +13,10 @@ NOT_NOW = (429, 502, 503, 504)  # by a node, or by what stands in front of it
 class SecureError(Exception):
     """Base of all errors of this client."""
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Process pools pickle errors; by default that calls `__init__` with the message alone."""
+        return type(self).__new__, (type(self), *self.args), vars(self)
+
 
 class Refused(SecureError):
     """The request itself is refused; `status` and `body` of the answer. If not `definite`, an
@@ -110,6 +114,7 @@ class Answer:
 
     def __init__(self, response: aiohttp.ClientResponse, raw: bytes) -> None:
         self.status = response.status
+        self.raw = raw
         self.degraded = response.headers.get("X-Replication") == "degraded"
         retry = response.headers.get("Retry-After", "")
         self.retry_after_s = float(retry) if retry.isascii() and retry.isdigit() else 0.0

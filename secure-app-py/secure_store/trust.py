@@ -9,13 +9,17 @@ connection, which saves the node its signature.
 from __future__ import annotations
 
 import hashlib
+import re
 import ssl
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from secure_store.nodekit.text import TextError, read
 from secure_store.nodekit.tls import load_trusted
+
+_PEM = re.compile(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", re.DOTALL)
 
 
 class TrustError(ValueError):
@@ -75,16 +79,18 @@ class Trust:
         self,
         *,
         ca: str | Path | None = None,
-        cert: Sequence[str | Path] = (),
-        pin: Sequence[str] = (),
+        cert: str | Path | Sequence[str | Path] = (),
+        pin: str | Sequence[str] = (),
         tls_min: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3,
     ) -> None:
         if ca is not None and (cert or pin):
             raise TrustError("trust by an authority or by pinned certificates, not by both")
         self._ca = str(ca) if ca is not None else None
-        self._certificates = b"".join(_certificate(Path(path)) for path in cert)
-        self._pins = frozenset(_digest(text) for text in pin).union(
-            hashlib.sha256(_certificate(Path(path))).digest() for path in cert
+        paths = [cert] if isinstance(cert, str | Path) else cert
+        certificates = [der for path in paths for der in _certificates(Path(path))]
+        self._certificates = b"".join(certificates)
+        self._pins = frozenset(map(_digest, [pin] if isinstance(pin, str) else pin)).union(
+            hashlib.sha256(der).digest() for der in certificates
         )
         self._by_hash_alone = bool(pin)
         self._tls_min = tls_min
@@ -117,18 +123,16 @@ class Trust:
         return context
 
 
-def _certificate(path: Path) -> bytes:
-    """The first certificate of a PEM file, as DER."""
+def _certificates(path: Path) -> list[bytes]:
+    """All in a PEM file, as DER: during a renewal the old and the new one stand there."""
     try:
         text = read(path)
     except (OSError, TextError) as e:
         raise TrustError(f"certificate {path}: {getattr(e, 'strerror', None) or e}") from None
-    end = "-----END CERTIFICATE-----"
-    start = text.find("-----BEGIN CERTIFICATE-----")
-    try:
-        return ssl.PEM_cert_to_DER_cert(text[start : text.index(end) + len(end)])
-    except ValueError:
-        raise TrustError(f"certificate {path}: not a PEM certificate") from None
+    with suppress(ValueError):
+        if found := [ssl.PEM_cert_to_DER_cert(pem) for pem in _PEM.findall(text)]:
+            return found
+    raise TrustError(f"certificate {path}: not a PEM certificate")
 
 
 def _digest(text: str) -> bytes:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import datetime
 import hashlib
 import logging
+import math
+import pickle
 import shutil
 import ssl
 from collections.abc import Awaitable, Callable
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
@@ -28,6 +32,7 @@ from secure_store.transport.tls import make_certificate
 from secure_store.trust import Trust, TrustError
 
 Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
+NOBODY = Trust(pin=["00" * 32])
 
 
 class Played:
@@ -186,7 +191,10 @@ async def test_trust_by_certificate_by_hash_and_by_authority(tmp_path: Path) -> 
         der = ssl.PEM_cert_to_DER_cert(node.cert.read_text())
         pin = hashlib.sha256(der).hexdigest()
         colons = ":".join(pin[i : i + 2] for i in range(0, 64, 2)).upper()
+        both = tmp_path / "both.crt"  # as during a renewal
+        both.write_text(other.cert.read_text() + node.cert.read_text())
         for trust in (Trust(cert=[other.cert, node.cert]), Trust(pin=[pin]), Trust(pin=[colons]),
+                      Trust(cert=[both]), Trust(cert=str(node.cert)), Trust(pin=pin),
                       Trust(pin=["sha256:" + pin]), Trust(ca=node.cert)):  # fmt: skip
             node.answers = [json(200, '{"key":"k","value":1}')]
             async with SecureClient([node.url], "t", trust=trust) as client:
@@ -242,6 +250,55 @@ async def test_a_new_connection_takes_up_the_last_tls_session(tmp_path: Path) ->
 
 def test_a_bad_url_or_token_is_told_of_at_once(tmp_path: Path) -> None:
     for urls, token in (([], "t"), (["http://a:1"], "t"), (["https://a:1/path"], "t"),
-                        (["https://a:1"], ""), (["https://a:1"], "two\nlines")):  # fmt: skip
-        with pytest.raises(ValueError, match=r"URL|https|token"):
-            SecureClient(urls, token, trust=Trust())
+                        (["https://a:1"], ""), (["https://a:1"], "two\nlines"),
+                        ("https://:1", "t"), ("https://a:8ooo", "t")):  # fmt: skip
+        with pytest.raises(ValueError, match=r"URL|https|token|Port"):
+            SecureClient(urls, token, trust=NOBODY)
+
+
+async def test_what_json_would_change_is_refused_by_its_name(tmp_path: Path) -> None:
+    async with (
+        Played(tmp_path, "a") as node,
+        SecureClient(node.url, "t", trust=node.trust) as store,
+    ):
+        for value in (math.inf, [math.nan], b"x", {1}, {"a": datetime.date.min}, {1: 2}):
+            with pytest.raises((TypeError, ValueError), match=r"^value"):
+                await store.set("k", value)
+            with pytest.raises((TypeError, ValueError), match=r"^ops\[0\]\.value"):
+                await store.txn([{"op": "set", "key": "k", "value": value}])
+        for name, call in (
+            ("ttl_ms", store.set("k", 1, ttl_ms=math.inf)),  # null would be for ever
+            ("uses", store.create_token(["user"], uses=math.nan)),
+            ("key", store.destroy(b"k")),
+            ("key", store.get("k\udce9")),
+        ):
+            with pytest.raises((TypeError, ValueError), match=f"^{name}"):
+                await call
+        assert node.seen == []
+
+
+def test_errors_cross_a_process_pool() -> None:
+    for error in (Conflict(409, {"error": "why", "current_version": 3}, definite=False),
+                  Unavailable("why", definite=False), Untrusted("why")):  # fmt: skip
+        copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own
+        assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
+
+
+async def test_each_event_loop_opens_a_client_and_its_last_block_closes_it(tmp_path: Path) -> None:
+    async with Played(tmp_path, "a") as node:
+        node.answers = [json(200, '{"key":"k","value":1.10}') for _ in range(2)]
+        client = SecureClient(node.url, "t", trust=node.trust)
+
+        async def elsewhere() -> object:
+            with pytest.raises(RuntimeError, match="another process or event loop"):
+                await client.get("k")
+            async with client:
+                return (await client.get("k", exact=True)).value
+
+        async with client:
+            assert await asyncio.to_thread(asyncio.run, elsewhere()) == Decimal("1.10")
+            async with client:
+                pass
+            assert (await client.get("k")).value == 1.1
+        with pytest.raises(Unavailable, match="closed"):
+            await client.get("k")
