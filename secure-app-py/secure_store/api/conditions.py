@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import re
 
+from multidict import MultiMapping
+
 from secure_store.api.asked import Asked
 from secure_store.core.plan import Condition
 from secure_store.nodekit.errors import ApiError
@@ -26,6 +28,8 @@ def conditions(asked: Asked, key: str | None) -> tuple[Condition, ...]:
         if key is None:
             detail = "this is not about one key: use expected_version"
             raise ApiError(400, "Invalid field", field=name, detail=detail)
+        if isinstance(asked.headers, MultiMapping):  # several lines are one list (section 5.3)
+            given = ",".join(asked.headers.getall(name))
         is_not = name == IF_NONE_MATCH
         found.append(Condition(key, _versions(given, name, is_weak=is_not), is_not))
     return tuple(found)

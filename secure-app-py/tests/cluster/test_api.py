@@ -203,6 +203,8 @@ async def test_a_request_for_one_version_meets_no_other(admin: HttpClient) -> No
     for tags in ('"2"', 'W/"2"', '"1", "2"', "*"):
         assert await ask("GET", "/get?key=etag", If_None_Match=tags) == (304, '"2"'), tags
     assert await ask("GET", "/get?key=etag", If_None_Match='"1"') == (200, '"2"')
+    in_two_lines = {"If_None_Match": '"1"', "if_none_match": '"2"'}
+    assert (await ask("POST", "/set", new, **in_two_lines))[0] == 412
     assert (await ask("GET", "/get?key=etag", If_Match='"1"'))[0] == 412
     assert (await ask("POST", "/set", new, If_Match="2"))[0] == 400, "an ETag has quotes"
     ops = {"ops": [{"op": "set", "key": "etag", "value": 2}]}
