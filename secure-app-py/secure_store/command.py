@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
+import msgspec
 
 from secure_store import cli
-from secure_store.client import NotFound, SecureClient, SecureError
+from secure_store.client import NotFound, Refused, SecureClient, SecureError
 from secure_store.commands import remote
 from secure_store.commands.terminal import TOKEN_VARIABLE
 from secure_store.config import DEFAULT_CERT, ConfigError
@@ -39,7 +43,7 @@ def _plan(port: int, count: int, folder: Path) -> list[dev.Node]:
 
 
 def _variables(folder: Path) -> dict[str, str]:
-    return {"SECURE_STORE_CERT": str(folder / DEFAULT_CERT), TOKEN_VARIABLE: DEMO_TOKEN}
+    return {remote.CERT_VARIABLE: str(folder / DEFAULT_CERT), TOKEN_VARIABLE: DEMO_TOKEN}
 
 
 main = command.program(
@@ -63,12 +67,11 @@ def _connection(function: F) -> F:
     """The options by which a node is reached and trusted, as `connection`."""
     options = (
         command.urls(main),
-        click.option("--cert", multiple=True, envvar="SECURE_STORE_CERT", show_envvar=True,
-                     type=click.Path(),  # else a blank in its name would split it
+        click.option("--cert", multiple=True, type=click.Path(),
                      help="The nodes' certificate (PEM), pinned; many times.  "
-                     f"[default: {DEFAULT_CERT}]"),
-        click.option("--ca", envvar="SECURE_STORE_CA", show_envvar=True,
-                     help="Trust certificates of this authority (PEM) instead."),
+                     f"[default: the variable {remote.CERT_VARIABLE}, else {DEFAULT_CERT}]"),
+        click.option("--ca", help="Trust certificates of this authority (PEM) instead.  "
+                     f"[default: the variable {remote.CA_VARIABLE}]"),
         click.option("--pin", multiple=True, help="SHA-256 of the nodes' certificate, instead."),
         click.option("--token_file", help="File that holds the token, - for standard input.  "
                      f"[default: the variable {TOKEN_VARIABLE}]"),
@@ -84,12 +87,18 @@ def _ask(connection: dict[str, Any], work: Callable[[SecureClient], Awaitable[T]
     """The result of `work`, or the end with a reason."""
     try:
         return remote.connected(argparse.Namespace(**connection), work)
-    except ConfigError as e:
+    except (ConfigError, ValueError) as e:  # the second: an argument that is not UTF-8
         command.stop(str(e), 2)
     except Unavailable as e:
         command.stop(str(e), command.AWAY)
     except SecureError as e:
-        command.stop(str(e), 1)
+        command.stop(remote.explained(e), 1)
+
+
+def _text(value: msgspec.Raw) -> str:
+    """A string as itself, any other value as the JSON that is stored."""
+    text = bytes(value)
+    return msgspec.json.decode(text, type=str) if text.startswith(b'"') else text.decode()
 
 
 @main.command(short_help="Print a secret.")
@@ -98,9 +107,9 @@ def _ask(connection: dict[str, Any], work: Callable[[SecureClient], Awaitable[T]
 @_connection
 def get(as_json: bool, key: str, **connection: Any) -> None:
     """Print the value of KEY. Exit code 1 if there is none, or none for this token."""
-    entry = _ask(connection, lambda store: store.get(key))
+    entry = _ask(connection, lambda store: store.get_json(key))
     shown = {"key": key, "value": entry.value, "version": entry.version}
-    terminal.put(shown if as_json else entry.value, always_json=as_json)
+    terminal.put(shown if as_json else _text(entry.value), always_json=as_json)
 
 
 @main.command("set", short_help="Write a secret.")
@@ -122,6 +131,10 @@ def set_(
     else:
         text = command.given(value, "VALUE")
     wanted = command.value(text, as_json)
+    if as_json:  # as it was typed: a Decimal would turn 0.0000001 into 1E-7
+        wanted = msgspec.Raw(text)
+    if ttl_s is not None and not math.isfinite(ttl_s):
+        raise click.UsageError("--ttl: expected a number of seconds")
     ttl_ms = None if ttl_s is None else round(ttl_s * 1000)
     written = _ask(connection, lambda store: store.set(key, wanted, ttl_ms=ttl_ms))
     if as_json:
@@ -159,13 +172,15 @@ def run(
                     raise ConfigError(f"{key} gives no name of a variable: use --env NAME=KEY")
                 if keys.setdefault(name, key) != key:
                     raise ConfigError(f"{keys[name]} and {key} would both be {name}")
-                try:
-                    value = (await store.get(key)).value
-                except NotFound:
-                    continue  # deleted meanwhile
-                found[name] = terminal.as_text(value)
+                with suppress(NotFound):  # deleted meanwhile
+                    found[name] = _text((await store.get_json(key)).value)
+            if not keys:
+                terminal.say(f"secure-store: this token lists no key below {prefix}", error=True)
         for name, key in wanted:
-            found[name] = terminal.as_text((await store.get(key)).value)
+            try:
+                found[name] = _text((await store.get_json(key)).value)
+            except Refused as e:
+                raise SecureError(f"{key}: {remote.explained(e)}") from None
         return found
 
     secrets = _ask(connection, read)
@@ -173,6 +188,8 @@ def run(
     try:
         if sys.platform == "win32":
             sys.exit(subprocess.run(words, env=environment, check=False).returncode)  # noqa: S603 - asked for
+        for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # by Python, and so by what it executes
+            signal.signal(ignored, signal.SIG_DFL)
         os.execvpe(words[0], words, environment)  # noqa: S606 - the same
     except FileNotFoundError:
         command.stop(f"{words[0]}: not found", children.NOT_FOUND)

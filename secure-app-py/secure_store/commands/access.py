@@ -14,7 +14,7 @@ import msgspec
 
 from secure_store import rights
 from secure_store.client import SecureClient
-from secure_store.commands.remote import add_connection, ask, urls_of
+from secure_store.commands.remote import add_connection, ask, url_of
 from secure_store.commands.terminal import TOKEN_VARIABLE, given_path, say
 from secure_store.config import ConfigError
 from secure_store.core.policy import (
@@ -278,13 +278,16 @@ def _bootstrap(args: argparse.Namespace) -> int:
 # --- policies
 
 
-def _read_rules(source: str, role: str) -> tuple[Rule, ...]:
-    """A list of rules, `{"rules": […]}`, or a policies file with this role; raises ConfigError."""
+def _read_rules(source: str, role: str, *, is_needed: bool = False) -> tuple[Rule, ...]:
+    """A list of rules, `{"rules": […]}`, or a policies file; raises ConfigError. `is_needed`: that
+    file must have this role."""
     try:
         raw = sys.stdin.buffer.read() if source == "-" else given_path(source).read_bytes()
         found = rights.decode(raw, Any)
         if isinstance(found, dict):
-            found = found["rules"] if isinstance(found.get("rules"), list) else found.get(role, [])
+            if is_needed and role not in found and "rules" not in found:
+                raise ValueError(f'it has neither "rules" nor the role {role!r}')
+            found = found[role] if role in found else found.get("rules", [])
         rules = msgspec.convert(found, tuple[Rule, ...])
         check_rules(rules)
     except OSError as e:
@@ -321,7 +324,7 @@ def _list_policies(args: argparse.Namespace) -> int:
 
 def _put_policy(args: argparse.Namespace) -> int:
     _role_name(args.role)
-    rules = [msgspec.to_builtins(rule) for rule in _read_rules(args.file, args.role)]
+    rules = msgspec.to_builtins(_read_rules(args.file, args.role, is_needed=True))
     done = ask(args, lambda client: client.put_policy(args.role, rules))
     away = " (the replica is away)" if done.degraded else ""
     say(f"put {args.role}: {len(rules)} rules{away}")
@@ -347,7 +350,7 @@ def _check_policy(args: argparse.Namespace) -> int:
 
 
 def _promote(args: argparse.Namespace) -> int:
-    url = urls_of(args)[-1]
+    url = url_of(args)
 
     def work(client: SecureClient) -> Any:
         return client.ask(url, "POST", "/admin/promote", {"force": args.force})

@@ -36,7 +36,7 @@ from secure_store.storage.audit_archive import read_begin
 from secure_store.storage.audit_files import entries_after, raw_lines, segments
 from secure_store.storage.backup import BackupError, read_manifest
 from secure_store.storage.database import Database
-from secure_store.storage.keyring import Keyring, beside, read_master_key
+from secure_store.storage.keyring import Keyring, beside, old_suffixes, read_master_key
 from secure_store.storage.rollback import told_beyond
 from secure_store.storage.static_access import read_tokens_file
 from secure_store.transport.tls import certificate_problems, key_problems
@@ -107,6 +107,11 @@ def _doctor(args: argparse.Namespace) -> int:
     if args.production or args.only:
         return _checklist(patient)
     problems = _data(patient) + _audit_chain(patient) + certificate_problems(given_path(args.cert))
+    for path in args.peer_cert:
+        problems += certificate_problems(given_path(path))
+    key = given_path(args.key)
+    if not problems and key.exists() and (args.key != DEFAULT_KEY or args.cert == DEFAULT_CERT):
+        problems += key_problems(given_path(args.cert), key)
     problems += _apart(patient)
     for problem in problems:
         say(problem)
@@ -175,7 +180,7 @@ def _master_key(patient: Patient) -> list[str]:
         read_master_key(path)
     except ConfigError as e:
         problems.append(str(e))
-    for suffix in (".next", ".old"):
+    for suffix in (".next", *old_suffixes(path)):
         if beside(path, suffix).exists():
             problems.append(f"{beside(path, suffix)} is left over from a change of master keys")
     return problems

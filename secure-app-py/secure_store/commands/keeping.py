@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from secure_store.client import SecureClient
-from secure_store.commands.remote import add_connection, ask, urls_of
+from secure_store.commands.remote import add_connection, ask, url_of
 from secure_store.commands.terminal import (
     Failed,
     add_node,
@@ -152,7 +152,7 @@ def _rotate(args: argparse.Namespace) -> int:
         if args.url:
             raise ConfigError("--url or --id, not both")
         return _rotate_stopped(args)
-    url = urls_of(args)[-1]
+    url = url_of(args)
 
     async def work(client: SecureClient) -> dict[str, Any]:
         began = await client.ask(url, "POST", "/admin/rotate", {"master": args.master})

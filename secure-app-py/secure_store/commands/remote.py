@@ -21,6 +21,7 @@ from secure_store.trust import Trust, TrustError
 
 T = TypeVar("T")
 DEFAULT_URL = "https://127.0.0.1:8000"
+URL_VARIABLE, CERT_VARIABLE, CA_VARIABLE = (f"SECURE_STORE_{n}" for n in ("URL", "CERT", "CA"))
 
 
 def add_connection(p: argparse.ArgumentParser, *, one_node: bool = False) -> None:
@@ -28,10 +29,12 @@ def add_connection(p: argparse.ArgumentParser, *, one_node: bool = False) -> Non
     group = p.add_argument_group("connection")
     which = "the node" if one_node else "a node; many times, the primary is found among them"
     group.add_argument("--url", action="append", default=[],
-                       help=f"https://host:port of {which} (default {DEFAULT_URL})")  # fmt: skip
+                       help=f"https://host:port of {which} (default: the variable {URL_VARIABLE}, "
+                       f"else {DEFAULT_URL})")  # fmt: skip
     group.add_argument("--cert", action="append", default=[],
                        help="the nodes' certificate (PEM), pinned; many times "
-                       f"(default {DEFAULT_CERT}, if there is no --ca and no --pin)")  # fmt: skip
+                       f"(without --ca and --pin the default is the variable {CERT_VARIABLE} or "
+                       f"{CA_VARIABLE}, else {DEFAULT_CERT})")  # fmt: skip
     group.add_argument("--ca", help="trust certificates of this authority (PEM) instead")
     group.add_argument("--pin", action="append", default=[],
                        help="SHA-256 of the nodes' certificate, instead; many times")  # fmt: skip
@@ -42,7 +45,18 @@ def add_connection(p: argparse.ArgumentParser, *, one_node: bool = False) -> Non
 
 
 def urls_of(args: argparse.Namespace) -> list[str]:
-    return [https_url(url, "--url") for url in args.url or [DEFAULT_URL]]
+    if args.url:
+        return [https_url(url, "--url") for url in args.url]
+    named = os.environ.get(URL_VARIABLE, "").replace(",", " ").split()
+    return [https_url(url, URL_VARIABLE) for url in named] or [DEFAULT_URL]
+
+
+def url_of(args: argparse.Namespace) -> str:
+    """For a command that is about one node; raises ConfigError."""
+    *others, url = urls_of(args)
+    if others and not args.url:
+        raise ConfigError(f"{URL_VARIABLE} names several nodes: say by --url which one is meant")
+    return url
 
 
 def read_token(path: str | None) -> str:
@@ -74,9 +88,12 @@ def _from_stdin() -> str:
 
 
 def trust_of(args: argparse.Namespace) -> Trust:
-    certificates = args.cert or ([] if args.ca or args.pin else [DEFAULT_CERT])
+    certificates, ca = args.cert, args.ca
+    if not (certificates or ca or args.pin):
+        ca, named = os.environ.get(CA_VARIABLE), os.environ.get(CERT_VARIABLE)
+        certificates = named.split(os.pathsep) if named else [] if ca else [DEFAULT_CERT]
     try:
-        ca = args.ca and given_path(args.ca)
+        ca = given_path(ca) if ca else None
         return Trust(ca=ca, cert=[given_path(each) for each in certificates], pin=args.pin)
     except TrustError as e:
         raise ConfigError(f"--cert/--ca/--pin: {e}") from None
@@ -98,5 +115,10 @@ def ask(args: argparse.Namespace, work: Callable[[SecureClient], Awaitable[T]]) 
     try:
         return connected(args, work)
     except SecureError as e:
-        detail = getattr(e, "body", {}).get("detail")
-        raise Failed(f"{e} ({detail})" if detail else e, "refused") from None
+        raise Failed(explained(e), "refused") from None
+
+
+def explained(error: SecureError) -> str:
+    """With the node's detail, if it gave one."""
+    detail = getattr(error, "body", {}).get("detail")
+    return f"{error} ({detail})" if detail else str(error)

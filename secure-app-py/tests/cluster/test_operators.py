@@ -10,10 +10,14 @@ import stat
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from click.testing import CliRunner
 
 from secure_store.client import Conflict, NotFound, SecureClient, Unauthenticated, Unavailable
+from secure_store.command import main
+from secure_store.nodekit import process
 from secure_store.trust import Trust
 from testkit.cluster import Cluster
 from testkit.sim.loading import load
@@ -56,6 +60,10 @@ async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
         (tmp_path / "rules.json").write_text('[{"pattern":"a/*","verbs":["read"]}]')
         put = await run(tmp_path, "policy", "put", "reader", "rules.json", *urls)
         assert put.returncode == 0, put.stderr
+        (tmp_path / "others.json").write_text('{"raeder":[]}')
+        put = await run(tmp_path, "policy", "put", "reader", "others.json", *urls)
+        assert (put.returncode, "'reader'" in put.stderr) == (2, True), "its rules are not erased"
+        await asyncio.to_thread(_by_variables, tmp_path, ",".join(urls[1::2]))
         for extra in (urls, ["--file", "rules.json"]):
             yes = await run(tmp_path, "policy", "check", "reader", "read", "a/b", *extra)
             no = await run(tmp_path, "policy", "check", "reader", "write", "a/b", *extra)
@@ -64,6 +72,24 @@ async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
         assert (await run(tmp_path, "token", "revoke", accessor, *urls)).returncode == 0
         late = await run(tmp_path, "policy", "get", "reader", *held, *urls)
         assert (late.returncode, "401" in late.stderr) == (1, True)
+
+
+def _by_variables(root: Path, urls: str) -> None:
+    """`secure-store`, with what `dev` prints, in another folder than the nodes'."""
+    variables = {"SECURE_STORE_URL": urls, "SECURE_STORE_CERT": str(root / "server.crt"),
+                 "SECURE_STORE_TOKEN": TOKEN}  # fmt: skip
+
+    def said(*words: str) -> str:
+        with mock.patch.object(process, "program"):  # (which is put back afterwards)
+            return CliRunner().invoke(main, words, env=variables).output
+
+    assert "reader" in said("policy", "list")
+    assert "several nodes" in said("promote")
+    numbers = "[1.10,12345678901234567.89,-0,1e5,0.0000001,18446744073709551616]"
+    said("set", "n", "--json", numbers)
+    assert said("get", "n") == f"{numbers}\n"
+    assert said("get", "n", "--json") == f'{{"key":"n","value":{numbers},"version":1}}\n'
+    assert "absent: 404" in said("run", "--env", "A=absent", "--", "never-run")
 
 
 async def test_every_command_has_help_with_examples_and_one_line_for_a_mistake(tmp_path) -> None:
