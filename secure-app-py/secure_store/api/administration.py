@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import time
 
@@ -43,6 +44,7 @@ _policy = msgspec.json.Decoder(PolicyBody)
 _promote = msgspec.json.Decoder(PromoteBody)
 _rotate = msgspec.json.Decoder(RotateBody)
 _encode = msgspec.json.Encoder().encode
+TOKENS_A_TURN = 1000  # of the event loop: to list all at once would hold it up
 MAX_CEILINGS = 8  # how many different sets of roles may bound one token
 
 
@@ -64,21 +66,25 @@ def whoami(asked: Asked) -> Answer:
     )
 
 
-def list_tokens(asked: Asked) -> Answer:
+async def list_tokens(asked: Asked) -> Answer:
     access.require(asked, "admin", "tokens")
-    rows = [
-        {
-            "accessor": t.accessor,
-            "name": t.name,
-            "roles": t.roles,
-            "created_ms": t.created_ms,
-            "expires_ms": t.expires_ms or None,
-            "uses_left": None if t.uses_left < 0 else t.uses_left,
-            "parent": t.parent or None,
-        }
-        for t in asked.service.tokens()
-    ]
-    return as_json({"tokens": rows})
+    tokens, parts = asked.service.tokens(), []
+    for start in range(0, len(tokens), TOKENS_A_TURN):
+        parts.append(_encode([_listed(t) for t in tokens[start : start + TOKENS_A_TURN]])[1:-1])
+        await asyncio.sleep(0)
+    return Answer(b'{"tokens":[%s]}' % b",".join(parts))
+
+
+def _listed(token: PutToken) -> dict[str, object]:
+    return {
+        "accessor": token.accessor,
+        "name": token.name,
+        "roles": token.roles,
+        "created_ms": token.created_ms,
+        "expires_ms": token.expires_ms or None,
+        "uses_left": None if token.uses_left < 0 else token.uses_left,
+        "parent": token.parent or None,
+    }
 
 
 async def create_token(asked: Asked) -> Answer:
@@ -219,13 +225,13 @@ async def read_audit(asked: Asked) -> Answer:
     return Answer(b'{"entries":[%s],"before":%s}' % (b",".join(entries), _encode(before)))
 
 
-def read_anchors(asked: Asked) -> Answer:
+async def read_anchors(asked: Asked) -> Answer:
     """The other node's signed heads that are kept here, as JSON lines."""
     access.require(asked, "audit", "audit")
     path = asked.service.anchors_path()
     if path is None:
         raise ApiError(404, "No head of another node is kept here")
-    return Answer(path.read_bytes(), content_type="application/jsonl")
+    return Answer(await asyncio.to_thread(path.read_bytes), content_type="application/jsonl")
 
 
 async def promote(asked: Asked) -> Answer:

@@ -1,0 +1,21 @@
+"""GET /tokens with many of them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from types import SimpleNamespace
+
+from secure_store.api.administration import TOKENS_A_TURN, list_tokens
+from secure_store.core.changes import PutToken
+
+
+async def test_others_are_served_while_many_tokens_are_listed() -> None:
+    names = [str(n) for n in range(2 * TOKENS_A_TURN + 1)]
+    tokens = tuple(PutToken(name, b"", ("user",), "", 0, 0, -1, "", ()) for name in names)
+    service = SimpleNamespace(tokens=lambda: tokens, allows=lambda *_: True)
+    listing = asyncio.create_task(list_tokens(SimpleNamespace(service=service, principal=None)))
+    for _ in range(2):
+        await asyncio.sleep(0)
+        assert not listing.done()
+    assert [row["accessor"] for row in json.loads((await listing).body)["tokens"]] == names
