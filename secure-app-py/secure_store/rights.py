@@ -7,14 +7,18 @@ two counts, and the one that is passed over may be what denied something.
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from typing import Any, TypeVar
 
 import msgspec
 
+from secure_store.nodekit.bodies import bad_field
+from secure_store.nodekit.text import decode as as_text
 from secure_store.nodekit.text import to_utf8
 
 T = TypeVar("T")
+_AT_BYTE = re.compile(r"\(byte (\d+)\)")
 _members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -23,9 +27,25 @@ def decode(raw: bytes, kind: type[T]) -> T:
     text = to_utf8(raw)
     if not text.strip():
         raise ValueError("it is empty")
-    found = msgspec.json.decode(text, type=kind)
+    try:
+        found = msgspec.json.decode(text, type=kind)
+    except msgspec.ValidationError as e:
+        raise ValueError(f"{e}{_choices(e, kind)}") from None
+    except msgspec.DecodeError as e:
+        at = _AT_BYTE.search(str(e))
+        line = text.count(b"\n", 0, int(at[1]) if at else len(text)) + 1
+        raise ValueError(f"{e}, line {line}") from None
+    except UnicodeDecodeError:
+        as_text(text)  # which names the line and the remedy
+        raise
     check_names(text)
     return found
+
+
+def _choices(error: msgspec.ValidationError, kind: Any) -> str:
+    """What may stand there, if it is one of an enumeration."""
+    _, begin, rest = str(bad_field(error, kind).details.get("detail")).rpartition(" (one of ")
+    return begin and begin + rest
 
 
 def check_names(text: bytes, *, is_outermost: bool = False) -> None:

@@ -288,7 +288,7 @@ def _read_rules(source: str, role: str, *, is_needed: bool = False) -> tuple[Rul
             if is_needed and role not in found and "rules" not in found:
                 raise ValueError(f'it has neither "rules" nor the role {role!r}')
             found = found[role] if role in found else found.get("rules", [])
-        rules = msgspec.convert(found, tuple[Rule, ...])
+        rules = rights.decode(msgspec.json.encode(found), tuple[Rule, ...])
         check_rules(rules)
     except OSError as e:
         raise ConfigError(f"{source}: {e.strerror}") from None

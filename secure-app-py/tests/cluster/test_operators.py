@@ -214,6 +214,8 @@ async def test_the_doctor_goes_through_the_production_checklist(tmp_path: Path) 
         (tmp_path / "data" / "nodeA" / "quarantine-epoch1-seq1.db").touch()
         done = await run(tmp_path, *asked, "--master_key_file", "moved.key", token=token)
         assert failing(done) == {"audit", "data"} | ({"certificate"} if HAS_MODES else set())
+        plain = ["doctor", "--id", "nodeA", "--master_key_file", "moved.key", "--key", "b.pem"]
+        assert "not this certificate's" in (await run(tmp_path, *plain)).stdout
 
 
 async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> None:

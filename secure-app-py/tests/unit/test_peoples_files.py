@@ -79,6 +79,23 @@ def test_a_name_that_stands_twice_is_refused_and_named(tmp_path: Path, name: str
     assert f"'{name}' stands twice" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("rule", "told"),
+    [
+        ('"pattern":"a","verbs":["READ"]', "one of admin, audit, delete, list, read, write"),
+        ('"pattern":"a","verbs":["read"],', "trailing comma.*line 2"),
+        ('"pattern":"café","verbs":["read"]', "line 2.*older code page"),
+    ],
+)
+def test_a_mistake_in_a_policies_file_is_told_with_its_remedy(
+    tmp_path: Path, rule: str, told: str
+) -> None:
+    path = tmp_path / "p.json"
+    path.write_text('{"r":\n[{' + rule + "}]}", encoding="cp1252")
+    with pytest.raises(ConfigError, match=told):
+        load_policies(node(tmp_path, policies_file=path))
+
+
 def test_a_token_with_two_lists_of_roles_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "tokens.json"
     path.write_text(TOKENS.replace('"roles"', '"roles": ["user"], "roles"'))
