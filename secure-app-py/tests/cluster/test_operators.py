@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+import signal
 import sqlite3
 import stat
 import subprocess
@@ -90,6 +91,11 @@ def _by_variables(root: Path, urls: str) -> None:
     assert said("get", "n") == f"{numbers}\n"
     assert said("get", "n", "--json") == f'{{"key":"n","value":{numbers},"version":1}}\n'
     assert "absent: 404" in said("run", "--env", "A=absent", "--", "never-run")
+    if sys.platform != "win32":  # where the command is a child, and there is no SIGPIPE
+        with mock.patch("os.execvpe") as execute, mock.patch("signal.signal") as handle:
+            said("run", "--env", "N=n", "--", "true")
+        assert execute.call_args.args[2]["N"] == numbers
+        handle.assert_any_call(signal.SIGPIPE, signal.SIG_DFL)
 
 
 async def test_every_command_has_help_with_examples_and_one_line_for_a_mistake(tmp_path) -> None:
