@@ -133,6 +133,13 @@ def test_a_wrong_tokens_file_is_refused(tmp_path: Path) -> None:
             Tokens.load(file, "node")
 
 
+def test_a_token_with_two_rights_is_refused(tmp_path: Path) -> None:
+    file = tmp_path / "tokens.json"
+    file.write_text(f'[{{"name":"a","right":"read","sha256":"{"0" * 64}","right":"admin"}}]')
+    with pytest.raises(ConfigError, match="'right' stands twice"):
+        Tokens.load(file, "node")
+
+
 def test_only_the_nodes_own_pages_may_change_something() -> None:
     origins = Origins("http", Address("0.0.0.0", 80), Address("node1", 80))
     for own in ("http://localhost:80", "http://[::1]:80", "http://node1:80"):

@@ -12,10 +12,9 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from secure_store import rights
 from secure_store.api.asked import Asked
 from secure_store.core.policy import PolicyError, Rule, Verb, check_key, check_path
-from secure_store.nodekit import bodies, text
+from secure_store.nodekit import bodies, rights, text
 from secure_store.nodekit.errors import ApiError
 from secure_store.nodekit.offload import offloaded
 
@@ -164,7 +163,7 @@ def read_json(
     decides_rights: bool = False,
 ) -> T:
     """The body as the decoder's type, whatever the Content-Type says; `empty`: no body is `{}`;
-    `decides_rights`: no name may stand twice in an object (see rights.py), else not in the
+    `decides_rights`: no name may stand twice in an object (nodekit/rights.py), else not in the
     outermost one: what values hold is people's own. Raises ApiError 400."""
     return _decoded(asked.body or (b"{}" if empty else b""), decoder, decides_rights)
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import msgspec
 
-from secure_store import rights
 from secure_store.client import SecureClient
 from secure_store.commands.remote import add_connection, ask, url_of
 from secure_store.commands.terminal import TOKEN_VARIABLE, given_path, say
@@ -27,6 +26,7 @@ from secure_store.core.policy import (
     check_rules,
     deciding,
 )
+from secure_store.nodekit import rights
 from secure_store.nodekit.files import unlink, write_durably, write_private
 from secure_store.outcomes import NewToken
 from secure_store.storage.static_access import StaticToken, read_tokens_file

@@ -7,10 +7,10 @@ from typing import TypeVar
 
 import msgspec
 
-from secure_store import rights
 from secure_store.config import Config, ConfigError
 from secure_store.core.policy import PolicyError, Rule, check_role_name, check_rules
 from secure_store.core.tokens import Principal, plain_hash
+from secure_store.nodekit import rights
 from secure_store.nodekit.files import is_private
 
 T = TypeVar("T")

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from . import text
+from . import rights
 from .addresses import Address
 from .errors import ApiError
 from .routes import Right
@@ -83,12 +83,12 @@ class Tokens:
     def load(cls, path: Path, realm: str) -> Tokens:
         """Read --tokens_file. Raises ConfigError."""
         try:
-            entries = msgspec.json.decode(text.read(path), type=list[Token])
+            entries = rights.decode(path.read_bytes(), list[Token])
             hashed = [entry for entry in entries if entry.sha256]
             tokens = {bytes.fromhex(entry.sha256): entry for entry in hashed}
         except OSError as e:
             raise ConfigError(f"--tokens_file: cannot read {path}: {e.strerror}") from None
-        except (text.TextError, msgspec.MsgspecError, ValueError) as e:
+        except (ValueError, RecursionError) as e:
             raise ConfigError(f"--tokens_file: {path}: {e}") from None
         if len(tokens) < len(hashed) or any(len(its) != 32 for its in tokens):
             raise ConfigError(

@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from secure_store.nodekit.bodies import bad_field
-from secure_store.nodekit.text import decode as as_text
-from secure_store.nodekit.text import to_utf8
+from .bodies import bad_field
+from .text import decode as as_text
+from .text import to_utf8
 
 T = TypeVar("T")
 _AT_BYTE = re.compile(r"\(byte (\d+)\)")
