@@ -5,11 +5,10 @@ from __future__ import annotations
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 import pytest_asyncio
-from playwright.async_api import Locator, Page, expect
 
 from testkit.browser import Visitor
 from testkit.cluster import Cluster, Reply
@@ -18,6 +17,10 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 from cache_nodes import argv, linked
 
+if TYPE_CHECKING:
+    from playwright.async_api import Locator, Page
+
+expect = pytest.importorskip("playwright.async_api", reason="playwright is not installed").expect
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 NASTY = "<img src=x onerror=document.title=1>"

@@ -75,6 +75,8 @@ def stop_requested() -> asyncio.Event:
             loop.add_signal_handler(number, event.set)
         except NotImplementedError:  # Windows: it runs between bytecodes of the main thread
             signal.signal(number, lambda *_: loop.call_soon_threadsafe(event.set))
+    if sys.platform == "win32":  # a loop whose wake-up socket is busy is being woken anyway
+        signal.set_wakeup_fd(signal.set_wakeup_fd(-1), warn_on_full_buffer=False)
     return event
 
 

@@ -4,16 +4,19 @@ things."""
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 import pytest_asyncio
-from playwright.async_api import Locator, Page, expect
 
 from testkit.browser import Visitor
 
 from .pair import ADMIN, USER, Pair, call, pair
 
+if TYPE_CHECKING:
+    from playwright.async_api import Locator, Page
+
+expect = pytest.importorskip("playwright.async_api", reason="playwright is not installed").expect
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 ADMINS, USERS = (each["Authorization"].removeprefix("Bearer ") for each in (ADMIN, USER))
