@@ -2,8 +2,8 @@
 
 Each client is a process of its own with several tasks. A body that blocks its event loop is a
 paused process: the client's thread, here a process beside it, goes on. What is judged: never two
-bodies inside one lock unless the first was told of its loss; tokens grow; and when all is over
-nothing is held and nobody waits.
+bodies inside one lock that exclude each other, nor more than a semaphore's limit, unless one was
+told of its loss; tokens grow; and when all is over nothing is held and nobody waits.
 """
 
 from __future__ import annotations
@@ -41,6 +41,11 @@ from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
 
 LOCKS = ("a", "b", "c")
+WAYS: dict[str, list[dict[str, Any]]] = {
+    "a": [{"lock_type": "exclusive"}],
+    "b": [{"lock_type": "exclusive"}, {"lock_type": "shared"}],
+    "c": [{"lock_type": "semaphore", "limit": 2}],
+}
 
 
 THREADS: dict[Process, list[Process]] = {}
@@ -157,12 +162,16 @@ class World:
         names = rng.sample(LOCKS, 2) if rng.random() < 0.15 else [rng.choice(LOCKS)]
         wait_ms = rng.choice((0, 200, 2_000, 8_000))
         ttl_ms = rng.choice((600, 1_500, 5_000) if leased else (None, 600, 1_500, 5_000))
+        asks = [{"lock_name": name, **rng.choice(WAYS[name])} for name in names]
         operations = [
-            self.history.invoke(who, "acquire", name, {"together": who}) for name in names
+            self.history.invoke(
+                who, "acquire", ask["lock_name"], {**ask, "type": ask["lock_type"], "together": who}
+            )
+            for ask in asks
         ]
         try:
             async with asyncio.timeout(rng.choice((None, None, 0.05, 1.0))):
-                async with client.locks(names, wait_ms=wait_ms, ttl_ms=ttl_ms) as held:
+                async with client.locks(asks, wait_ms=wait_ms, ttl_ms=ttl_ms) as held:
                     for operation in operations:
                         self.history.ok(operation, held.fencing_token)
                     self.inside[who] = (operations, held._lease)

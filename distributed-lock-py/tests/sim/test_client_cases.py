@@ -9,6 +9,7 @@ from contextvars import Context
 from pathlib import Path
 from random import Random
 from typing import Any
+from uuid import UUID
 
 import pytest
 from aiohttp import web
@@ -85,6 +86,71 @@ def test_tasks_that_share_a_client_take_turns_whoever_comes_during_a_hand_over()
         async with LockClient(service.urls) as client:
             await asyncio.gather(*[work(client, number) for number in range(3)])
         assert order == [0, 1, 2] * 4
+
+    play(main)
+
+
+@pytest.mark.parametrize(
+    ("way", "together"), [({"lock_type": "shared"}, 5), ({"lock_type": "semaphore", "limit": 3}, 3)]
+)
+def test_tasks_that_share_a_client_have_a_share_or_a_permit_each(
+    way: dict[str, Any], together: int
+) -> None:
+    async def main(service: Service) -> None:
+        async with LockClient(service.urls) as client:
+            tasks = [take(client, "a", 3.0, ttl_ms=600, **way) for _ in range(5)]
+            tokens = asyncio.gather(*tasks)
+            await asyncio.sleep(2)
+            assert len(service.holders("a")) == together
+            assert len(set(await tokens)) == 5
+            assert service.holders("a") == []
+
+    play(main)
+
+
+def test_a_second_sharer_neither_converts_nor_frees_its_hold_by_asking_again() -> None:
+    async def main(service: Service) -> None:
+        async with LockClient(service.urls) as client:
+            first = asyncio.create_task(take(client, "a", 1.0, lock_type="shared"))
+            await asyncio.sleep(0.1)
+            async with client.lock("a", lock_type="shared"):
+                await first
+                with pytest.raises(LockTimeout):
+                    await take(client, "a")
+                await take(client, "a", lock_type="shared")
+                assert len(service.holders("a")) == 1
+
+    play(main)
+
+
+def test_tasks_take_turns_at_a_uuid_and_at_its_text() -> None:
+    async def main(service: Service) -> None:
+        name: Any = UUID(int=42)
+        async with LockClient(service.urls) as client, client.lock(name):
+            with pytest.raises(LockHeld):
+                await take(client, str(name), wait_ms=0)
+
+    play(main)
+
+
+def test_a_client_that_opens_while_it_still_closes_keeps_its_lock_from_the_late_release() -> None:
+    async def main(service: Service) -> None:
+        net, client = service.loop.net, LockClient(service.urls)
+
+        async def request() -> None:
+            async with client:
+                await take(client, "a", 0.5)
+
+        first = asyncio.create_task(request())
+        await asyncio.sleep(0.4)
+        net.delay_ms = (600, 600)  # the release is on its way for long
+        await asyncio.sleep(0.2)
+        first.cancel()
+        net.delay_ms = (0.05, 1)
+        await asyncio.sleep(0.01)
+        async with client, client.lock("a", ttl_ms=None):
+            await asyncio.sleep(2)
+            assert len(service.holders("a")) == 1
 
     play(main)
 
@@ -227,6 +293,29 @@ def test_a_holder_is_told_of_its_loss_whatever_it_acquired_since() -> None:
             service.force_release("a")
             await take(client, "b")
             await asyncio.sleep(60)
+
+    play(main)
+
+
+@pytest.mark.parametrize("ttl_ms", [10_000, None])
+def test_a_holder_that_leaves_before_the_next_keepalive_is_told_by_its_release(
+    ttl_ms: int | None,
+) -> None:
+    async def main(service: Service) -> None:
+        async with LockClient(service.urls) as client:
+            with pytest.raises(LeaseLost):
+                async with client.lock("a", ttl_ms=ttl_ms):
+                    service.force_release("a")
+
+    play(main)
+
+
+def test_a_lease_that_ends_while_its_release_travels_was_not_lost() -> None:
+    async def main(service: Service) -> None:
+        async with LockClient(service.urls) as client:
+            async with client.lock("a", ttl_ms=300) as held:
+                service.loop.net.delay_ms = (450, 450)
+            assert not held.lost
 
     play(main)
 

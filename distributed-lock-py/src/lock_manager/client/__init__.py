@@ -16,8 +16,8 @@ a machine that sleeps, in C code that holds the interpreter) for longer than `tt
 says so at once; cancelled is the body at its next `await`.
 
 A lease is counted from the moment its request was *sent*, so the client gives up no later than the
-cluster does. One `LockClient` is one client of the cluster: within it a lock is held once at a
-time, and a second task that wants the same one waits its turn here.
+cluster does. Tasks that share a `LockClient` take turns at an exclusive lock; at a shared lock or a
+semaphore each has a hold of its own.
 
 Follow a request from locks.py (the program's side) to session.py (turns, leases, giving back) to
 cluster.py (who leads, and the ways there) to connections.py (HTTP). All but the first run in the

@@ -14,6 +14,8 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Self
 
+import msgspec
+
 from lock_manager.client.background import Background, close_copied_sockets
 from lock_manager.client.errors import LeaseLost
 from lock_manager.client.session import RELEASE_PERSIST_S, Claim, Lease, Session, another
@@ -110,6 +112,7 @@ class LockClient:
         self._opening = threading.Lock()
         self._users = 0
         self._session: Session | None = None
+        self._closed: Session | None = None  # the one before, which may still be giving back
 
     def _forget(self) -> None:
         """In a forked process."""
@@ -129,6 +132,8 @@ class LockClient:
     async def __aenter__(self) -> Self:
         with self._opening:
             if self._session is None:
+                if self._closed is not None and self._closed.unsettled:
+                    self._be_another()
                 self._session = Session(
                     Background(),
                     self._urls,
@@ -150,10 +155,9 @@ class LockClient:
             self._users = max(0, self._users - 1)  # a forked process leaves its parent's block
             if self._users or self._session is None:
                 return
-            session, self._session = self._session, None
+            session = self._closed = self._session
+            self._session = None
         await session.close()
-        if session.unsettled:
-            self._be_another()
 
     # --- locks --------------------------------------------------------------------------------
 
@@ -175,7 +179,7 @@ class LockClient:
         """
         ask: dict[str, Any] = {"lock_name": name, "lock_type": lock_type}
         ask |= {k: v for k, v in (("permits", permits), ("limit", limit)) if v is not None}
-        return self._holding((name,), ask, wait_ms, ttl_ms)
+        return self._holding([ask], ask, wait_ms, ttl_ms)
 
     def locks(
         self,
@@ -187,24 +191,26 @@ class LockClient:
         """Hold several locks, all or none. An ask is a name (exclusive) or
         `{"lock_name": …, "lock_type": …}`."""
         wanted = [{"lock_name": ask} if isinstance(ask, str) else dict(ask) for ask in asks]
-        names = tuple(sorted(ask["lock_name"] for ask in wanted))
-        return self._holding(names, {"locks": wanted}, wait_ms, ttl_ms)
+        return self._holding(wanted, {"locks": wanted}, wait_ms, ttl_ms)
 
     @asynccontextmanager
     async def _holding(
-        self, names: tuple[str, ...], ask: dict[str, Any], wait_ms: int, ttl_ms: int | None
+        self, wanted: list[dict[str, Any]], ask: dict[str, Any], wait_ms: int, ttl_ms: int | None
     ) -> AsyncIterator[Held]:
         session = self._session
         if session is None:
             raise RuntimeError("this LockClient is not open: use the client by `async with`")
         around = [body for body in _around.get() if body.runs]
-        owners = [body.claim.owner for body in around if body.session is session]
+        actors = [body.claim.actor for body in around if body.session is session]
+        # As the cluster will read them: a UUID and its text are one lock.
+        names = tuple(sorted([msgspec.to_builtins(one["lock_name"]) for one in wanted]))
         claim = Claim(
             names,
             ask,
             wait_ms,
             ttl_ms,
-            owner=owners[0] if owners else session.client_id,
+            actor=actors[0] if actors else session.actor,
+            shares=any(one.get("lock_type") in ("shared", "semaphore") for one in wanted),
             holds_more=bool(around),
             program=session.program(),
         )
@@ -219,7 +225,6 @@ class LockClient:
         held, body = Held(names, lease.token, ttl_ms), _Body(session, claim)
         held._lease, held._told = lease, claim.lost
         _around.set((*around, body))
-        lost = True
         try:
             if not held.lost:
                 yield held
@@ -235,7 +240,7 @@ class LockClient:
                 session.end(claim)
             else:
                 await self._leave(session, claim)
-        if lost:  # the body did not notice, or did not care
+        if held.lost:  # the body did not notice, or did not care
             raise LeaseLost(f"{', '.join(names)} lost")
 
     @staticmethod

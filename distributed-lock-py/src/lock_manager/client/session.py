@@ -3,7 +3,8 @@
 All of it runs in the client's background (background.py), one task a claim, from the wait for its
 turn to its settled end. The program may leave at any moment: its claim is ended all the same, and
 only then the next one of this client that wants the same lock has its turn. So nothing that is late
-can meet another claim's hold.
+can meet another claim's hold. A claim that may be inside with others (shared, semaphore) waits for
+no turn: it goes by a client id of its own, so that the cluster keeps it apart.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import count, groupby
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from lock_manager.client.background import Background, Program
 from lock_manager.client.cluster import BACKOFF_S, Cluster, Reply
@@ -35,10 +36,17 @@ KEEPALIVE_PERSIST_S = (0.05, 1.0)  # then it is tried anew, with what was grante
 LOOK_AFTER_S = 10.0  # how often a hold without a lease is asked about: an operator may end it
 RELEASE_PERSIST_S = 5.0
 LOST_PERSIST_S = 0.5  # to give back at the end what is lost already
-MOST_TOKENS = 1_000  # in one keepalive
+MOST_TOKENS = 500  # in one keepalive: below a mebibyte, whatever the names
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+
+
+class Actor(NamedTuple):
+    """One client to the cluster, which cannot keep its claims apart: so they take turns."""
+
+    client_id: str
+    turns: Turns
 
 
 class Lease:
@@ -72,6 +80,12 @@ class Lease:
         if not self.over:
             self._lost = True
 
+    def was_gone(self) -> None:
+        """Its release found nothing. Before its time was over, only an operator can have done that,
+        and the block did not know."""
+        if self._seconds() < self.until_s:
+            self._lost = True
+
     def lasts(self, sent_s: float, remains_s: float) -> None:
         """So much was left at some time after `sent_s`."""
         if not self.lost:
@@ -90,7 +104,8 @@ class Claim:
         wait_ms: int,
         ttl_ms: int | None,
         *,
-        owner: str,
+        actor: Actor,
+        shares: bool,
         holds_more: bool,
         program: Program,
     ) -> None:
@@ -98,7 +113,8 @@ class Claim:
         self.ask = ask
         self.wait_ms = wait_ms
         self.ttl_ms = ttl_ms
-        self.owner = owner  # the client id that it goes by
+        self.actor = actor
+        self.shares = shares  # others may hold one of its locks at the same time
         self.holds_more = holds_more  # whoever waits for this holds something meanwhile
         loop = asyncio.get_running_loop()
         self.granted: asyncio.Future[Lease] = loop.create_future()
@@ -111,6 +127,7 @@ class Claim:
         self.timer: asyncio.TimerHandle | None = None
         self.enters = True  # until it is granted, or given up
         self.told_lost = False
+        self.given_up = False  # by a client that closes and cannot give it back
         self.over = asyncio.Event()
 
     def tell(self, future: asyncio.Future[T], result: T) -> None:
@@ -142,17 +159,16 @@ class Session:
         ssl: ssl.SSLContext | None,
         token: str | None,
     ) -> None:
-        self.client_id = client_id
+        self.actor = Actor(client_id, Turns())
         self.closed = False
-        self.unsettled = False
-        """After `close`: something could not be given back, and may still be on its way."""
+        self.unsettled: set[Claim] = set()
+        """Begun and not given back: a request of theirs may be on its way, also after `close`."""
         self._background = background
         self._cluster = Cluster(urls, background.seconds, ssl, token)
         self._persist_s = persist_s
         self._requests = count(1)
         self._id = secrets.token_hex(8)  # so that no other session's requests have the same ids
         self._claims: set[Claim] = set()
-        self._turns = Turns()
         self._keeper: asyncio.Task[None] | None = None
         self._keeps_at_s = math.inf  # when the keeper looks again
         self._new_lease = asyncio.Event()  # one is due before that
@@ -169,6 +185,7 @@ class Session:
         return program
 
     def begin(self, claim: Claim) -> None:
+        self.unsettled.add(claim)
         self._background.call(self._begin, claim)
 
     def end(self, claim: Claim) -> None:
@@ -201,6 +218,7 @@ class Session:
     def _begin(self, claim: Claim) -> None:
         if self.closed:
             claim.refuse(RuntimeError("this LockClient was closed"))
+            self.unsettled.discard(claim)
             claim.tell(claim.settled, None)
             return
         self._claims.add(claim)
@@ -209,6 +227,8 @@ class Session:
 
     def _settled(self, claim: Claim, job: asyncio.Task[None]) -> None:
         self._claims.discard(claim)
+        if not claim.given_up:
+            self.unsettled.discard(claim)
         error = None if job.cancelled() else job.exception()
         if isinstance(error, Exception):  # a mistake of ours: nobody may wait for ever
             log.error("the client failed", exc_info=error)
@@ -234,7 +254,8 @@ class Session:
                 claim.tell(claim.granted, lease)
                 await claim.over.wait()
                 self._let_go(claim)
-                await self._give_back(lease.owner, lease.tokens)
+                if not await self._give_back(lease.owner, lease.tokens):
+                    lease.was_gone()
             finally:
                 turn.end()
         except LockError as error:
@@ -242,8 +263,10 @@ class Session:
 
     async def _turn(self, claim: Claim) -> Turn:
         """The right to ask for its names."""
+        if claim.shares and not claim.actor.turns.are_free(claim.names):
+            claim.actor = Actor(another(self.actor.client_id), Turns())
         try:
-            return await self._turns.take(claim.names, claim.wait_ms / 1000)
+            return await claim.actor.turns.take(claim.names, claim.wait_ms / 1000)
         except TimeoutError:
             if not claim.wait_ms:
                 raise LockHeld([]) from None
@@ -257,7 +280,7 @@ class Session:
         began_s = self._background.seconds()
         acquire = {
             **claim.ask,
-            "client_id": claim.owner,
+            "client_id": claim.actor.client_id,
             "request_id": self._new_id(),
             "wait_ms": wait_ms,
         }
@@ -280,7 +303,8 @@ class Session:
         if reply.body.get("status") == "deadlock" and not claim.holds_more:
             # To the cluster a client is one actor. But this wait keeps nobody waiting: what the
             # client holds is other tasks'. So it is asked for by an actor of its own.
-            claim.owner, claim.holds_more = another(self.client_id), True
+            claim.actor = Actor(another(self.actor.client_id), claim.actor.turns)
+            claim.holds_more = True
             waited_ms = (self._background.seconds() - began_s) * 1000
             return await self._acquire(claim, max(1, wait_ms - int(waited_ms)))
         claim.enters = False
@@ -296,7 +320,7 @@ class Session:
         """It began somewhere between the request and its answer. After a long wait that says
         little, so it is counted anew; what cannot be is lost."""
         seconds = self._background.seconds
-        lease = Lease(claim.owner, reply.body, claim.ttl_ms, seconds)
+        lease = Lease(claim.actor.client_id, reply.body, claim.ttl_ms, seconds)
         remains_ms = reply.body["expires_in_ms"]
         remains_s = math.inf if remains_ms is None else remains_ms / 1000
         if seconds() - reply.sent_s < remains_s / 2:
@@ -311,10 +335,14 @@ class Session:
 
     # ----------------------------------------------------------------------------- giving back
 
-    async def _give_back(self, owner: str, tokens: Mapping[str, int]) -> None:
-        """Each release names its token: one that is late frees nobody else's hold."""
+    async def _give_back(self, owner: str, tokens: Mapping[str, int]) -> bool:
+        """Whether all were still held. Each release names its token: one that is late frees nobody
+        else's hold."""
+        held = True
         for name, token in tokens.items():
-            await self._release(owner, name, fencing_token=token)
+            reply = await self._release(owner, name, fencing_token=token)
+            held = held and reply.status != 409
+        return held
 
     async def _give_back_rest(
         self, names: tuple[str, ...], acquire: Mapping[str, Any], refusal: Reply
@@ -390,7 +418,7 @@ class Session:
             claim.timer.cancel()
 
     async def _keep_alive(self) -> None:
-        """One keepalive renews the leases of all claims; sent when the first one needs it."""
+        """The leases of all claims are renewed together, when the first one needs it."""
         while True:
             held = [claim.lease for claim in self._claims if claim.lease is not None]
             self._keeps_at_s = min((lease.keep_at_s for lease in held), default=math.inf)
@@ -403,13 +431,15 @@ class Session:
                 continue
             least_s, most_s = KEEPALIVE_PERSIST_S
             part_s = min(lease.length_s for lease in held) / KEEPALIVES_PER_LEASE
+            persist_s = min(max(part_s, least_s), most_s)
             try:
-                for some in _in_groups(held):
-                    await self._keep(some, persist_s=min(max(part_s, least_s), most_s))
-            except Unavailable as error:
-                log.warning("keepalive failed: %s", error)  # the leases' own ends draw nearer
-            except LockError as error:
-                log.warning("keepalive failed: %s", error)
+                async with asyncio.TaskGroup() as keepalives:
+                    for some in _in_groups(held):
+                        keepalives.create_task(self._keep(some, persist_s=persist_s))
+            except* Unavailable as errors:  # the leases' own ends draw nearer
+                log.warning("keepalive failed: %s", errors.exceptions[0])
+            except* LockError as errors:
+                log.warning("keepalive failed: %s", errors.exceptions[0])
                 await asyncio.sleep(BACKOFF_S[1])
             for claim in self._claims:
                 if claim.lease is not None and claim.lease.lost:
@@ -452,7 +482,8 @@ class Session:
             _, late = await asyncio.wait(
                 jobs, timeout=LOST_PERSIST_S if lost else RELEASE_PERSIST_S
             )
-            self.unsettled = bool(late)
+            for claim in self._claims:
+                claim.given_up = claim.job in late
             for job in late:
                 log.warning("gave up on %s; what has a lease ends with that", job.get_name())
                 job.cancel()

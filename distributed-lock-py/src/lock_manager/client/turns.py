@@ -27,6 +27,9 @@ class Turns:
         # Each lives for as long as somebody has it or waits for it, and no moment less.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
+    def are_free(self, names: Sequence[str]) -> bool:
+        return not any(name in self._locks for name in names)
+
     async def take(self, names: Sequence[str], within_s: float) -> Turn:
         """Have all of these names (in sorted order, as everybody). Raises TimeoutError if that
         takes longer; 0: does not wait."""
