@@ -571,7 +571,8 @@ class Node:
 
     def _why_no_leader(self) -> str:
         missing = self.links.missing if self.links is not None else {}
-        return why_no_leader(self._core, self._directory, missing)
+        why = why_no_leader(self._core, self._directory, missing)
+        return why or ("this node's disk is full" if self._full else "")
 
     def _leader(self) -> tuple[str | None, str | None]:
         return self._directory.leader(self._core.configuration, self._core.leader_id)

@@ -3,7 +3,8 @@
 A write that fails for lack of room has written nothing that counts: SQLite takes the transaction
 back, and it can be tried again. (After a failed fsync nothing can: nobody knows what is there.)
 But releases need room, and so do votes and the snapshot that lets the log go. So a node keeps a
-reserve: a file whose only use is to be deleted when the disk is full.
+reserve: a file whose only use is to be cut when a write has no room. It goes slice by slice, since
+whoever filled the disk takes whatever is free.
 """
 
 from __future__ import annotations
@@ -14,8 +15,6 @@ import sqlite3
 import sys
 from pathlib import Path
 
-from lock_manager.nodekit import files
-
 if sys.platform != "win32":
     import resource
 
@@ -23,6 +22,7 @@ LOW_BYTES = 32 << 20  # less is as good as nothing; of a small disk one part in 
 LOW_ONE_IN = 16
 AGAIN = 3  # times as much must be free before the disk counts as empty enough again
 RESERVE_ONE_IN = 4  # of LOW_BYTES
+START_BYTES = 128 << 10
 _FRAME_BYTES = 4096 + 24  # of the WAL
 
 
@@ -39,21 +39,31 @@ class Room:
         self._reserve = directory / "reserve"
 
     def look(self) -> bool:
-        """Whether the disk is full now; the reserve is given up then, and taken again when there is
-        room. Raises OSError."""
+        """Whether the disk is full now; if not, the reserve is filled up. Raises OSError."""
         usage = shutil.disk_usage(self._directory)
         low = min(LOW_BYTES, usage.total // LOW_ONE_IN)
         self.is_full = usage.free < (low * AGAIN if self.is_full else low)
-        if self.is_full:
-            self.give()
-        elif not self._reserve.exists():
+        if not self.is_full and self._kept_bytes() < low // RESERVE_ONE_IN:
             _allocate(self._reserve, low // RESERVE_ONE_IN)
         return self.is_full
 
-    def give(self) -> None:
-        """A write has no room."""
+    def give(self, size: int) -> bool:
+        """A write has no room: free so many bytes of the reserve. False: there is none."""
         self.is_full = True
-        files.unlink(self._reserve, missing_ok=True)
+        try:
+            kept = self._kept_bytes()
+            os.truncate(self._reserve, max(0, kept - size))
+        except OSError:
+            return False
+        return kept > 0
+
+    def give_to_start(self) -> None:
+        """SQLite needs a little room even to read. Raises OSError."""
+        if shutil.disk_usage(self._directory).free < START_BYTES:
+            self.give(START_BYTES)
+
+    def _kept_bytes(self) -> int:
+        return self._reserve.stat().st_size if self._reserve.exists() else 0
 
 
 def _allocate(path: Path, size: int) -> None:

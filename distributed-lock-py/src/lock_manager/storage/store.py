@@ -51,6 +51,7 @@ PATIENCE_LEADING_S = 0.0007
 PATIENCE_FOLLOWING_S = 0.005
 THREAD_DOES = 100
 LOOK_S = 1.0  # for room on the disk
+_NOT_ITS_CONTENT = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
 _WEIGHT = 1 / 16  # of the last commit in the average
 
 
@@ -111,6 +112,8 @@ class Store:
             return cls._open(data_dir, owner)
         except (sqlite3.Error, TypeError, ValueError, OverflowError) as error:
             data_dir.close()  # the last three: a value in a row is not of its column's type
+            if getattr(error, "sqlite_errorcode", 0) & 0xFF in _NOT_ITS_CONTENT:
+                raise StoreError(f"{path / FILE_NAME}: {error}; is the disk full?") from error
             raise CorruptStore(f"{path / FILE_NAME} is corrupt: {error}") from error
         except OSError as error:
             data_dir.close()
@@ -129,6 +132,7 @@ class Store:
             _make(file, owner, data_dir)
         elif not file.exists():
             raise CorruptStore("the file is missing, though this node ran before")
+        Room(data_dir.path).give_to_start()
         with ExitStack() as undo:
             high_water = HighWater(data_dir.path)
             undo.callback(high_water.close)
@@ -248,10 +252,10 @@ class Store:
     def _look_for_room(self) -> None:
         self._looking = self._loop.call_later(LOOK_S, self._look_for_room)
         try:
-            full = self._room.look()
+            full = self._is_stuck or self._room.look()
         except OSError:
             full = False  # it is no question of room, and the next write will tell
-        self._tell_room(full or self._is_stuck)
+        self._tell_room(full)
 
     def _tell_room(self, full: bool) -> None:
         if full != self._is_full:
@@ -262,7 +266,6 @@ class Store:
         """On the loop: a write of the thread has no room, or had some again."""
         self._is_stuck = is_stuck
         if is_stuck:
-            self._room.give()
             self._tell_room(True)
 
     async def close(self) -> None:
@@ -285,6 +288,7 @@ class Store:
 
     def _write(self) -> None:
         stuck = False
+        refusals = 0  # in a row, for lack of room
         while True:
             with self._wake:
                 while not (self._waiting or self._stopping or self._saving):
@@ -297,8 +301,11 @@ class Store:
                 self._high_water.close()
                 return
             try:
+                if refusals:
+                    self._checkpoint()  # after it the WAL need not grow
                 writes = [item for item in batch if not isinstance(item, _Checkpoint)]
                 seq = self._commit(writes) if writes or self._saving else 0
+                refusals = 0
                 if stuck:
                     stuck = False
                     _tell(self._loop, self._stuck, False)
@@ -312,14 +319,17 @@ class Store:
                     self._checkpoint()
                     _tell(self._loop, self._thread_did, 0, [], saving, still)
             except NoRoom as error:
+                refusals += 1
                 with self._wake:
                     self._waiting.extendleft(reversed(batch))
-                    if not self._stopping:
-                        self._wake.wait(LOOK_S)
-                if not self._stopping:
-                    stuck = True
-                    _tell(self._loop, self._stuck, True)
+                if refusals == 1 or self._room.give(PAGE_BYTES << min(refusals, 16)):
                     continue
+                with self._wake:
+                    if not self._stopping:
+                        stuck = True
+                        _tell(self._loop, self._stuck, True)
+                        self._wake.wait(LOOK_S)
+                        continue
                 _tell(self._loop, self._fail, error)  # nothing of it was ever acknowledged
                 self._high_water.close()
                 return

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from lock_manager.storage.room import LOW_BYTES, Room
+from lock_manager.storage.room import LOW_BYTES, START_BYTES, Room
 
 
-def test_the_reserve_is_given_up_on_a_full_disk_and_taken_again(
+def test_the_reserve_goes_only_as_far_as_writes_need_it_and_is_filled_up_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free = LOW_BYTES
@@ -22,9 +22,16 @@ def test_the_reserve_is_given_up_on_a_full_disk_and_taken_again(
     assert reserve.stat().st_size == LOW_BYTES // 4
     free = LOW_BYTES - 1
     assert room.look()
-    assert not reserve.exists()
+    assert reserve.stat().st_size == LOW_BYTES // 4  # whoever filled the disk would take it
+    assert room.give(4096)
+    assert reserve.stat().st_size == LOW_BYTES // 4 - 4096
+    assert room.give(LOW_BYTES)
+    assert not room.give(4096)
     free = 2 * LOW_BYTES  # the reserve itself may have made this room
     assert room.look()
     free = 3 * LOW_BYTES
     assert not room.look()
-    assert reserve.exists()
+    assert reserve.stat().st_size == LOW_BYTES // 4
+    free = 0
+    Room(tmp_path).give_to_start()
+    assert reserve.stat().st_size == LOW_BYTES // 4 - START_BYTES

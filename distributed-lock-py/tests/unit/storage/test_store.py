@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterable
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -24,9 +25,10 @@ from lock_manager.core.raft import (
     Snapshot,
 )
 from lock_manager.nodekit.settings import ConfigError
-from lock_manager.storage import CorruptStore, Store, StoreFailed
+from lock_manager.storage import CorruptStore, Store, StoreError, StoreFailed
 from lock_manager.storage import store as storing
 from lock_manager.storage.high_water import HighWater
+from lock_manager.storage.room import NoRoom
 
 from .store_samples import MEMBERS, OWNER, entry
 
@@ -319,6 +321,37 @@ async def test_a_full_disk_stops_nothing_but_writing_until_there_is_room(
     again = Store.open(tmp_path, OWNER)
     assert again.restored == image.restored
     await again.close()
+
+
+async def test_a_write_without_room_gets_a_checkpoint_and_then_a_little_of_the_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(storing, "LOOK_S", 3600)
+    store = Store.open(tmp_path, OWNER)
+    reserve, commit = tmp_path / "reserve", store._commit
+    kept: list[int] = []  # at each checkpoint
+
+    def needs_room(batch: list[Persist]) -> int:
+        if len(set(kept)) < 2:
+            raise NoRoom
+        return commit(batch)
+
+    monkeypatch.setattr(store, "_commit", needs_room)
+    monkeypatch.setattr(store, "_checkpoint", lambda: kept.append(reserve.stat().st_size))
+    await write(store, [Persist(seq=1, entries=(entry(1, 1),))])
+    await store.close()
+    assert [kept[0] - size for size in kept] == [0, 16 << 10]
+
+
+def test_a_store_that_has_no_room_to_open_is_not_called_corrupt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    error = sqlite3.OperationalError("disk I/O error")
+    error.sqlite_errorcode = sqlite3.SQLITE_IOERR_SHMSIZE
+    monkeypatch.setattr(storing, "_connect", Mock(side_effect=error))
+    with pytest.raises(StoreError, match="is the disk full") as refusal:
+        Store.open(tmp_path, OWNER)
+    assert not isinstance(refusal.value, CorruptStore)
 
 
 async def test_a_node_may_move_and_knows_that_it_did(tmp_path: Path) -> None:
