@@ -86,7 +86,9 @@ class PeerBook:
                 f"it claims this node's own position {position}: "
                 "--peers needs the same order on every node"
             )
-        if hello.node_id == self._me.node_id or not hello.node_id or not hello.store_id:
+        if hello.node_id == self._me.node_id:
+            return f"it calls itself {hello.node_id!r}, too: each node needs its own --id"
+        if not hello.node_id or not hello.store_id:
             return f"it calls itself {hello.node_id!r}"
         if not self._configuration.members:
             return self._judge_before_there_is_a_cluster(hello)

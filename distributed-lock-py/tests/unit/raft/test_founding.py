@@ -26,9 +26,9 @@ class Founders:
     def store(self, node: int) -> str:
         return f"store {node}.{self.lives[node]}"
 
-    def start(self, node: int) -> None:
+    def start(self, node: int, name: str = "") -> None:
         disk = self.disks.setdefault(node, DiskImage())
-        me = Member(node_id=node, name=f"node{node}", store_id=self.store(node))
+        me = Member(node_id=node, name=name or f"node{node}", store_id=self.store(node))
         config = RaftConfig(node_id=node, bootstrap=NAMED, me=me)
         self.cores[node] = RaftCore(config, disk.restored, lambda below: below // 2, self.now_ms)
 
@@ -94,6 +94,20 @@ def test_the_first_start_needs_all_founders_and_nothing_else(order: tuple[int, .
     members = founders.cores[1].configuration.members
     assert [member.store_id for member in members] == [founders.store(n) for n in (1, 2, 3)]
     assert all(core.configuration.members == members for core in founders.cores.values())
+
+
+@pytest.mark.parametrize("taken", ["node1", "node2"])
+def test_two_founders_of_one_name_found_nothing_until_that_is_corrected(taken: str) -> None:
+    founders = Founders()
+    founders.start(1)
+    founders.start(2)
+    founders.start(3, name=taken)
+    founders.run()
+    assert not founders.cores[1].configuration.members
+    founders.wipe(3)
+    founders.start(3)
+    founders.run()
+    assert founders.leader is not None
 
 
 @pytest.mark.parametrize("wiped", list(permutations((1, 2, 3), 2)))

@@ -88,6 +88,9 @@ def _lead(state: State, founders: Founders) -> None:
             members = sorted(
                 (founders.me, *(one.member for one in present)), key=lambda one: one.node_id
             )
+            names = [member.name for member in members if member.name]
+            if len(set(names)) < len(names):
+                return  # they refuse each other, and say why; the flags can still be corrected
             configuration = Configuration(tuple(members))
             _write(state, configuration, membership.encode_configuration(configuration))
         return
