@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 import socket
 import sys
+from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import click
@@ -16,6 +19,7 @@ from lock_manager.client import (
     LockError,
     LockHeld,
     LockTimeout,
+    Refused,
     Unavailable,
 )
 from lock_manager.nodekit import asking, children, command, dev, terminal
@@ -54,23 +58,39 @@ main = command.program(
 )
 
 
+def _seconds(_: click.Context, __: click.Parameter, value: float | None) -> float | None:
+    if value is not None and not math.isfinite(value):
+        raise click.BadParameter(f"{value} is no number of seconds")
+    return value
+
+
+def _text(_: click.Context, __: click.Parameter, value: str) -> str:
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        raise click.BadParameter("it is not UTF-8") from None
+    return value
+
+
 @main.command(
     context_settings={"ignore_unknown_options": True},
     short_help="Run a command while holding a lock.",
 )
 @command.urls(main)
 @command.token(main)
-@click.option("--wait", "wait_s", type=click.FloatRange(0, A_DAY_S), default=A_DAY_S,
-              help="Seconds to wait for the lock; 0: not at all. (Default: a day.)")  # fmt: skip
+@click.option("--wait", "wait_s", type=click.FloatRange(0, A_DAY_S), callback=_seconds,
+              help="Seconds to wait for the lock; 0: not at all. (Default: a day, if a node "
+                   "answers within 30 s.)")  # fmt: skip
 @click.option("--ttl", "ttl_s", type=click.FloatRange(0.5), default=10.0, show_default=True,
+              callback=_seconds,
               help="Seconds after which others may have it if this machine dies.")  # fmt: skip
 @click.option("--shared", is_flag=True, help="Others may hold it as well, if they share it, too.")
-@click.argument("name")
+@click.argument("name", callback=_text)
 @click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="COMMAND...")
 def run(
     url: tuple[str, ...],
     token: str | None,
-    wait_s: float,
+    wait_s: float | None,
     ttl_s: float,
     shared: bool,
     name: str,
@@ -90,12 +110,14 @@ def run(
     async def hold(commands: children.Children) -> int:
         kind = "shared" if shared else "exclusive"
         me = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
-        async with (
-            LockClient(url, client_id=me, token=token) as client,
-            client.lock(
-                name, lock_type=kind, wait_ms=round(wait_s * 1000), ttl_ms=round(ttl_s * 1000)
-            ) as held,
-        ):
+        async with LockClient(url, client_id=me, token=token) as client, AsyncExitStack() as stack:
+            lock = partial(client.lock, name, lock_type=kind, ttl_ms=round(ttl_s * 1000))
+            try:  # by default a try first: a wait would look for the nodes of a wrong URL all day
+                held = await stack.enter_async_context(lock(wait_ms=round((wait_s or 0) * 1000)))
+            except LockHeld:
+                if wait_s is not None:
+                    raise
+                held = await stack.enter_async_context(lock(wait_ms=A_DAY_S * 1000))
             fence = str(held.fencing_token)
             return await commands.run(words, {"LOCK_NAME": name, "LOCK_FENCING_TOKEN": fence})
 
@@ -105,11 +127,14 @@ def run(
         holders = ", ".join(str(holder.get("client_id")) for holder in e.holders)
         command.stop(f"{name} is held by {holders}", command.NOT_NOW)
     except LockTimeout:
-        command.stop(f"{name} was not free within {wait_s:g} s", command.NOT_NOW)
+        command.stop(f"{name} was not free within {wait_s or A_DAY_S:g} s", command.NOT_NOW)
     except LeaseLost:
-        command.stop(f"{name} was lost; the command was ended", LOST)
+        command.stop(f"{name} was lost before the command had ended", LOST)
     except Unavailable as e:
         command.stop(f"{name} cannot be had: {e}", command.AWAY)
+    except Refused as e:
+        why = "; ".join([str(e), *getattr(e, "__notes__", ())])
+        command.stop(f"{name!r} cannot be had: {why}", 1)
     except LockError as e:
         command.stop(f"{name} cannot be had: {e}", 1)
     sys.exit(code)

@@ -1,0 +1,62 @@
+"""What `lock-manager run` asks for, and says when it cannot be had."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from lock_manager import command
+from lock_manager.client import LockClient, LockError, LockHeld, LockTimeout, Refused, Unavailable
+from lock_manager.nodekit import children
+
+
+def run(
+    monkeypatch: pytest.MonkeyPatch, words: list[str], *errors: LockError
+) -> tuple[Result, list[int]]:
+    """The outcome if the acquires meet these errors, and how long each would have waited."""
+    waits_ms: list[int] = []
+
+    def lock(*_: Any, wait_ms: int, **__: Any) -> None:
+        waits_ms.append(wait_ms)
+        raise errors[len(waits_ms) - 1]
+
+    monkeypatch.setattr(LockClient, "lock", lock)
+    monkeypatch.setattr(children, "run", lambda hold: asyncio.run(hold(None)))
+    return CliRunner().invoke(command.main, ["run", *words, "--", "true"]), waits_ms
+
+
+def test_a_refusal_names_the_field_and_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    body = {"error": "Invalid field", "field": "lock_name", "detail": "too short"}
+    result, _ = run(monkeypatch, [""], Refused(400, body))
+    assert result.exit_code == 1
+    assert "'' cannot be had: 400: Invalid field; lock_name: too short" in result.output
+
+
+@pytest.mark.parametrize("words", [["caf\udce9"], ["a", "--ttl=inf"], ["a", "--wait=nan"]])
+def test_what_cannot_be_sent_is_a_usage_error(
+    monkeypatch: pytest.MonkeyPatch, words: list[str]
+) -> None:
+    result, waits_ms = run(monkeypatch, words)
+    assert (result.exit_code, waits_ms) == (2, [])
+
+
+@pytest.mark.parametrize(
+    ("words", "errors", "outcome"),
+    [
+        ([], [Unavailable("no node", definite=True)], (69, [0])),
+        ([], [LockHeld([]), LockTimeout()], (75, [0, 86_400_000])),
+        (["--wait=0"], [LockHeld([])], (75, [0])),
+        (["--wait=600"], [LockTimeout()], (75, [600_000])),
+    ],
+)
+def test_it_waits_a_day_for_a_holder_and_not_for_a_wrong_url(
+    monkeypatch: pytest.MonkeyPatch,
+    words: list[str],
+    errors: list[LockError],
+    outcome: tuple[int, list[int]],
+) -> None:
+    result, waits_ms = run(monkeypatch, ["a", *words], *errors)
+    assert (result.exit_code, waits_ms) == outcome
