@@ -38,6 +38,9 @@ NAME = "lock_manager"
 STOP_WITHIN_S = 4.5
 SILENT_S = 3  # then a client's machine is asked whether it is there
 WAITING_ONE_IN = 8  # of the clients' connections is kept from those who wait for locks
+# On the peers' port, out of the descriptors that clients leave: strangers connect there, too.
+PEERS_ONE_IN = 12
+PEER_CONNECTIONS = 16  # at least
 
 
 def main(argv: Sequence[str]) -> int:
@@ -99,7 +102,8 @@ async def serve(
         ),
     )
     pages = Pages("lock_manager.dashboard")
-    clients, peers = Front(NAME, connections), Front(NAME)
+    clients = Front(NAME, connections)
+    peers = Front(NAME, max(PEER_CONNECTIONS, connections // PEERS_ONE_IN))
     clients.serve(
         Api(
             NAME,

@@ -18,10 +18,19 @@ DEADLINE_S = 20.0 * PATIENCE
 
 
 def make_cluster(
-    root: Path, *, size: int = 3, proxied: bool = False, more: tuple[str, ...] = (), token: str = ""
+    root: Path,
+    *,
+    size: int = 3,
+    proxied: bool = False,
+    more: tuple[str, ...] = (),
+    token: str = "",
+    open_files: int = 0,
 ):
+    limited = ["sh", "-c", f'ulimit -n {open_files} && exec "$@"', "sh"] if open_files else []
+
     def argv(view: NodeView) -> list[str]:
         return [
+            *limited,
             sys.executable,
             str(MAIN),
             f"--id=node{view.index + 1}",

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import sys
+from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -184,3 +186,20 @@ async def _follows(cluster: LockCluster, index: int, leader: int | None) -> bool
 async def _holder_there(cluster: LockCluster, index: int) -> int | None:
     holders = (await cluster.ask(index, "/locks/a?consistency=stale")).json["holders"]
     return holders[0]["fencing_token"] if holders else None
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no limit on open files")
+async def test_idle_strangers_on_the_peers_port_leave_descriptors_for_clients(
+    tmp_path: Path,
+) -> None:
+    async with make_cluster(tmp_path, size=1, open_files=128) as cluster, AsyncExitStack() as idle:
+        await cluster.leader()
+        address = cluster.views[0].real(0, "raft").split(":")
+        for _ in range(150):
+            reader, writer = await asyncio.open_connection(*address)
+            idle.enter_context(closing(writer))
+            writer.write(b"GET /healthz HTTP/1.1\r\nHost: node\r\n\r\n")
+            with suppress(ConnectionError):
+                await reader.readline()  # served or shown out: the node has met it
+        reply = await cluster.ask(0, "/acquire", {"lock_name": "a", "client_id": "ann"})
+        assert reply.status == 200
