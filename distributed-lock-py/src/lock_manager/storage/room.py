@@ -42,10 +42,11 @@ class Room:
         """Whether the disk is full now; if not, the reserve is filled up. Raises OSError."""
         usage = shutil.disk_usage(self._directory)
         low = min(LOW_BYTES, usage.total // LOW_ONE_IN)
-        self.is_full = usage.free < (low * AGAIN if self.is_full else low)
-        if not self.is_full and self._kept_bytes() < low // RESERVE_ONE_IN:
+        # The writer's thread may `give` meanwhile: the answer is this look's own.
+        full = self.is_full = usage.free < (low * AGAIN if self.is_full else low)
+        if not full and self._kept_bytes() < low // RESERVE_ONE_IN:
             _allocate(self._reserve, low // RESERVE_ONE_IN)
-        return self.is_full
+        return full
 
     def give(self, size: int) -> bool:
         """A write has no room: free so many bytes of the reserve. False: there is none."""
