@@ -44,11 +44,13 @@ def main(path: str) -> None:
     urls = os.environ.get("LOCK_MANAGER_URL", "http://127.0.0.1:8000").split(",")
     with (
         LockClient(urls) as client,
-        client.lock(f"migrate {path}", wait_ms=600_000) as held,
+        client.lock("migrations", wait_ms=600_000) as held,
         closing(sqlite3.connect(path, isolation_level=None)) as db,
     ):
         print(f"{migrate(db, held.fencing_token)} migrations were missing")
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    if len(sys.argv) != 2:
+        sys.exit("usage: migration.py DATABASE")
+    main(sys.argv[1])
