@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import multiprocessing
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -117,23 +118,24 @@ async def _other_loops_and_processes(cluster: LockCluster) -> None:
     async with client, client.lock("o", ttl_ms=1_000) as held:
         fork = multiprocessing.get_context("fork")
         answers = fork.SimpleQueue()
-        child = fork.Process(target=_try_in_child, args=(client, answers))
-        child.start()
-        assert await asyncio.to_thread(answers.get) == (True, "LockHeld")
-        child.join()
+        for opened in (client, nullcontext()):  # anew, or still in its parent's block
+            child = fork.Process(target=_try_in_child, args=(client, opened, answers))
+            child.start()
+            assert await asyncio.to_thread(answers.get) == (True, "LockHeld")
+            child.join()
         assert await holders(cluster, "o") == [client.client_id]
         assert not held.lost
 
 
-def _try_in_child(client: LockClient, answers: Any) -> None:
+def _try_in_child(client: LockClient, opened: Any, answers: Any) -> None:
     async def hold() -> int:
-        async with client:
+        async with opened:
             return await _take(client, "o", wait_ms=0)
 
     copied = not SOCKETS  # of the parent's connections none is open here
     try:
         answers.put((copied, asyncio.run(hold())))
-    except LockHeld as error:
+    except (LockHeld, RuntimeError) as error:
         answers.put((copied, type(error).__name__))
 
 

@@ -111,6 +111,7 @@ class LockClient:
     def _be_closed(self) -> None:
         self._opening = threading.Lock()
         self._users = 0
+        self._opens_when_used = False  # it was open when this process was forked
         self._session: Session | None = None
         self._closed: Session | None = None  # the one before, which may still be giving back
 
@@ -119,7 +120,9 @@ class LockClient:
         if self._session is not None:
             self._session.forget()
             _inherited.append(self._session)
+        was_open = self._session is not None or self._opens_when_used
         self._be_closed()
+        self._opens_when_used = was_open
         self._be_another()
 
     def _be_another(self) -> None:
@@ -131,19 +134,23 @@ class LockClient:
 
     async def __aenter__(self) -> Self:
         with self._opening:
-            if self._session is None:
-                if self._closed is not None and self._closed.unsettled:
-                    self._be_another()
-                self._session = Session(
-                    Background(),
-                    self._urls,
-                    client_id=self.client_id,
-                    persist_s=self._persist_s,
-                    ssl=self._ssl,
-                    token=self._token,
-                )
-            self._users += 1
+            self._open()
         return self
+
+    def _open(self) -> None:
+        if self._session is None:
+            if self._closed is not None and self._closed.unsettled:
+                self._be_another()
+            self._session = Session(
+                Background(),
+                self._urls,
+                client_id=self.client_id,
+                persist_s=self._persist_s,
+                ssl=self._ssl,
+                token=self._token,
+            )
+        self._users += 1
+        self._opens_when_used = False
 
     async def __aexit__(
         self,
@@ -153,6 +160,7 @@ class LockClient:
     ) -> None:
         with self._opening:
             self._users = max(0, self._users - 1)  # a forked process leaves its parent's block
+            self._opens_when_used = False
             if self._users or self._session is None:
                 return
             session = self._closed = self._session
@@ -197,6 +205,10 @@ class LockClient:
     async def _holding(
         self, wanted: list[dict[str, Any]], ask: dict[str, Any], wait_ms: int, ttl_ms: int | None
     ) -> AsyncIterator[Held]:
+        if self._session is None:
+            with self._opening:
+                if self._opens_when_used:
+                    self._open()
         session = self._session
         if session is None:
             raise RuntimeError("this LockClient is not open: use the client by `async with`")
