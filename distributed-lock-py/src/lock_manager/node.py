@@ -47,6 +47,7 @@ from lock_manager.core.raft import (
     ConfigurationCommitted,
     Entry,
     EntryKind,
+    Founder,
     Member,
     Message,
     Note,
@@ -167,6 +168,9 @@ class Node:
 
     def on_messages(self, position: int, messages: Sequence[Message]) -> None:
         now = self._now_ms()
+        if self._core.founding and self.links is not None and position not in self.links.connected:
+            # A founding that cannot reach all founders begins nothing, yet binds their stores.
+            messages = [message for message in messages if not isinstance(message, Founder)]
         for message in messages:
             self._core.step(message, now)
         self._flush()

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -30,6 +31,7 @@ from lock_manager.core.raft import (
     Configuration,
     Entry,
     EntryKind,
+    Founder,
     HardState,
     Member,
     Persist,
@@ -56,7 +58,7 @@ class NoLinks:
 
 
 class Alone:
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, **other_flags: str) -> None:
         flags = {
             "id": "node1",
             "raft_addr": OWNER.raft_addr,
@@ -64,6 +66,7 @@ class Alone:
             "peers": "127.0.0.1:7000",
             "peer_http_addrs": "127.0.0.1:8000",
             "data_dir": str(path),
+            **other_flags,
         }
         config = self.config = parse([f"--{name}={value}" for name, value in flags.items()], {})
         self.store = Store.open(path, OWNER)
@@ -114,6 +117,28 @@ async def alone(tmp_path: Path) -> AsyncIterator[Alone]:
 
 def acquire(client: str, wait_ms: int = 10_000) -> Acquire:
     return Acquire(client, (Ask("a"),), wait_ms)
+
+
+async def test_the_first_founder_binds_no_store_until_it_reaches_every_founder(
+    tmp_path: Path,
+) -> None:
+    first = Alone(
+        tmp_path,
+        peers="127.0.0.1:7000,127.0.0.1:7001,127.0.0.1:7002",
+        peer_http_addrs="127.0.0.1:8000,127.0.0.1:8001,127.0.0.1:8002",
+        election_timeout_ms="3600000",
+    )
+    links = Mock(missing={})
+    first.node.start(links)
+    for reached, members in (({2}, 0), ({2, 3}, 3)):  # first with a wrong address for 3
+        links.connected = reached
+        for peer in (2, 3):
+            member = Member(node_id=peer, name=f"node{peer}", store_id=f"store{peer}")
+            there = Founder(sender=peer, to=1, term=0, member=member, founding=b"")
+            first.node.on_messages(peer, [there])
+        assert len(first.node._core.configuration.members) == members
+    await first.node.stop()
+    await first.store.close()
 
 
 async def test_a_term_begins_with_its_leader_even_before_requests_of_the_same_turn(
