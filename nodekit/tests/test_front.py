@@ -297,6 +297,21 @@ async def test_a_crowd_of_idle_clients_keeps_nobody_out() -> None:
             writer.close()
 
 
+async def test_nor_does_a_crowd_that_aiohttp_has_answered() -> None:
+    async with serving(Node().api()) as (front, port):
+        front.most_connections = 20
+        crowd = []
+        for _ in range(40):
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            crowd.append(writer)
+            writer.write(get(b"/nowhere"))
+            assert b"404" in await reader.readline()
+        assert len(front.transports) <= 20
+        for writer in crowd:
+            writer.close()
+        await until(lambda: not front.answered)
+
+
 @settings(max_examples=60, deadline=None)
 @given(
     st.lists(st.sampled_from(("read", "escaped", "a name", "post", "empty post")), min_size=1),

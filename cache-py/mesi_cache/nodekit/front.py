@@ -64,6 +64,7 @@ class Front:
         self.connections: set[Connection] = set()
         # Whoever's they are: unsent bytes (-1: it is closing), and since when.
         self.transports: dict[asyncio.Transport, tuple[int, float]] = {}
+        self.answered: dict[asyncio.Transport, None] = {}  # aiohttp's idle ones, oldest first
         self.is_stopping = False
         self.untold = Untold()
         self._name = name
@@ -159,7 +160,12 @@ class Front:
         taker.data_received(data)
 
     async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
+        transport = request.transport
+        if transport is not None:  # it may have been sent ahead
+            self.answered.pop(transport, None)
         response = await self.api.respond(request)
+        if transport is not None and transport in self.transports:
+            self.answered[transport] = None
         if self.is_stopping and not response.prepared:
             response.force_close()
         call = request.get(CALL)
@@ -170,14 +176,19 @@ class Front:
     def _make_room(self) -> bool:
         """Close those that have been idle longest: a sixteenth of all, so that not every newcomer
         has to look through them."""
+        answered = list(self.answered)[: 1 + len(self.answered) // 16]
+        for transport in answered:
+            del self.answered[transport]
+            self.transports.pop(transport, None)
+            self.loop.call_soon(transport.close)  # what is written still leaves
         idle = sorted((c for c in self.connections if c.is_idle), key=lambda c: c.deadline_s)
         for connection in idle[: 1 + len(idle) // 16]:
             if connection.transport is not None:
                 self.transports.pop(connection.transport, None)
             connection.abort()
-        if idle:
+        if idle or answered:
             self._say(f"closed idle clients: {_TOO_MANY}")
-        return bool(idle)
+        return bool(idle or answered)
 
     def _tick(self) -> None:
         self._timer = self.loop.call_later(LOOK_S, self._tick)
@@ -426,9 +437,11 @@ class _Aiohttp(web.RequestHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         super().connection_lost(exc)
         self.front.transports.pop(self.taken, None)
+        self.front.answered.pop(self.taken, None)
         self.front.untold.lost(self.taken, exc)
 
     def data_received(self, data: bytes) -> None:
+        self.front.answered.pop(self.taken, None)
         self.front.untold.heard(self.taken)
         super().data_received(data)
 
