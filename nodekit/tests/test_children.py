@@ -60,7 +60,7 @@ def test_what_cannot_be_run_has_the_codes_of_shells(
         return await commands.run([str(tmp_path)], {}) * 1000 + await commands.run(["no-such"], {})
 
     assert children.run(main) == 126_127
-    assert "no-such: No such file or directory" in capfd.readouterr().err
+    assert capfd.readouterr().err.splitlines()[-1] == "no-such: No such file or directory"
 
 
 @posix

@@ -216,7 +216,7 @@ async def test_a_peer_that_is_away_or_somebody_else_is_named(
         )
         await until(lambda: "not dialled yet" not in one.links.missing.values())
         assert one.links.missing["two"] == "nobody listens there"
-        assert one.links.missing["three"] == "'two' answers there, not 'three'"
+        assert one.links.missing["three"] == "'two' answers there, not 'three': compare --peers"
         assert "TLS fails" in one.links.missing["four"]
         assert len([r for r in caplog.records if r.levelno == logging.WARNING]) == 3
 

@@ -92,11 +92,11 @@ class Children:
         """Its exit code, as a shell has it. `variables` are added to the environment, `text` is
         its standard input (None: ours)."""
         apart = {} if self._in_front or sys.platform == "win32" else {"process_group": 0}
-        if sys.platform == "win32":  # only shells find npm.cmd by `npm`
-            command = (shutil.which(command[0]) or command[0], *command[1:])
+        found = shutil.which(command[0])
+        if found is not None:  # else the system says why; on Windows it finds no npm.cmd by `npm`
+            command = (*leash(), found if sys.platform == "win32" else command[0], *command[1:])
         starting = asyncio.ensure_future(
             asyncio.create_subprocess_exec(
-                *leash(),
                 *command,
                 stdin=None if text is None else subprocess.PIPE,
                 env={**os.environ, **variables},

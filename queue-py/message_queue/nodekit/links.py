@@ -337,7 +337,7 @@ class Links(Generic[K, H, M]):
             if key is None:
                 link.key = key
             elif link.key != key:
-                raise Refused(f"{link.key!r} answers there, not {key!r}")
+                raise Refused(f"{link.key!r} answers there, not {key!r}: compare --peers")
             self.outgoing[key] = link
             self.missing.pop(key, None)
             self._tell(logging.INFO, f"link to {url} is up")
