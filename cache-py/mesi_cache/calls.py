@@ -6,12 +6,16 @@ from typing import Any
 
 import msgspec
 
+from mesi_cache.core.records import compact
 from mesi_cache.core.step import Unavailable
+from mesi_cache.nodekit.values import to_json
 
 MAX_KEY_BYTES = 256
 MAX_TTL_S = 10 * 365 * 86_400
 
-_encoder = msgspec.json.Encoder()
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder().decode
+_decode_any_size = msgspec.json.Decoder(float_hook=float).decode  # slower
 
 
 class CacheError(Exception):
@@ -66,9 +70,22 @@ def check_key(key: str) -> str:
     return key
 
 
+def decode(text: bytes | msgspec.Raw) -> Any:
+    """A stored value as `json.loads` would give it."""
+    try:
+        return _decode(text)
+    except msgspec.ValidationError:  # a number beyond every float
+        return _decode_any_size(text)
+
+
 def encode(value: Any, max_bytes: int) -> bytes:
-    """`value` as JSON; TypeError for what JSON cannot carry, ValueError if it is too long."""
-    encoded = _encoder.encode(value)
+    """`value` as JSON; TypeError or ValueError for what would come back changed, or is too long."""
+    if type(value) is msgspec.Raw:  # JSON text
+        encoded = compact(value)
+    else:
+        encoded = to_json(value, "value")
+        if type(value) is not str and encoded != _encode(value):  # they differ in Decimals only
+            raise TypeError("value: a Decimal would come back as a float: give its str()")
     if len(encoded) > max_bytes:
         raise ValueError(f"value of {len(encoded)} bytes: max_body_bytes={max_bytes} is the limit")
     return encoded

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -15,7 +15,6 @@ from mesi_cache.nodekit import bodies, text
 from mesi_cache.nodekit.errors import ApiError
 
 MAX_KEY_BYTES = 256
-MAX_JSON_DEPTH = bodies.MAX_DEPTH
 MAX_BATCH = 1000
 IDEMPOTENCY_KEY = "Idempotency-Key"
 NAME: dict[str, object] = {
@@ -31,12 +30,7 @@ Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 
 Asked = tuple[str, records.Operation]  # a key, and what to do with it
 T = TypeVar("T")
-_encoder = msgspec.json.Encoder()
-_anything = msgspec.json.Decoder()
 _VISIBLE = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
-# 19 digits can exceed 64 bits; most bodies have no such run and are never walked.
-_LONG_NUMBER = b"0" * 19
-_DIGITS = bytes.maketrans(b"123456789", b"000000000")
 
 
 class Write(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -121,20 +115,20 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     """`body` as the decoder's type. Raises ApiError 400."""
     value = bodies.decode(body, decoder)
     body = text.to_utf8(body)
-    if bodies.is_too_deep(body) or _LONG_NUMBER in body.translate(_DIGITS):
-        _check_extremes(body)
+    if bodies.is_too_deep(body):  # what is empty is no level
+        filled = body.translate(None, b" \t\r\n").replace(b"[]", b"0").replace(b"{}", b"0")
+        if bodies.is_too_deep(filled):
+            raise ApiError(400, "JSON nested too deeply")
     return value
 
 
 def compact(value: msgspec.Raw, field: str = "value") -> bytes:
-    """A client's value as it is kept and given back: the same JSON without spaces. Raises ApiError
-    400 for what is no JSON value after all (a lone surrogate, a number beyond a double)."""
+    """A client's value as it is kept and given back: Raises ApiError 400 for what no reader could
+    decode (text that is not UTF-8, an integer of more than 4300 digits)."""
     try:
-        return _encoder.encode(msgspec.json.decode(value))
+        return records.compact(value)
     except (msgspec.MsgspecError, UnicodeError, OverflowError) as e:
         raise ApiError(400, "Invalid field", field=field, detail=str(e)) from None
-    except RecursionError:
-        raise ApiError(400, "JSON nested too deeply", field=field) from None
 
 
 _write = msgspec.json.Decoder(Write)
@@ -203,21 +197,3 @@ def check_key(value: str, field: str = "key") -> str:
     if "\x00" in value:
         raise ApiError(400, "Invalid field", field=field, detail="Expected no NUL")
     return value
-
-
-def _check_extremes(body: bytes) -> None:
-    """Refuse deep nesting, and integers beyond 64 bits (msgpack cannot carry them)."""
-    level = [bodies.decode(body, _anything)]
-    for _ in range(MAX_JSON_DEPTH + 1):
-        deeper: list[Any] = []
-        for item in level:
-            if isinstance(item, dict):
-                deeper.extend(item.values())
-            elif isinstance(item, list):
-                deeper.extend(item)
-            elif isinstance(item, int) and not -(1 << 63) <= item < 1 << 63:
-                raise ApiError(400, "Invalid JSON", detail="Integer beyond 64 bits")
-        if not deeper:
-            return
-        level = deeper
-    raise ApiError(400, "JSON nested too deeply")

@@ -4,6 +4,7 @@
 with a request, an owner calls it on its own line: both must get the same answer.
 """
 
+import re
 from hashlib import blake2b
 from typing import Literal
 
@@ -24,6 +25,19 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 
 
 ABSENT = Record(None, 0)
+
+_decode = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
+_encode = msgspec.json.Encoder().encode
+_MINUS_ZERO = re.compile(rb"-0(?<![^\s,:\[]-0)(?![^\s,\]}])")
+
+
+def compact(text: bytes | msgspec.Raw) -> bytes:
+    """JSON as a record holds it: numbers as they were written, strings in one spelling, no spaces.
+    Raises what msgspec's decoders do, also for an integer that is too long for Python."""
+    value = _decode(text)
+    if _MINUS_ZERO.search(text):  # the one integer that a decoder changes
+        return msgspec.json.format(bytes(text), indent=-1)
+    return _encode(value)
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -249,7 +249,8 @@ function arrow(columns) {
 
 function asJson(text) {
   try {
-    return JSON.parse(text);
+    // Numbers go as they were typed, where the browser can do that.
+    return JSON.parse(text, (_, value, context) => (typeof value === "number" && JSON.rawJSON ? JSON.rawJSON(context.source) : value));
   } catch {
     return text;
   }

@@ -40,6 +40,8 @@ from mesi_cache.calls import (
     NotAnInteger,
     VersionMismatch,
     check_key,
+    decode,
+    encode,
     milliseconds,
 )
 from mesi_cache.clock import seconds
@@ -59,7 +61,6 @@ from mesi_cache.core.records import (
 from mesi_cache.core.step import Changed, Found, Missing, Unavailable
 from mesi_cache.library.embedded import EmbeddedMember
 from mesi_cache.memoize import Memoized, Shared, memoize
-from mesi_cache.values import to_json
 
 log = logging.getLogger(__name__)
 
@@ -191,7 +192,7 @@ class CacheNode:
     async def get(self, key: str, default: Any = None) -> Any:
         """The value of `key`, or `default` if it is absent."""
         # All of a hit stands here, for speed; `Node.lookup` is the same in readable form.
-        lines, touch, counts, differ, thread, decode = self._hit
+        lines, touch, counts, differ, thread, quickly = self._hit
         line = lines.get(key)
         if line is not None and get_ident() == thread:
             now_ms = seconds() * 1000
@@ -206,16 +207,19 @@ class CacheNode:
                 if now_ms > self._timed_ms:
                     self._timed_ms = now_ms + TIMED_MS
                     self._member.running().timed_hit(now_ms)
-                return decode(line.record.value)  # type: ignore[arg-type]  # a slot holds a value
+                try:
+                    return quickly(line.record.value)  # type: ignore[arg-type]  # a slot has one
+                except msgspec.ValidationError:
+                    pass  # `decode` can
         found = await self.read(key)
-        return _decode(found.value) if found is not None else default
+        return decode(found.value) if found is not None else default
 
     async def entry(self, key: str) -> Entry | None:
         """The value with its version and time left; None if the key is absent."""
         found = await self.read(key)
         if found is None:
             return None
-        return Entry(_decode(found.value), found.version, _ttl(found))
+        return Entry(decode(found.value), found.version, _ttl(found))
 
     async def ttl(self, key: str) -> float | None:
         """Seconds until `key` is forgotten, None for never; KeyError if it is absent."""
@@ -236,7 +240,7 @@ class CacheNode:
         for key, answer in zip(names, await node.read_many(names), strict=True):
             match answer:
                 case Found(value):
-                    values[key] = _decode(value)
+                    values[key] = decode(value)
                 case Unavailable():
                     raise CacheUnavailable(answer, key)
                 case Missing():
@@ -390,7 +394,7 @@ class CacheNode:
     # --- small parts --------------------------------------------------------------------------
 
     def _value(self, value: Any) -> bytes:
-        return to_json(value, self._member.config.max_body_bytes)
+        return encode(value, self._member.config.max_body_bytes)
 
 
 _FOLDER = str.maketrans({":": "-", "[": "", "]": ""})

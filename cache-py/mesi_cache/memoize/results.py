@@ -23,7 +23,6 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from mesi_cache.memoize.arguments import Unspeakable, annotated, spell
-from mesi_cache.values import is_finite
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -116,7 +115,7 @@ class Results(Generic[T]):
             encoded = _encode(Kept(value=result))
         except TypeError as e:
             raise TypeError(f"memoize: the result of {self._name}: {e}") from None
-        if b"null" in encoded and not is_finite(result):
+        if b"null" in encoded and not _is_finite(result):
             raise TypeError(f"memoize: the result of {self._name}: JSON has no infinity and no nan")
         return encoded
 
@@ -154,6 +153,19 @@ def _same(back: Any, result: Any) -> bool:
         return spell(back) == spell(result)
     except Unspeakable:
         return False
+
+
+def _is_finite(value: Any) -> bool:
+    """Whether no number in it is lost in JSON."""
+    match msgspec.to_builtins(value, str_keys=True, enc_hook=lambda model: model.model_dump()):
+        case float() as number:
+            return math.isfinite(number)
+        case dict() as items:
+            return all(map(_is_finite, items.values()))
+        case list() | tuple() as items:
+            return all(map(_is_finite, items))
+        case _:
+            return True
 
 
 def _write(value: Any) -> Any:

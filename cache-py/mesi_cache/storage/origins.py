@@ -17,6 +17,7 @@ import aiohttp
 import msgspec
 from yarl import URL
 
+from mesi_cache.core.records import compact
 from mesi_cache.storage.store import StoreUnavailable
 
 TIMEOUT_S = 2.0
@@ -208,7 +209,7 @@ def digest(value: bytes | None) -> bytes | None:
 def as_json(body: bytes) -> bytes:
     """`body` compact if it is JSON, else as a JSON string; StoreUnavailable if it is no text."""
     try:
-        return msgspec.json.encode(msgspec.json.decode(body))
+        return compact(body)
     except (msgspec.MsgspecError, UnicodeError, RecursionError, OverflowError):
         pass
     try:

@@ -326,15 +326,15 @@ async def test_a_stranger_with_another_member_list_is_named_and_members_go_on(
 
 
 async def test_values_of_many_parts_are_stored_and_refused_like_others(cluster: Cluster) -> None:
-    item = {"key": "parts", "value": [{"n": n} for n in range(5_000)]}
+    item = {"key": "parts", "value": [{"n": n << 60} for n in range(5_000)]}
     async with cluster.client(0) as a, cluster.client(1) as b:
         for path, body, status in (
             ("/write", item, 200),
             ("/mwrite", {"items": [item]}, 200),
             ("/cas", {**item, "expected_version": 0}, 409),
-            ("/write", {**item, "value": [*item["value"], 1 << 70]}, 400),
+            ("/write", {**item, "ttl_ms": 0}, 400),
         ):
             assert (await a.post(path, body, timeout_s=60)).status == status
         assert (await ok(await b.get("/read?key=parts"))).json["value"] == item["value"]
-        beyond = b'{"key": "parts", "value": [1000000000000000000, 1e999]}'
+        beyond = b'{"key": "parts", "value": [%s%s]}' % (b"0," * 5_000, b"9" * 5_000)
         assert (await a.request("POST", "/write", body=beyond)).status == 400

@@ -11,10 +11,12 @@ import math
 import signal
 import sys
 import urllib.request
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from mesi_cache import (
@@ -160,22 +162,24 @@ async def test_what_is_no_value_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "says"),
+    ("value", "error", "says"),
     [
-        (math.inf, "no inf"),
-        ({"a": [1, math.nan]}, r"no nan at \['a'\]\[1\]"),
-        ((1, {2}), r"a set at \[1\] into a list"),
-        ({"tags": {1}}, r"a set at \['tags'\] into a list"),
-        ({1: 2}, r"an int at \[1\] into a str"),
-        ({"at": dt.date(2026, 12, 18)}, "a date .* into a str"),
-        (b"bytes", "a bytes into a str"),
-        (Entry(1, 2, None), "an Entry into a dict"),
+        (math.inf, ValueError, "no inf"),
+        ({"a": [1, math.nan]}, ValueError, r"value.a\[1\]: JSON has no nan"),
+        ((1, {2}), TypeError, r"value\[1\]: JSON has no set"),
+        ({1: 2}, TypeError, "no key 1"),
+        ({"at": dt.date(2026, 12, 18)}, TypeError, "value.at: JSON has no date"),
+        (b"bytes", TypeError, "no bytes"),
+        (Entry(1, 2, None), TypeError, "no Entry"),
+        ({"price": Decimal("0.10")}, TypeError, "Decimal would come back as a float"),
     ],
 )
-async def test_what_json_would_change_is_refused(value: Any, says: str, tmp_path: Path) -> None:
+async def test_what_json_would_change_is_refused(
+    value: Any, error: type[Exception], says: str, tmp_path: Path
+) -> None:
     async with nodes(1, tmp_path) as (a,):
         for call in (a.set("k", value), a.cas("k", 0, value), a.set_many({"k": value})):
-            with pytest.raises(TypeError, match=says):
+            with pytest.raises(error, match=says):
                 await call
         assert await a.get("k") is None
 
@@ -188,6 +192,8 @@ async def test_what_json_carries_comes_back_equal(tmp_path: Path) -> None:
             await a.set("k", value)
             got = await b.get("k")
             assert (got, type(got)) == (value, type(value))
+        await a.set("k", msgspec.Raw(b"[1.10, 1e999]"))
+        assert [await b.get("k"), await b.get("k")] == [[1.1, math.inf]] * 2  # a miss, a hit
 
 
 async def test_it_takes_nothing_that_belongs_to_the_process(tmp_path: Path) -> None:

@@ -1,0 +1,51 @@
+"""A value comes back with its numbers as they were written, whichever way it came in."""
+
+from __future__ import annotations
+
+import pytest
+
+from mesi_cache.api.schemas import decode_cas, decode_write, decode_write_many
+from mesi_cache.core.records import Cas, Write
+from mesi_cache.nodekit.errors import ApiError
+from mesi_cache.storage.origins import as_json
+
+NUMBERS = b"[1.10,12345678901234567.89,18446744073709551616,1E2,-0.0,1e999,1e-999]"
+
+
+@pytest.mark.parametrize(
+    ("sent", "kept"),
+    [
+        (NUMBERS.replace(b",", b" ,\n"), NUMBERS),
+        (b"-0", b"-0"),
+        (b'{"a": [-0, 1.0]}', b'{"a":[-0,1.0]}'),
+        # An origin may escape otherwise what it was given, and it is still the same value.
+        (b'["caf\\u00e9-0", 2.50]', '["café-0",2.50]'.encode()),
+        (b"[" * 62 + b"]" * 62, b"[" * 62 + b"]" * 62),
+    ],
+)
+def test_numbers_keep_their_text(sent: bytes, kept: bytes) -> None:
+    item = b'{"key":"k","value":%s}' % sent
+    assert decode_write(item) == ("k", Write(kept))
+    assert decode_write_many(b'{"items":[%s]}' % item) == [("k", Write(kept))]
+    assert decode_cas(item[:-1] + b',"expected_version":1,"ttl_ms":5}') == ("k", Cas(1, kept, 5))
+    assert as_json(sent) == as_json(kept) == kept
+
+
+@pytest.mark.parametrize(
+    ("value", "error"),
+    [
+        (b"9" * 5_000, "Invalid field"),
+        (b'"\xff"', "Invalid field"),
+        (b"[" * 64 + b"1" + b"]" * 64, "JSON nested too deeply"),
+        (b"[" * 65 + b"]" * 65, "JSON nested too deeply"),
+    ],
+    ids=["long", "not UTF-8", "deep", "deep and empty"],
+)
+def test_what_no_reader_could_decode_is_refused(value: bytes, error: str) -> None:
+    with pytest.raises(ApiError) as caught:
+        decode_write(b'{"key":"k","value":%s}' % value)
+    assert (caught.value.status, caught.value.error) == (400, error)
+
+
+def test_an_empty_list_is_no_level() -> None:
+    decode_write(b'{"key":"k","value":%s %s}' % (b"[" * 64, b"]" * 64))
