@@ -1,7 +1,7 @@
 """A cache that several nodes share and that is never stale: MESI with a directory.
 
 Read `core/machine.py` first; DESIGN.md says why it is so. `CacheNode` (library/) is what a
-program imports to have a node of its own.
+program imports to have a node of its own, `CacheClient` (client.py) to ask others by HTTP.
 """
 
 from __future__ import annotations
@@ -13,28 +13,31 @@ if TYPE_CHECKING:
     from mesi_cache.calls import (
         CacheError,
         CacheUnavailable,
+        Entry,
         KeyReused,
         NotAnInteger,
         VersionMismatch,
     )
+    from mesi_cache.client import CacheClient
     from mesi_cache.config import ConfigError
-    from mesi_cache.library import CacheNode, Entry
+    from mesi_cache.library import CacheNode
 
 __version__ = "0.2.0"
 
 _PUBLIC = {
+    "CacheClient": "client",
     "CacheError": "calls",
     "CacheNode": "library",
     "CacheUnavailable": "calls",
     "ConfigError": "config",
-    "Entry": "library",
+    "Entry": "calls",
     "KeyReused": "calls",
     "NotAnInteger": "calls",
     "VersionMismatch": "calls",
 }
 __all__ = [
-    "CacheError", "CacheNode", "CacheUnavailable", "ConfigError", "Entry", "KeyReused",
-    "NotAnInteger", "VersionMismatch",
+    "CacheClient", "CacheError", "CacheNode", "CacheUnavailable", "ConfigError", "Entry",
+    "KeyReused", "NotAnInteger", "VersionMismatch",
 ]  # fmt: skip
 
 

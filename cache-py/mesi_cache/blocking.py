@@ -26,21 +26,22 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
-from mesi_cache import config, library
+from mesi_cache import client, config, library
 from mesi_cache.calls import (
     CacheError,
     CacheUnavailable,
+    Entry,
     KeyReused,
     NotAnInteger,
     VersionMismatch,
 )
-from mesi_cache.library import Entry
 from mesi_cache.memoize import Memoized as AsyncMemoized
 from mesi_cache.nodekit.blocking import Blocking, like, method, plain, run, submit
 
 ConfigError = config.ConfigError
 
 __all__ = [
+    "CacheClient",
     "CacheError",
     "CacheNode",
     "CacheUnavailable",
@@ -55,6 +56,24 @@ __all__ = [
 P = ParamSpec("P")
 T = TypeVar("T")
 INTERRUPTED = "the thread that computed this was interrupted"
+
+
+class CacheClient(Blocking[client.CacheClient]):
+    """Asks the cluster by HTTP, and is no member of it."""
+
+    @like(client.CacheClient)
+    def __init__(self, *arguments: Any, **named: Any) -> None:
+        super().__init__(partial(client.CacheClient, *arguments, **named))
+
+    get = method(client.CacheClient.get)
+    entry = method(client.CacheClient.entry)
+    ttl = method(client.CacheClient.ttl)
+    get_many = method(client.CacheClient.get_many)
+    set = method(client.CacheClient.set)
+    cas = method(client.CacheClient.cas)
+    delete = method(client.CacheClient.delete)
+    incr = method(client.CacheClient.incr)
+    set_many = method(client.CacheClient.set_many)
 
 
 class CacheNode(Blocking[library.CacheNode]):

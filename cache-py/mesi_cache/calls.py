@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -18,8 +19,17 @@ _decode = msgspec.json.Decoder().decode
 _decode_any_size = msgspec.json.Decoder(float_hook=float).decode  # slower
 
 
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A value with what belongs to it. `ttl`: seconds left, None for ever."""
+
+    value: Any
+    version: int
+    ttl: float | None
+
+
 class CacheError(Exception):
-    """Why a call of `CacheNode` has no result."""
+    """Why a call has no result."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Process pools pickle errors; by default that calls `__init__` with the message alone."""

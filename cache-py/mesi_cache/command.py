@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 import sys
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 import click
+import msgspec
 
-from mesi_cache.nodekit import asking, command, dev, terminal
+from mesi_cache.calls import CacheError, CacheUnavailable
+from mesi_cache.client import CacheClient, Row
+from mesi_cache.nodekit import command, dev, terminal
+
+T = TypeVar("T")
 
 
 def _plan(port: int, count: int, folder: Path) -> list[dev.Node]:
@@ -48,15 +53,12 @@ main = command.program(
 @click.argument("key")
 def get(url: tuple[str, ...], token: str | None, as_json: bool, key: str) -> None:
     """Print the value of KEY. Exit code 1 if there is none."""
-    asked = asking.ask(url, "POST", "/mread", body={"keys": [key]}, token=token)
-    (row,) = command.answer(asked)["results"]
-    if "value" in row:
-        shown = {"key": key, "value": row["value"], "version": row["version"]}
-        terminal.put(shown if as_json else row["value"], always_json=as_json)
-    elif row.get("definite") is None:
+    row = _ask(url, token, lambda cache: cache.rows((key,)))[key]
+    if row.definite is not None:
+        command.stop(f"{key}: {row.reason}", command.AWAY)
+    if not row.value:
         sys.exit(1)
-    else:
-        command.stop(f"{key}: {row.get('reason') or row.get('error')}", command.AWAY)
+    terminal.put(_as_json(row) if as_json else _as_text(row))
 
 
 @main.command("set", short_help="Write a key.")
@@ -79,15 +81,12 @@ def set_(
     \b
     mesi-cache set city Balikpapan
     mesi-cache set limits --json '{"requests": 100}' --ttl 60"""
-    body = {"key": key, "value": command.value(command.given(value, "VALUE"), as_json)}
-    if ttl_s is not None:
-        body["ttl_ms"] = round(ttl_s * 1000)
-    once = {"Idempotency-Key": secrets.token_hex(16)}
-    written = command.answer(
-        asking.ask(url, "POST", "/write", body=body, headers=once, token=token)
-    )
+    text = command.given(value, "VALUE")
+    command.value(text, as_json)  # says why it is no JSON
+    given = msgspec.Raw(text) if as_json else text
+    version = _ask(url, token, lambda cache: cache.set(key, given, ttl=ttl_s))
     if as_json:
-        terminal.put({"key": key, "version": written["version"]}, always_json=True)
+        terminal.put({"key": key, "version": version}, always_json=True)
 
 
 @main.command(short_help="Print the values of keys whenever they change.")
@@ -105,26 +104,42 @@ def watch(
     A look at what the node holds costs it next to nothing. Changes between two looks are one."""
     seen: dict[str, int] = {}
 
-    async def look() -> None:
+    async def look(cache: CacheClient) -> None:
         while True:
-            found = await asking.ask(url, "POST", "/mread", body={"keys": keys}, token=token)
-            for key, row in zip(keys, found["results"], strict=True):
-                version = row.get("version", 0)
-                if version != seen.get(key) and row.get("definite") is None:
-                    seen[key] = version
-                    _show(key, row.get("value"), version, as_json)
+            for key, row in (await cache.rows(keys)).items():
+                if row.version != seen.get(key) and row.definite is None:
+                    seen[key] = row.version
+                    line = f"{key}\t{row.version or '-'}\t{_as_text(row)}"
+                    terminal.put(_as_json(row) if as_json else line)
+                    sys.stdout.flush()
             await asyncio.sleep(every_s)
 
     try:
-        command.answer(look())
+        _ask(url, token, look)
     except KeyboardInterrupt:
         sys.exit(130)
 
 
-def _show(key: str, value: Any, version: int, as_json: bool) -> None:
-    if as_json:
-        terminal.put({"key": key, "value": value, "version": version}, always_json=True)
-    else:
-        told = terminal.as_text(value) if version else "(no value)"
-        terminal.put(f"{key}\t{version or '-'}\t{told}")
-    sys.stdout.flush()
+def _ask(
+    urls: tuple[str, ...], token: str | None, work: Callable[[CacheClient], Awaitable[T]]
+) -> T:
+    async def ask() -> T:
+        async with CacheClient(urls, token=token) as cache:
+            return await work(cache)
+
+    try:
+        return asyncio.run(ask())
+    except CacheUnavailable as e:
+        command.stop(f"no node answers: {e}", command.AWAY)
+    except (CacheError, ValueError) as e:
+        command.stop(f"refused: {e}", 1)
+
+
+def _as_json(row: Row) -> str:
+    return terminal.as_json({"key": row.key, "value": row.value or None, "version": row.version})
+
+
+def _as_text(row: Row) -> str:
+    """A string is itself, everything else JSON."""
+    text = bytes(row.value).decode() or "(no value)"
+    return msgspec.json.decode(text, type=str) if text.startswith('"') else text

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import assert_never
 
 import msgspec
@@ -11,8 +12,8 @@ from mesi_cache.core.step import Answer, Changed, Found, Missing, Unavailable
 from mesi_cache.nodekit.errors import ApiError
 
 
-class Shown(msgspec.Struct, frozen=True):
-    """The answer of GET /read."""
+class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The answer of GET /read. `ttl_ms`: the time left, if the value has a deadline."""
 
     key: str
     value: msgspec.Raw
@@ -20,6 +21,7 @@ class Shown(msgspec.Struct, frozen=True):
     hit: bool
     source: str
     version: int
+    ttl_ms: int | None = None
 
 
 class Written(msgspec.Struct, frozen=True):
@@ -47,7 +49,8 @@ def shown(key: str, found: Found) -> Shown:
     """A value, as a read shows it."""
     source = "cache" if found.hit else "memory"
     value = msgspec.Raw(found.value)
-    return Shown(key, value, found.state, found.hit, source, found.version)
+    ttl_ms = max(0, found.expires_ms - int(time.time() * 1000)) if found.expires_ms else None
+    return Shown(key, value, found.state, found.hit, source, found.version, ttl_ms)
 
 
 def answer_of(key: str, operation: Operation | None, answer: Answer) -> Body:

@@ -43,12 +43,12 @@ class Write(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class Cas(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """POST /cas: write if the version is still `expected_version` (0: if the key is absent). A
-    deadline stays, unless `ttl_ms` sets another."""
+    deadline stays, unless `ttl_ms` sets another, or none (0)."""
 
     key: Key
     expected_version: Version
     value: msgspec.Raw
-    ttl_ms: Ttl | None = None
+    ttl_ms: Annotated[int, Meta(ge=0, le=MAX_TTL_MS)] | None = None
 
 
 class Delete(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -153,7 +153,7 @@ def decode_write_many(body: bytes) -> list[Asked]:
 
 def decode_cas(body: bytes) -> Asked:
     cas = decode_json(body, _cas)
-    ttl_ms = cas.ttl_ms or records.KEEP_TTL
+    ttl_ms = records.KEEP_TTL if cas.ttl_ms is None else cas.ttl_ms
     return check_key(cas.key), records.Cas(cas.expected_version, compact(cas.value), ttl_ms)
 
 

@@ -4,6 +4,7 @@ embedded.py starts and stops its member, on the event loop of host_loop.py, at a
 places.py picks from the program's list (address_list.py).
 """
 
-from mesi_cache.library.cache_node import CacheNode, Entry
+from mesi_cache.calls import Entry
+from mesi_cache.library.cache_node import CacheNode
 
 __all__ = ["CacheNode", "Entry"]

@@ -24,7 +24,6 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from dataclasses import dataclass
 from pathlib import Path
 from threading import get_ident
 from types import EllipsisType, TracebackType
@@ -36,6 +35,7 @@ from mesi_cache import config as configuration
 from mesi_cache.calls import (
     MAX_KEY_BYTES,
     CacheUnavailable,
+    Entry,
     KeyReused,
     NotAnInteger,
     VersionMismatch,
@@ -76,15 +76,6 @@ _Hit = tuple[
 ]  # fmt: skip
 _decode = msgspec.json.Decoder().decode
 _NO_HIT: _Hit = ({}, lambda _: None, Counts(), {}, 0, _decode)
-
-
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """A value with what belongs to it. `ttl`: seconds left, None for ever."""
-
-    value: Any
-    version: int
-    ttl: float | None
 
 
 class CacheNode:

@@ -19,7 +19,7 @@ from aiohttp import web
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from embedded_nodes import free_ports, until
+from embedded_nodes import free_ports, nodes, until
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "python.md"
 
@@ -111,3 +111,9 @@ async def test_the_fastapi_example(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         for number in range(1, 5):
             answered = await visit(workers[number % 2].app)
             assert answered == {"visits": number, "last": {"number": number}}
+
+
+async def test_the_client_example(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    async with nodes(1, tmp_path) as (node,):  # the first of its two nodes is down
+        await asyncio.to_thread(example, "client", [*free_ports(1), int(node.url.split(":")[2])])
+    assert capsys.readouterr().out == "Balikpapan\n"

@@ -1,0 +1,150 @@
+"""`CacheClient` and the command against real nodes, and against nodes that fail as scripted."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from mesi_cache import (
+    CacheClient,
+    CacheError,
+    CacheUnavailable,
+    Entry,
+    KeyReused,
+    NotAnInteger,
+    VersionMismatch,
+    command,
+)
+from mesi_cache.client import Row
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+from embedded_nodes import nodes
+
+AWAY = Row(definite=True, reason="refused")
+LOST = Row(definite=False, reason="cut off")
+NO_NAME = Row(definite=True, reason="The home of the Idempotency-Key does not answer")
+DONE = Row(key="k", version=7)
+
+
+async def test_it_has_the_calls_and_errors_of_a_node(tmp_path: Path) -> None:
+    async with nodes(1, tmp_path) as (node,), CacheClient(node.url) as cache:
+        assert (await cache.get("k", 5), await cache.entry("k")) == (5, None)
+        assert await cache.set("k", None, ttl=3600) == 1
+        assert await cache.get("k", 5) is None
+        assert await cache.cas("k", 1, [1 << 70]) == 2
+        assert 0 < (await cache.ttl("k") or 0) <= 3600
+        await cache.cas("k", 2, "é", ttl=None)
+        assert await cache.entry("k") == await node.entry("k") == Entry("é", 3, None)
+        with pytest.raises(VersionMismatch, match="version 3"):
+            await cache.cas("k", 1, 0)
+        with pytest.raises(NotAnInteger):
+            await cache.incr("k")
+        assert [await cache.incr("n", 2, once="a") for _ in range(2)] == [2, 2]
+        with pytest.raises(KeyReused):
+            await cache.delete("k", once="a")
+        with pytest.raises(ValueError, match="by"):
+            await cache.incr("n", 1 << 60)
+        assert [await cache.delete("k"), await cache.delete("k")] == [True, False]
+
+
+async def test_batches_may_be_larger_than_a_request_or_an_answer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mesi_cache.client.MAX_BATCH", 4)
+    monkeypatch.setattr("mesi_cache.client.BATCH_BYTES", 500)
+    monkeypatch.setattr("mesi_cache.api.routes.MOST_READ_BYTES", 500)
+    values = {f"k{number}": "x" * 400 for number in range(9)}
+    async with nodes(1, tmp_path, max_body_bytes=1024) as (node,), CacheClient(node.url) as cache:
+        assert await cache.set_many(values) == dict.fromkeys(values, 1)
+        assert await cache.get_many([*values, "absent"]) == values
+
+
+async def test_a_token_gives_its_right_and_no_more(tmp_path: Path) -> None:
+    tokens = [{"name": "shop", "right": "read", "sha256": hashlib.sha256(b"hush").hexdigest()}]
+    (tmp_path / "tokens").write_text(json.dumps(tokens), encoding="utf-8")
+    async with (
+        nodes(1, tmp_path, tokens_file=tmp_path / "tokens") as (node,),
+        CacheClient(node.url, token="hush") as cache,
+    ):
+        assert await cache.get("k") is None
+        with pytest.raises(CacheError) as caught:
+            await cache.set("k", 1)
+        assert type(caught.value) is CacheError
+
+
+async def test_the_command_keeps_the_text_of_numbers(tmp_path: Path) -> None:
+    numbers = "[1.10,18446744073709551616,1E2,-0]"
+    async with nodes(1, tmp_path) as (node,):
+        for words, code, printed in (
+            (["get", "k"], 1, ""),
+            (["set", "k", "--json", numbers], 0, '{"key":"k","version":1}\n'),
+            (["get", "k"], 0, f"{numbers}\n"),
+            (["set", "k", 'a "b"'], 0, ""),
+            (["get", "k"], 0, 'a "b"\n'),
+        ):
+            arguments = [*words, "--url", node.url]
+            done = await asyncio.to_thread(CliRunner().invoke, command.main, arguments)
+            assert (done.exit_code, done.stdout) == (code, printed)
+
+
+class Scripted(CacheClient):
+    """Of the nodes a and b, which give these answers in turn."""
+
+    def __init__(self, *answers: Row) -> None:
+        super().__init__("a,b")
+        self._answers = iter(answers)
+        self.asked = ""  # in capitals: with an Idempotency-Key
+        self.names: list[str | None] = []
+        self.body: Any = None
+
+    async def _post(self, url: str, path: str, body: object, name: str | None = None) -> Row:
+        self.asked += url[-1].upper() if name else url[-1]
+        self.names.append(name)
+        self.body = body
+        return next(self._answers)
+
+
+@pytest.mark.parametrize(
+    ("answers", "once", "asked", "outcome"),
+    [
+        ((LOST, DONE), None, "AB", 7),
+        ((AWAY, AWAY), None, "AB", True),
+        ((LOST, AWAY), None, "AB", False),
+        ((NO_NAME, DONE), None, "Aa", 7),
+        ((NO_NAME, LOST), None, "Aa", False),
+        ((LOST, NO_NAME), None, "AB", False),
+        ((NO_NAME, NO_NAME), "mine", "AB", True),
+    ],
+)
+async def test_a_change_goes_on_only_where_it_cannot_happen_twice(
+    answers: tuple[Row, ...], once: str | None, asked: str, outcome: int | bool
+) -> None:
+    cache = Scripted(*answers)
+    try:
+        assert await cache.set("k", 1, once=once) == outcome
+    except CacheUnavailable as e:
+        assert e.definite is outcome  # noqa: PT017 - one of two outcomes
+    assert cache.asked == asked
+    assert len(set(cache.names) - {None}) == 1
+
+
+async def test_of_a_batch_only_what_has_not_happened_goes_to_the_next_node() -> None:
+    partly = Row(results=(Row(key="j", version=1), Row(key="k", definite=True)))
+    cache = Scripted(partly, Row(results=(DONE,)), LOST)
+    assert await cache.set_many({"j": 1, "k": 2}) == {"j": 1, "k": 7}
+    assert len(cache.body["items"]) == 1
+    with pytest.raises(CacheUnavailable, match="cut off"):
+        await cache.set_many({"k": 2})
+    assert cache.asked == "abb"
+
+    cache = Scripted(partly, Row(results=(DONE,)))
+    assert [row.version for row in (await cache.rows("jk")).values()] == [1, 7]
+    assert cache.body == {"keys": ["k"]}
