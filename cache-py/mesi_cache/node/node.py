@@ -327,6 +327,8 @@ class Node:
         left_ms = self.machine.directory.grants_from_ms - now_ms()
         if left_ms > 0:
             return f"Waiting {left_ms:.0f} ms for leases from before the restart"
+        if not self._memory.has_asked:
+            return "Asking the store"
         if self._memory.trouble:
             return f"The store does not answer: {self._memory.trouble}"
         return self._members_differ()

@@ -77,6 +77,7 @@ class MainMemory:
         self.roster = roster
         self.lease_wait_ms = lease_wait_ms  # how long leases of an earlier life may still run
         self._trouble = ""  # why it does not take what was logged
+        self.has_asked = not store.due  # whether a store elsewhere answers is known
         self._said = ""
         self._sparing = Sparing()
         self._store = store
@@ -255,6 +256,7 @@ class MainMemory:
             if loop.time() >= checkpoint_at:
                 if self._unsaved or self._store.due:
                     await self._checkpoint()
+                self.has_asked = True
                 if self._log is not None and self._is_full:
                     await loop.run_in_executor(self._writer, self._log.reserve.make, ROOM_AGAIN)
                 checkpoint_at = loop.time() + CHECKPOINT_S

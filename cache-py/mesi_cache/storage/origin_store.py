@@ -13,6 +13,8 @@ stays there after the origin has said yes for as long as that may not be the end
   what was written since. For LATE_MS the origin is looked at again; what turns up there and was
   sent by us before is overwritten, what is somebody else's stays.
 * with `--fsync=always`, what the origin may lose with its process, or forget when it is full.
+  An origin that comes back with older data shows old values, which look like somebody else's. So
+  each write-back ends with a growing *mark*: what came after the one it remembers is owed again.
 
 A change that the origin refuses (a read-only one answers 405) is kept in the file for good, and
 from then on that key is read there.
@@ -25,11 +27,12 @@ import logging
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from mesi_cache.core.records import Record
 from mesi_cache.storage.origins import Change, Held, Origin, Refused, Taken, digest
-from mesi_cache.storage.sqlite_store import NEVER_MS, FileStore, Known, Owed, SqliteFile
+from mesi_cache.storage.sqlite_store import NEVER_MS, FileStore, Known, Owed, Sent, SqliteFile
 from mesi_cache.storage.store import RESERVED, Loaded, Saving, StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -69,17 +72,28 @@ class OriginStore(FileStore):
         self._met = False
         self._meeting = asyncio.Lock()
         self._hangs_until_s = 0.0  # it let us wait: who comes next is told so at once
-        self._refused = False
+        self._checked = False
+        self._losses = 0  # how often it has come back with older data
+        self._refused = ""  # why it takes some keys not at all
         self._said = ""  # why single keys were not taken
         self._waiting: dict[str, float] = {}  # what `save` was given lately and is owed: since when
-        self._on_their_way: dict[str, set[bytes]] = {}
+        # What may have been sent without the file knowing: by an earlier life, or by a `save` that
+        # did not come to its end.
+        self._on_their_way: dict[str, dict[bytes, int]] = {}
         for key, record in logged:
-            self._on_their_way.setdefault(key, set()).add(digest(record.value) or NOTHING)
-        self._late_until_ms = int(time.time() * 1000) + LATE_MS
+            self._note_sent(key, record, int(time.time() * 1000))
+
+    def _note_sent(self, key: str, record: Record, now_ms: int) -> None:
+        self._on_their_way.setdefault(key, {})[digest(record.value) or NOTHING] = now_ms + LATE_MS
+
+    @property
+    def _keep_ms(self) -> float:
+        return self._origin.keep_ms if self._careful else 0.0
 
     @property
     def warnings(self) -> Sequence[str]:
-        return self._origin.warnings
+        waits = f"changes wait for the store: {self._said}" if self.owed and self._said else ""
+        return [*self._origin.warnings, *filter(None, (self._refused, waits))]
 
     @property
     def owed(self) -> int:
@@ -87,7 +101,9 @@ class OriginStore(FileStore):
 
     @property
     def due(self) -> bool:
-        return bool(self.trouble) or not self._met or self._file.owed_next_ms <= time.time() * 1000
+        return (
+            bool(self.trouble) or not self._checked or self._file.owed_next_ms <= time.time() * 1000
+        )
 
     @property
     def lags(self) -> bool:
@@ -98,10 +114,13 @@ class OriginStore(FileStore):
     # --- reading ------------------------------------------------------------------------------
 
     async def load(self, keys: Sequence[str]) -> Sequence[Loaded]:
+        losses = self._losses
         here, owed = await self._read(self._look_here, keys)
         certain = {key for key in here if key not in owed or not owed[key].taken}
         elsewhere = [key for key in keys if key not in certain and not key.startswith(RESERVED)]
-        values = await self._ask(elsewhere)
+        values = await self._ask(elsewhere, owed)
+        if self._losses != losses:
+            return await self.load(keys)
         # After the origin, since meeting it may tell above which versions keys begin.
         known, floors = await self._read(self._look_beside, keys)
         found: dict[str, Loaded] = {key: Record(None, floor) for key, floor in floors.items()}
@@ -132,7 +151,7 @@ class OriginStore(FileStore):
         # In this order: what is gone from the first by now stands in the second already.
         return self._file.known(keys), self._file.floors(keys)
 
-    async def _ask(self, keys: Sequence[str]) -> Values:
+    async def _ask(self, keys: Sequence[str], owed: Mapping[str, Owed]) -> Values:
         if not keys:
             return {}
         began_s = time.monotonic()
@@ -142,12 +161,26 @@ class OriginStore(FileStore):
             await self._meet()
             values = await self._origin.get(keys)
             await self._note(values)
+            if not owed.keys().isdisjoint(keys):
+                await self._check_mark()
         except StoreUnavailable as e:
             self.trouble = str(e)
             values = [e] * len(keys)
         if self.trouble and time.monotonic() - began_s > HANGS_S:
             self._hangs_until_s = time.monotonic() + HANGS_S
+        if self._file.of_first_release:  # no deadline there does not mean that there is none
+            values = [
+                Held(v.value, v.left_ms or None) if isinstance(v, Held) else v for v in values
+            ]
         return dict(zip(keys, values, strict=True))
+
+    async def _check_mark(self) -> None:
+        """Has the origin gone back to older data? Raises StoreUnavailable."""
+        given = self._file.mark
+        if self._keep_ms and given and (mark := await self._origin.mark(self._owner)) < given:
+            log.warning("the store has lost its latest changes: they are written again")
+            await self._write(self._file.owe_again, mark)
+            self._losses += 1
 
     def _is_ours(self, owed: Owed, held: Held | None) -> bool:
         """Is what the origin has of a key what we have put there, now or before, or a loss?"""
@@ -163,32 +196,46 @@ class OriginStore(FileStore):
         now_ms = int(saving.wall_ms)
         mine = [(key, r) for key, r in saving.records if key.startswith(RESERVED)]
         theirs = {key: r for key, r in saving.records if not key.startswith(RESERVED)}
-        look = await self._read(self._look_due, saving.wall_ms, theirs)
-        due, known, overdue = look
+        away = await self._is_away()
+        due, known, overdue = await self._read(self._look_due, saving.wall_ms, theirs)
         tasks = dict(due)
         for key, record in theirs.items():
-            sent = due[key].sent if key in due else ()
-            if key in self._on_their_way:
-                until_ms = self._late_until_ms
-                sent += tuple((each, until_ms) for each in self._on_their_way.pop(key))
+            before = due.get(key)
+            sent = before.sent if before is not None else ()
+            if before is not None and before.taken:  # it is there until this one is
+                sent += ((digest(before.record.value) or NOTHING, 0),)
             tasks[key] = Owed(record, False, 0, now_ms, sent)
+        for key in tasks.keys() & self._on_their_way.keys():
+            sent = (*tasks[key].sent, *self._on_their_way[key].items())
+            tasks[key] = replace(tasks[key], sent=sent)
         settled = _Settled(mine)
         removed: list[str] = []
-        try:
-            await self._meet()
-            if self.trouble:
-                await self._origin.check()
-                self.trouble = ""
-        except StoreUnavailable as e:
-            self.trouble = str(e)
+        if away:
             settled.owed = [(key, _later(task, now_ms)) for key, task in tasks.items()]
         else:
             put = await self._look_again(tasks, settled, now_ms)
             await self._put(put, known, settled, now_ms)
-            removed = await self._remove(overdue)
+            removed = await self._remove(overdue, now_ms)
         kept = Saving(settled.here, saving.applied, saving.retries, saving.wall_ms)
-        await self._write(self._file.save_known, kept, settled.known, settled.owed, removed)
+        await self._write(
+            self._file.save_known, kept, settled.known, settled.owed, removed, settled.mark
+        )
+        for key in tasks:
+            self._on_their_way.pop(key, None)
         self._note_waiting(theirs, settled)
+
+    async def _is_away(self) -> bool:
+        try:
+            await self._meet()
+            if self.trouble or not self._checked:
+                self._checked = True
+                await self._origin.check()
+                self.trouble = ""
+            await self._check_mark()
+        except StoreUnavailable as e:
+            self.trouble = str(e)
+            return True
+        return False
 
     def _look_due(
         self, wall_ms: float, changing: Mapping[str, Record]
@@ -197,7 +244,8 @@ class OriginStore(FileStore):
         the keys that have run out; and values elsewhere that ran out long ago."""
         file = self._file
         due = file.owed_now(wall_ms, PUT_CHUNK) | file.owed(list(changing))
-        known = file.known([key for key, record in changing.items() if _ran_out(record)])
+        records = {key: each.record for key, each in due.items()} | dict(changing)
+        known = file.known([key for key, record in records.items() if _ran_out(record)])
         overdue = file.known_overdue(wall_ms)
         return due, known, {key: each for key, each in overdue.items() if key not in changing}
 
@@ -206,7 +254,7 @@ class OriginStore(FileStore):
     ) -> dict[str, Owed]:
         """The origin has said yes to some of `tasks`. Those that it has not, or no longer."""
         put = {key: task for key, task in tasks.items() if not task.taken}
-        values = await self._ask([key for key in tasks if key not in put])
+        values = await self._ask([key for key in tasks if key not in put], {})
         for key, held in values.items():
             owed = tasks[key]
             if isinstance(held, StoreUnavailable):
@@ -224,10 +272,16 @@ class OriginStore(FileStore):
     async def _put(
         self, tasks: Mapping[str, Owed], known: Mapping[str, Known], settled: _Settled, now_ms: int
     ) -> None:
-        changes = [_change(key, task, known.get(key), now_ms) for key, task in tasks.items()]
+        changes = [self._change(key, task, known.get(key), now_ms) for key, task in tasks.items()]
+        for key, task in tasks.items():
+            self._note_sent(key, task.record, now_ms)
         answers: list[Taken] = []
         for start in range(0, len(changes), PUT_CHUNK):  # each has its own deadline
             answers += await self._origin.put(changes[start : start + PUT_CHUNK])
+        if self._keep_ms and None in answers:
+            settled.mark = max(now_ms, self._file.mark + 1)
+            with suppress(StoreUnavailable):  # then these changes count as lost
+                await self._origin.set_mark(self._owner, settled.mark)
         for (key, task), answer in zip(tasks.items(), answers, strict=True):
             if isinstance(answer, Refused):
                 self._note_refusal(key, answer)
@@ -245,7 +299,7 @@ class OriginStore(FileStore):
         """The origin has this value now. Is that the end of it?"""
         record = task.record
         sent = tuple(each for each in task.sent if each[1] > now_ms)
-        keep_ms = self._origin.keep_ms if self._careful and record.value is not None else 0.0
+        keep_ms = 0.0 if _ran_out(record) else self._keep_ms
         if task.taken and keep_ms < FOREVER:
             keep_ms = 0.0  # it has been looked at after that time
         if not sent and not keep_ms:
@@ -254,15 +308,32 @@ class OriginStore(FileStore):
             settled.known.append((key, known))
             return
         tries = task.tries + 1 if task.taken else 0
-        again_ms = now_ms + _pause_ms(tries) if sent else NEVER_MS
+        again_ms = now_ms + _pause_ms(tries) if sent else NEVER_MS + (settled.mark or now_ms)
         if keep_ms < FOREVER:
             again_ms = max(again_ms if sent else 0, now_ms + int(keep_ms))
         settled.owed.append((key, Owed(record, True, tries, again_ms, sent)))
 
-    async def _remove(self, overdue: Mapping[str, Known]) -> list[str]:
+    def _change(self, key: str, task: Owed, known: Known | None, now_ms: int) -> Change:
+        record = task.record
+        if _ran_out(record):
+            return self._removal(key, known, task.sent, now_ms)
+        left_ms = max(1, record.expires_ms - now_ms) if record.expires_ms else 0
+        return Change(key, record.value, left_ms)
+
+    def _removal(self, key: str, known: Known | None, sent: Sequence[Sent], now_ms: int) -> Change:
+        """Of a value whose time is up. What others have written there since is theirs: another
+        value, or the same one for longer."""
+        ours, left_ms = {each for each, _ in sent}, 0
+        if known is not None and known.digest is not None:
+            ours.add(known.digest)
+            if known.expires_ms and not sent and not self._file.of_first_release:
+                left_ms = max(0, known.expires_ms - now_ms) + int(LAG_S * 1000)
+        return Change(key, None, left_ms, frozenset(ours - {NOTHING}))
+
+    async def _remove(self, overdue: Mapping[str, Known], now_ms: int) -> list[str]:
         """Remove values whose time is up, unless somebody else has written there since."""
         changes = [
-            Change(key, None, only=frozenset((known.digest,)))
+            self._removal(key, known, (), now_ms)
             for key, known in overdue.items()
             if known.digest is not None
         ]
@@ -309,8 +380,8 @@ class OriginStore(FileStore):
 
     def _note_refusal(self, key: str, answer: Refused) -> None:
         if not self._refused:
-            self._refused = True
-            log.warning("the store does not take %s (%s): kept in the data directory", key, answer)
+            self._refused = f"the store does not take {key} ({answer}): kept in the data directory"
+            log.warning("%s", self._refused)
 
     def _note_failure(self, key: str, answer: StoreUnavailable) -> None:
         if str(answer) != self._said:  # once a reason
@@ -328,6 +399,7 @@ class _Settled:
     here: list[tuple[str, Record]]
     owed: list[tuple[str, Owed]] = field(default_factory=list)
     known: list[tuple[str, Known]] = field(default_factory=list)
+    mark: int = 0  # given to the origin after these changes
 
 
 def _seen(before: Known, held: Held | None) -> tuple[Record, Known | None]:
@@ -347,17 +419,6 @@ def _seen(before: Known, held: Held | None) -> tuple[Record, Known | None]:
 def _ran_out(record: Record) -> bool:
     """Was it deleted because its time was up, and not by anybody?"""
     return record.value is None and record.expires_ms > 0
-
-
-def _change(key: str, task: Owed, known: Known | None, now_ms: int) -> Change:
-    record = task.record
-    if _ran_out(record):  # what others have written there since is theirs
-        ours = {each for each, _ in task.sent} - {NOTHING}
-        if known is not None and known.digest is not None:
-            ours.add(known.digest)
-        return Change(key, None, only=frozenset(ours))
-    left_ms = max(1, record.expires_ms - now_ms) if record.expires_ms else 0
-    return Change(key, record.value, left_ms)
 
 
 def _later(task: Owed, now_ms: int) -> Owed:

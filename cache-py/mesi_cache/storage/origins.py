@@ -48,7 +48,8 @@ class Change:
     """What an origin is asked to have from now on; `value` None: nothing.
 
     `left_ms`: for how long (0: for ever), where it knows deadlines. `only`: the digests of what may
-    be removed; anything else there is somebody else's.
+    be removed; anything else there is somebody else's, and so is, if `left_ms` is given as well,
+    what would stay there longer.
     """
 
     key: str
@@ -69,6 +70,12 @@ class Origin(Protocol):
     async def meet(self, home: str) -> bool:
         """Comes first, once. Has `home` been here before, as far as the store can tell? From now on
         it has. Raises StoreUnavailable."""
+
+    async def mark(self, home: str) -> int:
+        """The last `set_mark` that it remembers. Raises StoreUnavailable."""
+
+    async def set_mark(self, home: str, mark: int) -> None:
+        """While it remembers this, it has lost no earlier change. Raises StoreUnavailable."""
 
     async def get(self, keys: Sequence[str]) -> list[Held | StoreUnavailable | None]:
         """The values as JSON text; None where there is none."""
@@ -94,6 +101,7 @@ class HttpOrigin:
         self._url = url.rstrip("/")
         self._max_bytes = max_bytes
         self._session: aiohttp.ClientSession | None = None
+        self._probed = False
         self._at_once = asyncio.Semaphore(AT_ONCE)
 
     async def get(self, keys: Sequence[str]) -> list[Held | StoreUnavailable | None]:
@@ -104,6 +112,12 @@ class HttpOrigin:
 
     async def meet(self, home: str) -> bool:
         return False  # there is no place for such a note
+
+    async def mark(self, home: str) -> int:
+        return 0
+
+    async def set_mark(self, home: str, mark: int) -> None:
+        pass
 
     async def check(self) -> None:
         answer = await self._guarded(self._probe)
@@ -128,6 +142,11 @@ class HttpOrigin:
             return StoreUnavailable(f"{self._url}: {str(e) or type(e).__name__}")
 
     async def _probe(self) -> None:
+        if not self._probed:  # the look at the start costs a sound origin no fetch
+            self._probed = True
+            async with self._request("HEAD", PROBE) as answer:
+                if answer.status < 300 or answer.status in (404, 410):
+                    return
         async with self._request("GET", PROBE) as answer:
             if answer.status >= 500 or answer.status in (401, 403, 407, 429):
                 raise StoreUnavailable(f"GET answered {answer.status}")
@@ -137,10 +156,12 @@ class HttpOrigin:
         if key in _DOTS:
             return None
         value, _ = await self._found(key)
-        return None if value is None else Held(value)
+        if value is not None and len(value) > self._max_bytes:
+            raise StoreUnavailable(f"a value of more than {self._max_bytes} bytes")
+        return None if value is None else Held(as_json(value))
 
     async def _found(self, key: str) -> tuple[bytes | None, str]:
-        """The value, and the name (ETag) that the origin gives to this state of it."""
+        """The body, cut off just above the limit, and the origin's name for it (ETag)."""
         async with self._request("GET", key) as answer:
             if answer.status in (404, 410):
                 return None, ""
@@ -150,9 +171,7 @@ class HttpOrigin:
             body = await answer.content.read(self._max_bytes + 1)
             while len(body) <= self._max_bytes and not answer.content.at_eof():
                 body += await answer.content.read(self._max_bytes + 1 - len(body))
-        if len(body) > self._max_bytes:
-            raise StoreUnavailable(f"a value of more than {self._max_bytes} bytes")
-        return as_json(body), answer.headers.get("ETag", "")
+        return body, answer.headers.get("ETag", "")
 
     async def _put(self, change: Change) -> Refused | None:
         if change.key in _DOTS:
@@ -160,7 +179,7 @@ class HttpOrigin:
         headers = {}
         if change.only is not None:
             there, etag = await self._found(change.key)
-            if there is None or digest(there) not in change.only:
+            if not is_among(there, change.only):
                 return None
             if etag:
                 headers["If-Match"] = etag
@@ -204,6 +223,14 @@ def _check_redirect(method: str, answer: aiohttp.ClientResponse) -> None:
 def digest(value: bytes | None) -> bytes | None:
     """By what a value is recognised that is stored elsewhere; None: absent."""
     return None if value is None else blake2b(value, digest_size=16).digest()
+
+
+def is_among(body: bytes | None, digests: frozenset[bytes]) -> bool:
+    """Whether what an origin has is one of these values."""
+    try:
+        return body is not None and digest(as_json(body)) in digests
+    except StoreUnavailable:  # no value at all
+        return False
 
 
 def as_json(body: bytes) -> bytes:

@@ -8,19 +8,19 @@ and what they mean for acknowledged changes is said (`warnings`, `keep_ms`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 from mesi_cache.config import ConfigError
-from mesi_cache.storage.origins import Change, Held, Refused, Taken, as_json, digest
+from mesi_cache.storage.origins import Change, Held, Refused, Taken, as_json, is_among
 from mesi_cache.storage.store import RESERVED, StoreUnavailable
 
 TIMEOUT_S = 2.0
 DEFAULT_PREFIX = "mesi_cache:"
-HOMES = RESERVED + "homes"  # a hash of the homes that keep their keys here
+HOMES = RESERVED + "homes"  # a hash of the homes that keep their keys here, with their marks
 SYNCED_MS = 5_000.0  # with `appendfsync everysec`, what is older than this is on its disk
 FOREVER = float("inf")
 _SETTINGS = ("appendonly", "appendfsync", "save", "maxmemory", "maxmemory-policy")
@@ -112,15 +112,16 @@ class RedisOrigin:
         for at in ours:
             only = changes[at].only
             if only is not None:
-                await self._remove(self._prefix + changes[at].key, only)
+                await self._remove(self._prefix + changes[at].key, only, changes[at].left_ms)
         return taken
 
-    async def _remove(self, name: str, only: frozenset[bytes]) -> None:
-        """Remove the value if its digest is one of `only`."""
+    async def _remove(self, name: str, only: frozenset[bytes], left_ms: int) -> None:
+        """Remove the value if it is one of `only`, and has at most `left_ms` (0: any)."""
         async with self._client.pipeline() as p:
             await p.watch(name)
-            there = await p.get(name)
-            if there is None or digest(as_json(there)) not in only:
+            if not is_among(await p.get(name), only):
+                return
+            if left_ms and not 0 <= await p.pttl(name) <= left_ms:
                 return
             p.multi()
             p.delete(name)
@@ -138,6 +139,12 @@ class RedisOrigin:
         except self._failures as e:
             raise self._unavailable(e) from None
 
+    async def mark(self, home: str) -> int:
+        return int(await self._ask(self._client.hget(self._prefix + HOMES, home)) or 0)
+
+    async def set_mark(self, home: str, mark: int) -> None:
+        await self._ask(self._client.hset(self._prefix + HOMES, home, mark))
+
     async def _settings(self) -> Mapping[str, str]:
         """Those that matter; empty if this user may not ask (managed services often forbid it)."""
         await self._client.ping()
@@ -150,9 +157,12 @@ class RedisOrigin:
         return found
 
     async def check(self) -> None:
+        await self._ask(self._client.ping())
+
+    async def _ask(self, command: Awaitable[Any]) -> Any:
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                await self._client.ping()
+                return await command
         except self._failures as e:
             raise self._unavailable(e) from None
 

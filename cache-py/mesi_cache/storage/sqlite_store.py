@@ -103,7 +103,7 @@ class Owed:
 
     `taken`: the store has said yes, but something sent before, whose answer never came, may still
     arrive and overwrite it, or the store may yet forget it. `again_ms`: when to look next (wall
-    clock); NEVER: only when somebody reads it.
+    clock); NEVER_MS plus the mark that it was written under: only when somebody reads it.
     """
 
     record: Record
@@ -114,6 +114,10 @@ class Owed:
 
 
 NEVER_MS = 1 << 62
+_TIDY = (
+    f"(key < '{chr(ord(RESERVED) + 1)}' OR "  # noqa: S608 - constants
+    f"(SELECT again_ms FROM owed WHERE owed.key = main_memory.key) >= {NEVER_MS})"
+)
 _sent = msgspec.msgpack.Decoder(tuple[Sent, ...])
 
 
@@ -141,6 +145,8 @@ class SqliteFile:
             self.owed_next_ms = self._owed_next_ms()
             self._base = int(about.get("versions_from", "0"))
             self.met = about.get("met") != "no"
+            self.of_first_release = "met" not in about  # which told Redis no deadlines
+            self.mark = int(about.get("mark", "0"))  # the last one given to the store elsewhere
             self._reader = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
         except sqlite3.Error as e:
             raise ConfigError(f"--store: {path}: {e}") from e
@@ -217,7 +223,7 @@ class SqliteFile:
 
     def save(self, saving: Saving, *, tidy_all: bool) -> None:
         """One durable transaction. `tidy_all`: this file is all that there is, so tombstones may be
-        collected; else only those of reserved keys."""
+        collected; else only those of reserved keys, and those that the store has taken."""
         with self._transaction():
             self._save_rows(saving)
             self._tidy(saving.wall_ms, tidy_all=tidy_all)
@@ -228,6 +234,7 @@ class SqliteFile:
         known: Iterable[tuple[str, Known]],
         owed: Sequence[tuple[str, Owed]],
         forgotten: Sequence[str],
+        mark: int,
     ) -> None:
         """The same for a store elsewhere: `known` is stored there now (and no longer here), `owed`
         is kept here until it is, `forgotten` are overdue values that were removed there."""
@@ -250,6 +257,23 @@ class SqliteFile:
                 oldest = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
                 self._known -= self._to_floors("known", f"key IN ({oldest})", (SWEEP,))
             self._tidy(saving.wall_ms, tidy_all=False)
+            if mark:
+                self._set_mark(mark)
+        self.mark = mark or self.mark
+
+    def owe_again(self, mark: int) -> None:
+        """The store elsewhere has lost what it took after `mark`."""
+        with self._transaction():
+            self._writer.execute(
+                "UPDATE owed SET taken = 0, again_ms = 0 WHERE again_ms < ?1 OR again_ms > ?1 + ?2",
+                (NEVER_MS, mark),
+            )
+            self._set_mark(mark)
+        self.mark = mark
+        self._recount()
+
+    def _set_mark(self, mark: int) -> None:
+        self._writer.execute("REPLACE INTO about VALUES ('mark', ?)", (str(mark),))
 
     def learn(self, known: Sequence[tuple[str, Known]]) -> None:
         """Values that were found elsewhere. Durable before their versions are told. (What a save
@@ -386,6 +410,7 @@ class SqliteFile:
         records = [(key, each.record) for key, each in owed]
         rows = [(key, r.value, r.version, r.expires_ms) for key, r in records]
         self._writer.executemany("REPLACE INTO main_memory VALUES (?, ?, ?, ?)", rows)
+        self._tombstones += sum(row[1] is None for row in rows)
         encode = msgspec.msgpack.Encoder().encode
         self._writer.executemany(
             "REPLACE INTO owed VALUES (?, ?, ?, ?, ?)",
@@ -393,7 +418,7 @@ class SqliteFile:
         )
 
     def _tidy(self, wall_ms: float, *, tidy_all: bool) -> None:
-        mine = "" if tidy_all else f"key < '{chr(ord(RESERVED) + 1)}' AND "
+        mine = "" if tidy_all else f"{_TIDY} AND "
         overdue = f"SELECT key FROM main_memory WHERE {mine} expires_ms > 0 AND expires_ms < ?"  # noqa: S608 - constants
         before_ms = int(wall_ms - OVERDUE_MS)
         self._to_floors("main_memory", f"key IN ({overdue} LIMIT ?)", (before_ms, SWEEP))
@@ -415,10 +440,12 @@ class SqliteFile:
             _RAISE_FLOOR,
             [(bucket(key), version) for key, version in rows],
         )
-        self._writer.executemany(
-            f"DELETE FROM {table} WHERE key = ?",  # noqa: S608 - constants
-            [row[:1] for row in rows],
-        )
+        # Beside a row of main_memory, what the other tables have of its key is no newer.
+        for each in _TABLES if table == "main_memory" else (table,):
+            self._writer.executemany(
+                f"DELETE FROM {each} WHERE key = ?",  # noqa: S608 - constants
+                [row[:1] for row in rows],
+            )
         return len(rows)
 
     @contextmanager

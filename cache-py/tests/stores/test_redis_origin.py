@@ -66,9 +66,16 @@ async def test_deadlines_live_in_redis_and_others_values_outlive_ours(
     await redis_command(port, "SET", "mesi_cache:k", '"theirs"')
     await _save(kept, ("k", Record(None, 2, soon_ms)), wall_ms=soon_ms + OVERDUE_MS + 1)
     assert await redis_command(port, "GET", "mesi_cache:k") == b'$8\r\n"theirs"\r\n'
-    await redis_command(port, "SET", "mesi_cache:mine", "1")
-    await _save(kept, ("mine", Record(b"1", 1, soon_ms)), wall_ms=soon_ms - 1)
+    for key, theirs in (("same", "1"), ("bytes", b"\xff")):
+        await _save(kept, (key, Record(b"1", 1, soon_ms)))
+        await kept._origin._client.set(f"mesi_cache:{key}", theirs)  # type: ignore[attr-defined]  # Redis's
+        await _save(kept, (key, Record(None, 2, soon_ms)), wall_ms=soon_ms + 1)
+        assert await redis_command(port, "EXISTS", f"mesi_cache:{key}") == b":1\r\n"
+    assert kept.owed == 0
+    kept._file.of_first_release = True
+    await _save(kept, ("mine", Record(b"1", 1, soon_ms)))
     await redis_command(port, "PERSIST", "mesi_cache:mine")  # as the first release left it
+    assert await _one(kept, "mine") == Record(b"1", 1, soon_ms)
     await _save(kept, ("mine", Record(None, 2, soon_ms)), wall_ms=soon_ms + 1)
     assert await redis_command(port, "EXISTS", "mesi_cache:mine") == b":0\r\n"
     await kept.stop()
@@ -99,7 +106,10 @@ async def test_why_it_fails_and_what_it_may_lose_is_said(
     await _save(kept, ("k", Record(b"1", 1)))
     assert any("appendonly no" in warning for warning in kept.warnings)
     await redis_command(port, "FLUSHALL")
+    assert await _one(kept, "k") == Record(b"1", 1)
+    await redis_command(port, "SET", "mesi_cache:k", "0")  # as from an old snapshot
     assert await _one(kept, "k") == Record(b"1", 1)  # --fsync=always: not forgotten here
+    await redis_command(port, "FLUSHALL")
     await kept.stop()
     kept.close()
     for name, value in (("maxmemory", "100mb"), ("maxmemory-policy", "allkeys-lru")):

@@ -22,6 +22,7 @@ class FakeOrigin:
         self.homes: set[str] | None = None  # a store that remembers who was there has a set here
         self.warnings: Sequence[str] = ()
         self.keep_ms = 0.0
+        self.marked = 0
         self.asked: list[str] = []
         self.written: list[str] = []
 
@@ -32,6 +33,12 @@ class FakeOrigin:
         before = home in self.homes
         self.homes.add(home)
         return before
+
+    async def mark(self, home: str) -> int:
+        return self.marked
+
+    async def set_mark(self, home: str, mark: int) -> None:
+        self.marked = mark
 
     async def check(self) -> None:
         if self.away:

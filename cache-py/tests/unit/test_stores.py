@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -315,6 +316,49 @@ async def test_what_a_killed_node_was_writing_may_still_arrive(
     kept.close()
 
 
+async def test_what_a_stopping_node_was_writing_may_still_arrive(
+    far: tuple[OriginStore, FakeOrigin], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kept, origin = far
+    with monkeypatch.context() as patched:
+        patched.setattr(origin, "put", AsyncMock(side_effect=asyncio.CancelledError))
+        with pytest.raises(asyncio.CancelledError):
+            await save(kept, ("k", Record(b"1", 1)))
+    await save(kept, ("k", Record(b"2", 2)))
+    origin.values["k"] = b"1"
+    assert await one(kept, "k") == Record(b"2", 2)
+
+
+@pytest.mark.parametrize("trouble", ["a late change", "an outage"])
+async def test_a_value_whose_time_is_up_does_not_come_back_after(
+    trouble: str, far: tuple[OriginStore, FakeOrigin]
+) -> None:
+    kept, origin = far
+    expires_ms = int(NOW_MS) + 500
+    origin.slow = trouble == "a late change"
+    await save(kept, ("k", Record(b"1", 1)))
+    origin.slow = False
+    await save(kept, ("k", Record(b"2", 2, expires_ms)))
+    origin.away = trouble == "an outage"
+    await save(kept, ("k", Record(None, 3, expires_ms)), wall_ms=expires_ms)
+    origin.away = False
+    await save(kept, wall_ms=expires_ms + 5_000)
+    assert origin.values == {}
+
+
+async def test_what_is_wrong_with_an_origin_is_said_before_anybody_asks_for_it(
+    far: tuple[OriginStore, FakeOrigin], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kept, origin = far
+    monkeypatch.setattr(origin, "meet", AsyncMock(return_value=False))  # as by HTTP
+    origin.away = True
+    await save(kept)
+    assert kept.trouble == "away"
+    origin.away, origin.bad = False, {"k"}
+    await save(kept, ("k", Record(b"1", 1)))
+    assert kept.warnings == ["changes wait for the store: away"]
+
+
 # --- a store that is somebody else's too ----------------------------------------------------------
 
 
@@ -388,6 +432,48 @@ async def test_what_a_store_may_forget_is_kept_here_too_when_nothing_may_be_lost
         if keep_ms < 10_000:
             assert origin.values == {"k": b"1", "other": b'"theirs"'}
         assert await one(kept, "other") == Record(b'"theirs"', 2)
+    kept.close()
+
+
+@pytest.mark.parametrize("keep_ms", [5_000.0, float("inf")])
+@pytest.mark.parametrize("first", ["read", "write"])
+async def test_a_store_that_comes_back_with_older_data_undoes_nothing(
+    keep_ms: float,
+    first: str,
+    tmp_path: Path,
+    threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor],
+) -> None:
+    origin, file = FakeOrigin(), SqliteFile(tmp_path / "m.db", "me", "fake")
+    origin.keep_ms = keep_ms
+    kept = OriginStore(origin, file, *threads, careful=True)
+    await save(kept, *((key, Record(b"1", 1)) for key in ("k", "gone", "shared")))
+    origin.values["shared"] = b'"theirs"'
+    snapshot = dict(origin.values), origin.marked
+    await save(kept, ("k", Record(b"2", 2)), ("gone", Record(None, 2)), wall_ms=NOW_MS + 6_000)
+    kept.close()
+    origin.values, origin.marked = snapshot
+    kept = OriginStore(origin, SqliteFile(tmp_path / "m.db", "me", "fake"), *threads, careful=True)
+    if first == "read":
+        assert await kept.load(["k", "gone"]) == [Record(b"2", 2), Record(None, 2)]
+    await save(kept, ("new", Record(b"1", 1)), wall_ms=NOW_MS + 7_000)
+    assert origin.values == {"k": b"2", "shared": b'"theirs"', "new": b"1"}
+    kept.close()
+
+
+async def test_what_is_kept_for_a_forgetful_store_goes_when_it_is_dead(
+    tmp_path: Path,
+    threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(sqlite_store, "MOST_TOMBSTONES", 0)
+    origin, file = FakeOrigin({"gone": b"1"}), SqliteFile(tmp_path / "m.db", "me", "fake")
+    origin.keep_ms = float("inf")
+    kept = OriginStore(origin, file, *threads, careful=True)
+    assert await one(kept, "gone") == Record(b"1", 1)
+    await save(kept, ("gone", Record(None, 5)), ("short", Record(b"1", 1, 1)))
+    assert not await kept.has("gone")
+    assert not await kept.has("short")
+    assert await one(kept, "gone") == Record(None, 5)
     kept.close()
 
 
