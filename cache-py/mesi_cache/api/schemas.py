@@ -127,7 +127,10 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
     decode (text that is not UTF-8, an integer of more than 4300 digits)."""
     try:
         return records.compact(value)
-    except (msgspec.MsgspecError, UnicodeError, OverflowError) as e:
+    except UnicodeError:
+        detail = "The text is not UTF-8: it comes from an older code page, use UTF-8"
+        raise ApiError(400, "Invalid field", field=field, detail=detail) from None
+    except msgspec.MsgspecError as e:
         raise ApiError(400, "Invalid field", field=field, detail=str(e)) from None
 
 
