@@ -5,10 +5,12 @@ who a function is, so it carries more where there is more to know:
 
 * a function made inside another one: the plain values that it uses of it (`loader("users")` and
   `loader("orders")` are two functions);
-* a method of a subclass: that class, not the one which defines the method.
+* a method of a subclass: that class, not the one which defines the method; of a class made inside
+  a function also its plain attributes.
 
 What nobody can compare across processes, like a database connection, is not in the name. So two
-functions of one name that differ in it cannot be memoized on one node: the second is refused.
+functions of one name that differ in it cannot be memoized on one node: the second is refused. Once
+the first is gone another may take its name, and its results, unless it visibly has other data.
 
 The arguments are their texts (arguments.py) in the order of the signature, defaults filled in;
 beyond 200 bytes, a 128-bit BLAKE2 hash of them. `key=` makes the text instead.
@@ -20,9 +22,10 @@ import gc
 import inspect
 import types
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from hashlib import blake2b
+from pathlib import PurePath
 from typing import Any, Final
 
 import msgspec
@@ -41,6 +44,7 @@ from mesi_cache.memoize.arguments import (
 
 MAX_ARGUMENTS_BYTES: Final = 200
 MAX_PREFIX_BYTES: Final = 55
+MOST_NAMES: Final = 1_000  # whose data is remembered: a program may make a function per request
 
 _encode = msgspec.json.Encoder().encode
 _INSIDE: Final = "<locals>"
@@ -184,17 +188,25 @@ def name_of(function: Callable[..., Any]) -> str:
     else:
         name = f"{function.__module__}.{function.__qualname__}"
     if _INSIDE in function.__qualname__ or inspect.ismethod(function):
-        known = sorted({(n, t) for n, value in _surroundings(function) if (t := _plain(value))})
-        if known:
-            name += f"{{{','.join(f'{n}={text}' for n, text in known)}}}"
+        name += _texts(_surroundings(function))
     return name
 
 
 def _of_class(kind: type, function: Callable[..., Any]) -> str:
-    defined_in, _, name = function.__qualname__.rpartition(".")
-    if kind.__qualname__ == defined_in and kind.__module__ == function.__module__:
-        return f"{function.__module__}.{function.__qualname__}"
-    return f"{kind.__module__}.{kind.__qualname__}.{name}"
+    name = f"{kind.__module__}.{kind.__qualname__}.{function.__qualname__.rpartition('.')[2]}"
+    return name + _attributes(kind) if _INSIDE in kind.__qualname__ else name
+
+
+def _attributes(holder: Any) -> str:
+    """Its public attributes that are plain values, as far as it shows them."""
+    own = getattr(holder, "__dict__", {}).items()
+    public = [(n, v) for n, v in own if not n.startswith("_") and not inspect.isfunction(v)]
+    return _texts(public)
+
+
+def _texts(variables: Iterable[tuple[str, Any]]) -> str:
+    known = sorted({(name, text) for name, value in variables if (text := _plain(value))})
+    return f"{{{','.join(f'{name}={text}' for name, text in known)}}}" if known else ""
 
 
 def _surroundings(function: Any, seen: frozenset[int] = frozenset()) -> Iterator[tuple[str, Any]]:
@@ -223,8 +235,16 @@ def _plain(value: Any) -> str:
     """The text of a value that cannot change; "" for any other."""
     if value is None:
         return ""  # as a rule a variable that gets its value later
-    if isinstance(value, types.FunctionType | types.ModuleType):
-        return value.__name__ if isinstance(value, types.ModuleType) else qualified(value)
+    if isinstance(value, types.ModuleType):
+        return value.__name__
+    if isinstance(value, types.FunctionType):
+        if value.__name__ != "<lambda>":
+            return qualified(value)
+        code = value.__code__  # all have one name: what it does says which it is
+        does = (code.co_code, code.co_names, [_plain(each) for each in code.co_consts])
+        return f"lambda#{_hash(_encode(does))}"
+    if isinstance(value, PurePath):
+        return _plain(str(value))
     try:
         hash(value)
         return spell(value)
@@ -241,12 +261,38 @@ class _Maker:
     surroundings: frozenset[tuple[str, str | int]]
 
 
+class _Data:
+    """What one variable of a function showed when that was memoized."""
+
+    def __init__(self, value: Any) -> None:
+        self._text = _shown(value)
+        self.tells = self._text not in ("", "[]", "{}")  # what is empty is there to be filled
+        self._value: Callable[[], Any]
+        try:
+            self._value = weakref.ref(value)
+        except TypeError:  # a list, a dict
+            self._value = lambda: value
+
+    def differs_from(self, value: Any) -> bool:
+        return value is not self._value() and _shown(value) != self._text
+
+
+def _shown(value: Any) -> str:
+    """What can be seen now of a value, also of one that may change."""
+    try:
+        return _plain(value) or ("" if value is None else spell(value))
+    except (TypeError, RecursionError, UnicodeEncodeError):
+        return _attributes(value)
+
+
 class Names:
-    """The names that functions on one node go by. A function that is no more frees its name."""
+    """The names that functions on one node go by. A function that is no more frees its name
+    for those that were made with the same data."""
 
     def __init__(self) -> None:
         self._users: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._makers: weakref.WeakKeyDictionary[Any, _Maker] = weakref.WeakKeyDictionary()
+        self._data: dict[tuple[str, object], dict[str, _Data]] = {}  # by name and source
 
     def take(self, name: str, function: Callable[..., Any], memoized: Any) -> None:
         """Note that `memoized` keeps results of `function` under `name`. Raises TypeError if those
@@ -254,11 +300,23 @@ class Names:
         maker = _maker(function)
         if self._is_taken(name, maker):
             gc.collect()  # what is in a cycle, as an application with its handlers, may be no more
-            if self._is_taken(name, maker):
-                raise TypeError(
-                    f"memoize: another function called {name} is memoized already, and may give "
-                    "other results: give each a `prefix=` of its own"
-                )
+        variables = dict(_surroundings(function))
+        earlier = self._data.get((name, maker.source), {})
+        if self._is_taken(name, maker) or any(
+            data.differs_from(variables[each])
+            for each, data in earlier.items()
+            if each in variables
+        ):
+            raise TypeError(
+                f"memoize: another function called {name} is memoized already, and may give "
+                "other results: give each a `prefix=` of its own"
+            )
+        if not earlier:
+            self._data[name, maker.source] = {
+                each: data for each, value in variables.items() if (data := _Data(value)).tells
+            }
+            if len(self._data) > MOST_NAMES:
+                del self._data[next(iter(self._data))]
         self._users[name] = memoized
         self._makers[memoized] = maker
 

@@ -14,6 +14,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 from decimal import Decimal
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Annotated, Any, NamedTuple, Optional
 from uuid import UUID
 
@@ -296,6 +297,10 @@ def test_functions_that_differ_in_what_they_were_made_with_have_keys_of_their_ow
         Query,
         plain,
         ID,
+        Path("a"),
+        Path("b"),
+        lambda: 1,
+        lambda: 2,
     ]
     functions = [loader(each) for each in made_with]
     functions += [renamed(loader(each)) for each in ("wrapped", "as well")]
@@ -313,9 +318,9 @@ def test_a_function_that_cannot_be_told_from_another_is_refused(cache: CacheNode
     mine, other = Table(), Table()
     for first, second in (
         (loader(mine), loader(other)),
-        (loader(["users"]), loader(["orders"])),
+        (loader([mine]), loader([other])),
         (mine.load, other.load),
-        (renamed(renamed(loader({"a": 1}))), renamed(renamed(loader({"b": 1})))),
+        (renamed(renamed(loader({"a": mine}))), renamed(renamed(loader({"b": mine})))),
     ):
         kept = cache.memoize()(first)
         again = cache.memoize(ttl=1)(first)  # is the same function
@@ -326,6 +331,41 @@ def test_a_function_that_cannot_be_told_from_another_is_refused(cache: CacheNode
         kept.app = kept  # as an application that refers to its handlers
         del kept, again
         cache.memoize()(second)  # the name is free
+
+
+@pytest.mark.parametrize(
+    "make",
+    [lambda name: [name], lambda name: {"t": name}, lambda name: SimpleNamespace(table=name)],
+)
+def test_a_function_with_other_data_does_not_inherit_the_results_of_one_that_is_gone(
+    make: Callable[[str], Any],
+) -> None:
+    cache = CacheNode(addr="127.0.0.1:9000")
+    key = keys_of(loader(make("users")), cache)(1)
+    assert keys_of(loader(make("users")), cache)(1) == key
+    with pytest.raises(TypeError, match="prefix="):
+        cache.memoize()(loader(make("orders")))
+
+
+def test_a_variable_may_change_between_two_functions_that_share_it() -> None:
+    cache, calls = CacheNode(addr="127.0.0.1:9000"), [0]
+    key = keys_of(loader(calls), cache)(1)
+    calls.append(1)
+    assert keys_of(loader(calls), cache)(1) == key
+
+
+def test_classes_of_one_factory_have_keys_of_their_own(cache: CacheNode) -> None:
+    def model(name: str) -> Any:
+        class Model:
+            table = name
+
+            @cache.memoize()
+            @classmethod
+            async def load(cls, i: int) -> None: ...
+
+        return Model.load
+
+    assert model("users").key(1) == model("users").key(1) != model("orders").key(1)
 
 
 def test_two_functions_of_one_name_in_a_module_are_refused(cache: CacheNode) -> None:
