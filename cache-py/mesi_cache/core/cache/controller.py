@@ -6,8 +6,6 @@ by its number (is it older than what we hold? is its data dead?) into an event, 
 what the event does. Nothing here waits: what must come later comes in as a message or a tick.
 """
 
-from collections import deque
-
 from mesi_cache.core import records
 from mesi_cache.core.cache.line import NEVER, Call, Change, Line, Request, Session
 from mesi_cache.core.cache.requester import Requester, usable_ms
@@ -255,7 +253,7 @@ class Cache(Requester):
         self.sessions.clear()
         self._resends.clear()
         for line in lines:
-            calls = deque(call for call in line.unanswered() if not call.done)
+            calls = [call for call in line.unanswered() if not call.done]
             if self._settings.me not in placement.members:
                 for call in calls:
                     self._expire(step, call, "This node has left the cluster")
@@ -313,7 +311,7 @@ class Cache(Requester):
         if line is None:
             return
         while line.waiting and line.waiting[0].done:
-            line.waiting.popleft()
+            line.waiting.pop(0)
         request = line.request
         if request is not None:
             unwanted = not line.waiting if request.call is None else request.call is call
@@ -361,7 +359,7 @@ class Cache(Requester):
         while waiting:
             call = waiting[0]
             if call.done:
-                waiting.popleft()
+                waiting.pop(0)
             elif line.state is State.I:
                 self._mark_missed(line)
                 self._fire(step, line, Event.STORE if call.operation else Event.LOAD, None)
@@ -386,17 +384,17 @@ class Cache(Requester):
                 self._wait_for_renewal(step, line)
                 break
             elif call.operation is None:
-                waiting.popleft()
+                waiting.pop(0)
                 self._found(step, call, line)
             elif line.changes and self._ended(step, line.changes[-1]):
                 break  # a change that ends the line is on its way; it comes back here afterwards
             else:
-                self._change(step, line, waiting.popleft())
+                self._change(step, line, waiting.pop(0))
         if line.state is State.I and not waiting:
             self.table.pop(line.key, None)
 
-    def _serve_reads(self, step: Step, line: Line, waiting: deque[Call]) -> deque[Call]:
-        kept: deque[Call] = deque()
+    def _serve_reads(self, step: Step, line: Line, waiting: list[Call]) -> list[Call]:
+        kept: list[Call] = []
         for call in waiting:
             if call.operation is not None:
                 kept.append(call)

@@ -1,7 +1,5 @@
 """What one node remembers of one key, of one client call, and of one home."""
 
-from collections import deque
-
 from mesi_cache.core.cache.table import State
 from mesi_cache.core.records import ABSENT, Once, Operation, Outcome, Record
 
@@ -103,9 +101,10 @@ class Line:
         self.stop_ms = NEVER  # the value's own deadline, early
         self.put_until_ms = 0.0
         self.uses = 0  # S3-FIFO's count
-        self.changes: deque[Change] = deque()  # logged in this order, or not at all
+        # Lists: an empty deque would take 760 bytes, more than all the rest of a line.
+        self.changes: list[Change] = []  # logged in this order, or not at all
         self.request: Request | None = None
-        self.waiting: deque[Call] = deque()
+        self.waiting: list[Call] = []
 
     def unanswered(self) -> list[Call]:
         """Every call that this line has, in the order in which they came."""

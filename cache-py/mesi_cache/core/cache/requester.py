@@ -109,7 +109,7 @@ class Requester:
     def _do_send_request(self, step: Step, line: Line, before: State, _: Message | None) -> None:
         call = None
         if line.state is not State.IS_D:
-            call = line.waiting.popleft()
+            call = line.waiting.pop(0)
             call.sent = True
             if before is State.S:
                 self._counts.upgrades += 1
@@ -185,7 +185,7 @@ class Requester:
             ]
             self._counts.refetches += len(again)
             line.changes.clear()
-            line.waiting.extendleft(reversed(again))
+            line.waiting[:0] = again
 
     def _do_ack_inv(self, step: Step, line: Line, before: State, message: Message | None) -> None:
         if isinstance(message, Inv):
@@ -263,7 +263,7 @@ class Requester:
         line.request = None
 
     def _do_write(self, step: Step, line: Line, before: State, message: Message | None) -> None:
-        change = line.changes.popleft()
+        change = line.changes.pop(0)
         self._keep(line, change.record)
         line.stop_ms = change.stop_ms
 
