@@ -131,7 +131,7 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
         detail = "The text is not UTF-8: it comes from an older code page, use UTF-8"
         raise ApiError(400, "Invalid field", field=field, detail=detail) from None
     except msgspec.MsgspecError as e:
-        raise ApiError(400, "Invalid field", field=field, detail=str(e)) from None
+        raise ApiError(400, "Invalid JSON", field=field, detail=str(e)) from None
 
 
 _write = msgspec.json.Decoder(Write)

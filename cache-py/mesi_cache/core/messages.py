@@ -139,7 +139,7 @@ class BackupAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class BackupRefused(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Not logged, and never will be under `number`: that grant is over."""
+    """Not logged: the grant `number` is over, or the home has no room. Ask by a GetM."""
 
     key: str
     number: int

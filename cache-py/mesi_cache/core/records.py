@@ -98,7 +98,7 @@ class Once(msgspec.Struct, frozen=True, array_like=True):
         return cls(name, digest.hexdigest())
 
 
-# "taken" answers a claim; "reused" and "full" say why a named change was not done.
+# "taken" answers a claim; "reused" and "full" say why a change was not done.
 Status = Literal["done", "mismatch", "absent", "not_integer", "taken", "reused", "full"]
 
 
@@ -107,7 +107,7 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
 
     status: Status
     version: int  # after the operation; of a deleted or absent key: 0
-    value: bytes | None = None  # only where the client cannot know it (incr, claim)
+    value: bytes | None = None  # only where the client cannot know it (incr, claim, why full)
 
 
 # JSON readers that keep integers in doubles lose them beyond this; refusing beats rounding.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
+from mesi_cache.core.messages import BackupAck, Grant, Message, OfMembers
 from mesi_cache.core.step import Answer, Found, Missing, Step, Unavailable
 
 MOST = 20_000
@@ -17,6 +18,7 @@ class CommitQueue:
 
     def __init__(self) -> None:
         self._steps: deque[tuple[int, float, Step]] = deque()
+        self._keys: dict[str, int] = {}  # whose changes wait, and for which position
 
     def __len__(self) -> int:
         return len(self._steps)
@@ -32,12 +34,35 @@ class CommitQueue:
         if len(self._steps) >= MOST and not step.log:
             return False
         self._steps.append((position, step.now_ms, step))
+        for line in step.log:
+            self._keys[line.key] = position
         return True
 
     def committed(self, position: int) -> Iterator[Step]:
         """Those that need wait no longer, oldest first."""
         while self._steps and self._steps[0][0] <= position:
-            yield self._steps.popleft()[2]
+            at, _, step = self._steps.popleft()
+            for line in step.log:
+                if self._keys.get(line.key) == at:
+                    del self._keys[line.key]
+            yield step
+
+    def overtaking(self, step: Step) -> Step:
+        """What tells of no change that waits, taken out of `step`: any network may reorder. That
+        includes all answers, since a cache knows only what its home has let out."""
+        logged = {line.key for line in step.log}
+
+        def waits(message: Message) -> bool:
+            if isinstance(message, Grant | BackupAck):
+                return message.key in self._keys or message.key in logged
+            return isinstance(message, OfMembers)
+
+        ahead = Step(step.now_ms, step.wall_ms)
+        ahead.send = [each for each in step.send if not waits(each[1])]
+        step.send = [each for each in step.send if waits(each[1])]
+        ahead.answers, ahead.load, ahead.notes = step.answers, step.load, step.notes
+        step.answers, step.load, step.notes = [], [], []
+        return ahead
 
     def forget(self) -> None:
         """What has been decided stays logged and is answered, but nothing more is sent of it."""

@@ -21,7 +21,7 @@ from mesi_cache.config import Config
 from mesi_cache.core.cache.table import LETTER
 from mesi_cache.core.directory.retries import FULL, REUSED
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.messages import Backup, GetM, GetS, ListIs, Message, NoData, Recalled
+from mesi_cache.core.messages import GetM, GetS, ListIs, Message, Recalled
 from mesi_cache.core.messages import Hello as CoreHello
 from mesi_cache.core.records import Claim, Once, Operation
 from mesi_cache.core.settings import Settings
@@ -350,6 +350,7 @@ class Node:
     def on_batch(self, hello: Hello, messages: Sequence[Wire]) -> None:
         self._ids[hello.name] = hello.node_id
         step, unmet = self.step(), self.membership.may_know_more(hello.name)
+        self.machine.directory.no_room = self._memory.no_room
         for message in messages:
             match message:
                 case Anew(incarnation):
@@ -370,8 +371,6 @@ class Node:
                     self._cluster_view.on_ask(hello.name, message)
                 case TellLines():
                     self._cluster_view.on_tell(message)
-                case GetM() | Backup() if why := self._memory.no_room:
-                    self._refuse(step, hello.name, message, why)
                 case GetS() | GetM() | Recalled() if unmet:
                     pass  # as if lost: it may yet tell us that this is not our first disk
                 case ListIs(members):
@@ -380,11 +379,6 @@ class Node:
                 case _:
                     self.machine.receive(step, hello.name, hello.incarnation, message)
         self.carry_out(step)
-
-    def _refuse(self, step: Step, source: str, asked: GetM | Backup, why: str) -> None:
-        """There is no room for what it would change. (A backup is as if lost.)"""
-        if isinstance(asked, GetM):
-            step.send.append((source, NoData(asked.key, asked.request, why)))
 
     def on_up(self, hello: Hello) -> None:
         self._ids[hello.name] = hello.node_id
@@ -473,6 +467,9 @@ class Node:
             self._release(step)
             return
         self._answer(tellable(step))
+        if self._memory.is_stalled:  # perhaps for long: reads must go on
+            self._overtake(position, step)
+            return
         if not self._commit_queue.add(position, step):
             self._answer(instead(step))
             self._load(step)
@@ -480,6 +477,12 @@ class Node:
             loop = asyncio.get_running_loop()
             self._hurry = loop.call_later(PATIENCE_MS / 1000, self._hurry_up)
         self._arm()
+
+    def _overtake(self, position: int, step: Step) -> None:
+        ahead = self._commit_queue.overtaking(step)
+        if step.log or step.send or step.adopt is not None or step.hand_over or step.take_over:
+            self._commit_queue.add(position, step)
+        self._release(ahead)
 
     def _hurry_up(self) -> None:
         """Nobody waits longer than 5 s, whatever the disk or the store does."""
@@ -552,10 +555,8 @@ class Node:
             while self._own or self._ready_records:
                 step = self.step()
                 own, self._own = self._own, []
+                self.machine.directory.no_room = self._memory.no_room
                 for message in own:
-                    if isinstance(message, GetM | Backup) and (why := self._memory.no_room):
-                        self._refuse(step, self._me, message, why)
-                        continue
                     self.machine.receive(step, self._me, self.machine.epoch, message)
                 records, self._ready_records = self._ready_records, []
                 self._take_in(step, records)

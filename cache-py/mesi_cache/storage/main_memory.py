@@ -321,7 +321,7 @@ class MainMemory:
     @property
     def trouble(self) -> str:
         """Why the store does not answer; empty: it does."""
-        mine = self._trouble if self._trouble != FULL else ""  # a warning, see there
+        mine = "" if self._trouble == FULL or self._is_full else self._trouble  # see `warnings`
         return mine or self._store.trouble
 
     @property
@@ -329,6 +329,11 @@ class MainMemory:
         """In what the store promises less than it should, for people."""
         full = [f"{FULL}: this home takes no changes"] if self._is_full else []
         return [*full, *self._store.warnings]
+
+    @property
+    def is_stalled(self) -> bool:
+        """The disk is full, and even the reserve has not been enough for what was begun."""
+        return self._log is not None and self._log.is_behind
 
     @property
     def _is_full(self) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mesi_cache.core.messages import Hello
+from mesi_cache.core.messages import BackupAck, Grant, HandedOver, Hello, Message, RenewAck
 from mesi_cache.core.records import Outcome, Record
 from mesi_cache.core.step import Answer, Changed, Found, Logged, Missing, Step, Unavailable
 from mesi_cache.node.commit_queue import MOST, PATIENCE_MS, CommitQueue, instead, tellable
@@ -58,3 +58,23 @@ def test_what_is_not_logged_is_dropped_like_a_lost_message_when_there_is_no_room
     assert not commit_queue.add(1, refused)
     assert instead(refused)[0][1].definite is False
     assert commit_queue.add(1, step(0.0, logs=True))  # what is logged must be told of
+
+
+def test_behind_a_stalled_log_only_what_tells_of_its_changes_waits() -> None:
+    def grant(key: str) -> Grant:
+        return Grant(key, 1, 1, "S", b"1", 1, 100)
+
+    commit_queue = CommitQueue()
+    commit_queue.add(1, step(0.0, logs=True))
+    free: list[Message] = [grant("other"), RenewAck(1, 100, (), True)]
+    held: list[Message] = [
+        grant("k"), grant("new"), BackupAck("k", 1, 1, Outcome("done", 1)), HandedOver(1),
+    ]  # fmt: skip
+    later = step(1.0, Missing())
+    later.log = [Logged("new", Record(b"1", 1))]
+    later.send = [("peer", each) for each in (*held, *free)]
+    ahead = commit_queue.overtaking(later)
+    assert ([each for _, each in ahead.send], ahead.answers) == (free, [(0, Missing())])
+    assert ([each for _, each in later.send], later.answers) == (held, [])
+    list(commit_queue.committed(1))
+    assert commit_queue.overtaking(later).send == [("peer", held[0]), ("peer", held[2])]

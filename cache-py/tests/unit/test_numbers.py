@@ -34,7 +34,7 @@ def test_numbers_keep_their_text(sent: bytes, kept: bytes) -> None:
 @pytest.mark.parametrize(
     ("value", "error"),
     [
-        (b"9" * 5_000, "Invalid field"),
+        (b"9" * 5_000, "Invalid JSON"),
         (b'"\xff"', "Invalid field"),
         (b"[" * 64 + b"1" + b"]" * 64, "JSON nested too deeply"),
         (b"[" * 65 + b"]" * 65, "JSON nested too deeply"),

@@ -84,3 +84,32 @@ def test_why_main_memory_fails_is_told_after_a_moment_and_not_at_the_first_failu
     net.pass_time(200)
     net.flow()
     assert net.answers[brief].value == b"1"
+
+
+def test_a_home_without_room_refuses_changes_for_good_and_goes_on_reading() -> None:
+    net = LittleNet("a", "b")
+    owned, other = net.key_of("a"), net.key_of("a", 1)
+    net.ask("b", owned, Write(b"1"))
+    net.flow()
+    net.machines["a"].directory.no_room = "the disk is full"
+    calls = [net.ask("b", key, Write(b"2")) for key in (owned, other)]
+    copies = list(net.wires["b", "a"])
+    net.flow()
+    assert [net.answers[call] for call in calls] == [Unavailable(True, "the disk is full")] * 2
+    read = net.ask("b", owned)
+    net.flow()
+    assert net.answers[read] == Found(b"1", 1, "E", False)
+    net.machines["a"].directory.no_room = ""
+    for message in copies:
+        net.receive("b", "a", message)
+    net.flow()
+    assert net.memory["a"] == {owned: Record(b"1", 1)}
+
+
+def test_a_home_without_room_refuses_nothing_before_it_knows_the_keys_past() -> None:
+    net = LittleNet("a", "b")
+    net.machines["a"].directory.no_room = "the disk is full"
+    net.store_fails = "its former home has not handed it over"
+    call = net.ask("b", net.key_of("a"), Write(b"1"))
+    net.flow()
+    assert call not in net.answers

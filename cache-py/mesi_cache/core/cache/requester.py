@@ -26,7 +26,7 @@ from mesi_cache.core.numbers import first_number
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import ABSENT, Outcome, Record
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Changed, Found, Missing, Step, Transition
+from mesi_cache.core.step import Changed, Found, Missing, Step, Transition, Unavailable
 
 
 def usable_ms(duration_ms: float) -> float:
@@ -86,7 +86,10 @@ class Requester:
         if not call.done:
             call.done = True
             call.operation = None  # its value may be large, and the deadline queue keeps the call
-            step.answers.append((call.token, Changed(outcome)))
+            if outcome.status == "full" and outcome.value:
+                step.answers.append((call.token, Unavailable(True, outcome.value.decode())))
+            else:
+                step.answers.append((call.token, Changed(outcome)))
 
     def _fire(self, step: Step, line: Line, event: Event, message: Message | None) -> None:
         row = TABLE.get((line.state, event))

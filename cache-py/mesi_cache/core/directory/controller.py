@@ -36,7 +36,7 @@ from mesi_cache.core.messages import (
     RenewAck,
 )
 from mesi_cache.core.numbers import first_number
-from mesi_cache.core.records import ABSENT, Claim, Record, evaluate, expired
+from mesi_cache.core.records import ABSENT, Claim, Outcome, Record, evaluate, expired
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Logged, Step
 
@@ -67,6 +67,7 @@ class Directory:
         self._names = names
         self.applied = applied
         self.retries = retries
+        self.no_room = ""  # why no change can be logged now; whoever keeps the log sets it
         self._begin(epoch, grants_from_ms, may_hold)
 
     def _begin(self, epoch: int, grants_from_ms: float, may_hold: Iterable[str]) -> None:
@@ -169,6 +170,14 @@ class Directory:
                     asked.result = (outcome, None)
                     self._answer(step, entry, asked)
                     return
+            # Remembered like any outcome, so no copy of the request does it later. Not before the
+            # record is loaded: until then a former home may yet tell that it has happened.
+            if self.no_room and entry.state is not State.N:
+                outcome = Outcome("full", 0, self.no_room.encode())
+                self.applied.add(asked.source, message.operation_id, outcome)
+                asked.result = (outcome, None)
+                self._answer(step, entry, asked)
+                return
         self._purge(step, entry)
         self._fire(step, entry, self._classify(step, entry, asked))
 
@@ -239,6 +248,7 @@ class Directory:
             or copy.number != number
             or self.applied.forgotten(source, operation_id)
             or backup.version <= entry.record.version
+            or self.no_room
         ):
             step.send.append((source, BackupRefused(key, number, operation_id)))
             return
