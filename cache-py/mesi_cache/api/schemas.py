@@ -16,6 +16,7 @@ from mesi_cache.nodekit.errors import ApiError
 
 MAX_KEY_BYTES = 256
 MAX_BATCH = 1000
+MAX_DIGITS = 308  # of an integer: more do not fit into a double (RFC 8259, section 6)
 IDEMPOTENCY_KEY = "Idempotency-Key"
 NAME: dict[str, object] = {
     "name": IDEMPOTENCY_KEY, "in": "header", "required": False,
@@ -31,6 +32,9 @@ Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 Asked = tuple[str, records.Operation]  # a key, and what to do with it
 T = TypeVar("T")
 _VISIBLE = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
+_DIGITS = bytes.maketrans(b"123456789", b"000000000")
+_LONG_RUN = b"0" * (MAX_DIGITS + 1)  # most values have none, and get no closer look
+_LONG_INTEGER = re.compile(rb"(?:^|[,:\[])-?\d{%d,}+(?![.eE])" % len(_LONG_RUN))
 
 
 class Write(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -123,15 +127,23 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
 
 
 def compact(value: msgspec.Raw, field: str = "value") -> bytes:
-    """A client's value as it is kept and given back: Raises ApiError 400 for what no reader could
-    decode (text that is not UTF-8, an integer of more than 4300 digits)."""
+    """A client's value as it is kept and given back: Raises ApiError 400 for what readers could
+    not decode: text that is not UTF-8, an integer of more than MAX_DIGITS."""
     try:
-        return records.compact(value)
+        kept = records.compact(value)
     except UnicodeError:
         detail = "The text is not UTF-8: it comes from an older code page, use UTF-8"
         raise ApiError(400, "Invalid field", field=field, detail=detail) from None
     except msgspec.MsgspecError as e:
         raise ApiError(400, "Invalid JSON", field=field, detail=str(e)) from None
+    if (
+        len(kept) > MAX_DIGITS
+        and _LONG_RUN in kept.translate(_DIGITS)
+        and _LONG_INTEGER.search(bodies.outside_strings(kept))
+    ):
+        detail = f"An integer of more than {MAX_DIGITS} digits"
+        raise ApiError(400, "Invalid JSON", field=field, detail=detail)
+    return kept
 
 
 _write = msgspec.json.Decoder(Write)

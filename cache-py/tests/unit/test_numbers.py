@@ -34,17 +34,24 @@ def test_numbers_keep_their_text(sent: bytes, kept: bytes) -> None:
 @pytest.mark.parametrize(
     ("value", "error"),
     [
+        (b"[-%s]" % (b"9" * 309), "Invalid JSON"),
         (b"9" * 5_000, "Invalid JSON"),
         (b'"\xff"', "Invalid field"),
         (b"[" * 64 + b"1" + b"]" * 64, "JSON nested too deeply"),
         (b"[" * 65 + b"]" * 65, "JSON nested too deeply"),
     ],
-    ids=["long", "not UTF-8", "deep", "deep and empty"],
+    ids=["long", "too long for Python", "not UTF-8", "deep", "deep and empty"],
 )
 def test_what_no_reader_could_decode_is_refused(value: bytes, error: str) -> None:
     with pytest.raises(ApiError) as caught:
         decode_write(b'{"key":"k","value":%s}' % value)
     assert (caught.value.status, caught.value.error) == (400, error)
+
+
+def test_long_runs_of_digits_are_refused_only_as_integers() -> None:
+    run = b"9" * 400
+    value = b'[%s,0.%s,%s.5,",%s"]' % (run[:308], run, run, run)
+    assert decode_write(b'{"key":"k","value":%s}' % value) == ("k", Write(value))
 
 
 def test_an_empty_list_is_no_level() -> None:
