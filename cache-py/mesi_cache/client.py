@@ -4,12 +4,14 @@
         await cache.set("city", "Balikpapan")
 
 It keeps no copies. A call begins at the node that answered last and asks each node once. A change
-carries an Idempotency-Key, so that it happens once however many nodes were asked.
+that may have happened goes on to the next only if `once` names it. (A name for every change would
+use up the homes' room for names, at 28 changes a second.)
 """
 
 from __future__ import annotations
 
-import secrets
+import asyncio
+import os
 import ssl
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
@@ -85,6 +87,7 @@ class CacheClient:
         self._tls = tls
         self._timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=asking.MAX_CONNECT_S)
         self._session: aiohttp.ClientSession | None = None
+        self._opened_in: tuple[int, asyncio.AbstractEventLoop] | None = None
 
     async def __aenter__(self) -> Self:
         return self
@@ -222,20 +225,16 @@ class CacheClient:
 
     async def _change(self, path: str, key: str, once: str | None, **fields: object) -> Row:
         body = {"key": check_key(key), **fields}
-        name = secrets.token_hex(16) if once is None else once
         definite, trouble = True, []
         for url in self._urls:
-            said = await self._post(url, path, body, name)
-            # Nobody can remember the name now (its home is down or full): then once without it.
-            unnamed = once is None and definite and "Idempotency-Key" in said.reason
-            if unnamed:
-                said = await self._post(url, path, body)
+            said = await self._post(url, path, body, once)
             if said.definite is None:
                 self._prefer(url)
                 return said
             definite &= said.definite
             trouble.append(f"{url}: {said.reason}")
-            if unnamed and not definite:
+            if once is None and not definite:
+                self._urls = [*(each for each in self._urls if each != url), url]
                 break
         raise CacheUnavailable(Unavailable(definite, "; ".join(trouble)), key)
 
@@ -243,8 +242,12 @@ class CacheClient:
 
     async def _post(self, url: str, path: str, body: object, name: str | None = None) -> Row:
         """A success, a 409, or why this node cannot do it now. Raises for other refusals."""
+        here = os.getpid(), asyncio.get_running_loop()
         if self._session is None:
             self._session = aiohttp.ClientSession(headers=self._headers, timeout=self._timeout)
+            self._opened_in = here
+        elif here != self._opened_in:  # on a shared connection each would read the other's answers
+            raise RuntimeError("this client is open in another process or event loop: make another")
         try:
             async with self._session.post(
                 url + path, data=_encode(body), ssl=self._tls or True, allow_redirects=False,

@@ -22,7 +22,7 @@ COMMAND = re.compile(r"^ *(\$ |\./|(curl|python3?|pip|make|cd|openssl|export) )"
 # (page, heading): why no test here names it. An empty heading stands for the whole page.
 EXCEPTIONS = {
     ("distributed-lock-py/docs/operating.md", ""): "the lock's test_operating.py plays all of it",
-    ("cache-py/docs/python.md", ""): "the cache's test_manual_examples.py runs both programs",
+    ("cache-py/docs/python.md", ""): "the cache's test_manual_examples.py runs its programs",
 }
 
 

@@ -30,7 +30,6 @@ from embedded_nodes import nodes
 
 AWAY = Row(definite=True, reason="refused")
 LOST = Row(definite=False, reason="cut off")
-NO_NAME = Row(definite=True, reason="The home of the Idempotency-Key does not answer")
 DONE = Row(key="k", version=7)
 
 
@@ -115,13 +114,11 @@ class Scripted(CacheClient):
 @pytest.mark.parametrize(
     ("answers", "once", "asked", "outcome"),
     [
-        ((LOST, DONE), None, "AB", 7),
-        ((AWAY, AWAY), None, "AB", True),
-        ((LOST, AWAY), None, "AB", False),
-        ((NO_NAME, DONE), None, "Aa", 7),
-        ((NO_NAME, LOST), None, "Aa", False),
-        ((LOST, NO_NAME), None, "AB", False),
-        ((NO_NAME, NO_NAME), "mine", "AB", True),
+        ((AWAY, DONE), None, "ab", 7),
+        ((AWAY, AWAY), None, "ab", True),
+        ((LOST, DONE), None, "a", False),
+        ((LOST, DONE), "mine", "AB", 7),
+        ((LOST, AWAY), "mine", "AB", False),
     ],
 )
 async def test_a_change_goes_on_only_where_it_cannot_happen_twice(
@@ -133,7 +130,21 @@ async def test_a_change_goes_on_only_where_it_cannot_happen_twice(
     except CacheUnavailable as e:
         assert e.definite is outcome  # noqa: PT017 - one of two outcomes
     assert cache.asked == asked
-    assert len(set(cache.names) - {None}) == 1
+    assert set(cache.names) == {once}
+
+
+async def test_the_next_change_begins_at_another_node_than_one_that_was_cut_off() -> None:
+    cache = Scripted(LOST, DONE)
+    with pytest.raises(CacheUnavailable):
+        await cache.set("k", 1)
+    assert (await cache.set("k", 1), cache.asked) == (7, "ab")
+
+
+async def test_its_connections_are_not_shared_with_another_loop(tmp_path: Path) -> None:
+    async with nodes(1, tmp_path) as (node,), CacheClient(node.url) as cache:
+        await cache.set("k", 1)
+        with pytest.raises(RuntimeError, match="another process or event loop"):
+            await asyncio.to_thread(asyncio.run, cache.get("k"))
 
 
 async def test_of_a_batch_only_what_has_not_happened_goes_to_the_next_node() -> None:
