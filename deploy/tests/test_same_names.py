@@ -20,6 +20,7 @@ NOT_FOR_PROGRAMS = {
         "tell",
     },
     "CacheNode": {"change", "changed", "cleanup_ctx", "held", "read"},
+    "CacheClient": {"rows"},
     "SecureClient": {"context"},
 }
 
@@ -31,6 +32,7 @@ NOT_FOR_PROGRAMS = {
         ("lock_manager.client", "Held"),
         ("message_queue.client", "QueueClient"),
         ("mesi_cache", "CacheNode"),
+        ("mesi_cache", "CacheClient"),
         ("secure_store.client", "SecureClient"),
     ],
 )

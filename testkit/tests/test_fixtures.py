@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 from testkit.cluster.waiting import PATIENCE
 from testkit.fixtures.clusters import LiveCluster, NotInstalled
-from testkit.fixtures.services import LAYOUTS, Layout
+from testkit.fixtures.services import LAYOUTS
 
 ROOT = Path(__file__).resolve().parents[2]
 SUITE = """
@@ -72,7 +74,13 @@ def test_a_suite_has_real_clusters_and_sees_their_logs_when_it_fails(tmp_path: P
 
 
 def test_a_service_that_is_not_installed_is_named(tmp_path: Path) -> None:
-    known = LAYOUTS["queue"]
-    layout = Layout("queue", "no_such_package", known.install, known.nodes, known.flags, None)
-    with pytest.raises(NotInstalled, match="pip install message-queue"):
-        LiveCluster(layout, tmp_path)
+    with pytest.raises(NotInstalled, match=r"pip install \./queue-py"):
+        LiveCluster(replace(LAYOUTS["queue"], package="no_such_package"), tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["client", "blocking"])
+@pytest.mark.parametrize("service", ["lock", "queue", "cache"])  # the store's needs a certificate
+def test_each_cluster_has_both_clients(service: str, kind: str, tmp_path: Path) -> None:
+    layout = LAYOUTS[service]
+    made = layout.client(import_module(f"{layout.package}.{kind}"), ["http://node:1"], tmp_path)
+    assert hasattr(made, "__aenter__" if kind == "client" else "__enter__")

@@ -8,7 +8,7 @@ TABLES = sorted(teeth.ROOT.glob("*/tests/teeth.toml"))
 
 
 @pytest.mark.parametrize("service", [table.parents[1].name for table in TABLES])
-def test_every_planted_bug_fits_its_file_and_names_tests_that_exist(service):
+def test_every_planted_bug_fits_its_file_and_names_tests_that_exist(service: str) -> None:
     folder = teeth.ROOT / service
     for bug in teeth.load(folder):
         assert bug.new in teeth.planted(bug, folder)
