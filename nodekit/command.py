@@ -26,7 +26,7 @@ import aiohttp
 import click
 import msgspec
 
-from . import asking, dev, process, terminal, text, values
+from . import asking, dev, process, terminal, text
 from .addresses import unlinked
 
 T = TypeVar("T")
@@ -34,6 +34,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 NOT_NOW = 75  # EX_TEMPFAIL of sysexits.h: perhaps later
 AWAY = 69  # EX_UNAVAILABLE: no node answers
+_check_json = msgspec.json.Decoder(float_hook=str).decode
 _SEPARATORS = re.compile(r"[,\s]+")
 
 
@@ -143,7 +144,8 @@ def value(given: str, as_json: bool) -> Any:
     if not as_json:
         return given
     try:
-        return values.decode_exactly(given)
+        _check_json(given)
+        return msgspec.Raw(msgspec.json.format(given, indent=-1))
     except (msgspec.DecodeError, UnicodeError) as e:
         raise click.UsageError(f"--json: not JSON: {e}") from None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -81,10 +82,9 @@ def set_(
     \b
     mesi-cache set city Balikpapan
     mesi-cache set limits --json '{"requests": 100}' --ttl 60"""
-    text = command.given(value, "VALUE")
-    command.value(text, as_json)  # says why it is no JSON
-    given = msgspec.Raw(text) if as_json else text
-    version = _ask(url, token, lambda cache: cache.set(key, given, ttl=ttl_s))
+    given = command.value(command.given(value, "VALUE"), as_json)
+    once = secrets.token_hex(16)
+    version = _ask(url, token, lambda cache: cache.set(key, given, ttl=ttl_s, once=once))
     if as_json:
         terminal.put({"key": key, "version": version}, always_json=True)
 

@@ -4,6 +4,7 @@ import datetime
 import enum
 from decimal import Decimal
 
+import msgspec
 import pytest
 
 from nodekit.values import decode_exactly, to_json
@@ -23,6 +24,7 @@ class Id(str):
         ({"a": (1, None, True, 1.5)}, b'{"a":[1,null,true,1.5]}'),
         (1 << 70, b"1180591620717411303424"),
         ([Decimal("1.10"), Decimal("1E+400")], b"[1.10,1E+400]"),
+        ([msgspec.Raw(b"0.0000001")], b"[0.0000001]"),
         (Colour.RED, b'"red"'),
         ({Id("parent"): Id("b-1")}, b'{"parent":"b-1"}'),
     ],

@@ -489,7 +489,7 @@ async def _changes(response: aiohttp.ClientResponse, exact: bool) -> AsyncIterat
 
 def _json(value: Any, name: str) -> msgspec.Raw:
     """Encoded once, so that each try sends the same. Raises TypeError, ValueError."""
-    return value if isinstance(value, msgspec.Raw) else msgspec.Raw(to_json(value, name))
+    return msgspec.Raw(to_json(value, name))
 
 
 def _given(**fields: Any) -> dict[str, Any]:

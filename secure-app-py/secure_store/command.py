@@ -131,8 +131,6 @@ def set_(
     else:
         text = command.given(value, "VALUE")
     wanted = command.value(text, as_json)
-    if as_json:  # as it was typed: a Decimal would turn 0.0000001 into 1E-7
-        wanted = msgspec.Raw(text)
     if ttl_s is not None and not math.isfinite(ttl_s):
         raise click.UsageError("--ttl: expected a number of seconds")
     ttl_ms = None if ttl_s is None else round(ttl_s * 1000)

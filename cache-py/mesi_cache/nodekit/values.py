@@ -2,7 +2,8 @@
 
 An encoder turns infinity into null, a set into a list, bytes and dates into text, the key 1 into
 "1". None of that is an error for it, and all of it is another value for the program that reads it.
-Only a tuple may become a list, as everywhere in Python. A Decimal is a number with all its digits.
+Only a tuple may become a list, as everywhere in Python. A Decimal is a number with all its digits,
+and a `msgspec.Raw` is JSON already.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ encode = msgspec.json.Encoder(decimal_format="number", enc_hook=_plain).encode
 decode_exactly = msgspec.json.Decoder(float_hook=Decimal).decode
 """Numbers stay as they were written: 1.50 is no 1.5."""
 _decode = msgspec.json.Decoder().decode
-_ALWAYS_THE_SAME = frozenset({str, int, bool, type(None)})
+_ALWAYS_THE_SAME = frozenset({str, int, bool, type(None), msgspec.Raw})
 
 
 def to_json(value: Any, name: str) -> bytes:
@@ -65,7 +66,7 @@ def _check(value: Any, name: str) -> None:
             pass
         case float() | Decimal() if not isfinite(value):
             raise ValueError(f"{name}: JSON has no {value}")
-        case None | str() | int() | float():
+        case None | str() | int() | float() | msgspec.Raw():
             pass
         case _:
             raise TypeError(f"{name}: JSON has no {type(value).__name__}")

@@ -92,9 +92,11 @@ class _Background:
         see that the parent died. Their numbers stay taken: closing one later harms nobody."""
         if self._selector is not None:
             nowhere = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-            for key in list(self._selector.get_map().values()):
-                os.dup2(nowhere, key.fd, inheritable=False)
-            os.close(nowhere)
+            copies = {key.fd for key in self._selector.get_map().values()}
+            for copy in copies - {nowhere}:
+                os.dup2(nowhere, copy, inheritable=False)
+            if nowhere not in copies:  # else another hook had closed that one before
+                os.close(nowhere)
 
 
 _starting = threading.Lock()
