@@ -41,6 +41,7 @@ from testkit.sim import (
 NODES = ("a", "b", "c")
 KEYS = ("k3", "w", "k2")  # one key of each home
 LEASE_MS = 400
+FULL = "the disk is full"
 LAST_CALL_MS = 3_000  # then what is under way must come to its end
 _codec = msgspec.msgpack.Decoder(tuple[int, Message])
 _rows = msgspec.msgpack.Decoder(list[tuple[str, Record]])
@@ -171,6 +172,11 @@ class SimNode:
         else:
             self.machine.cache.home_in_reach(home)
         self._carry_out(step)
+
+    def fill(self, why: str) -> None:
+        """Its disk is full, or ("") has room again."""
+        assert self.machine is not None
+        self.machine.directory.no_room = why
 
     def ask(
         self, key: str, operation: Operation | None, reply: Any, once: Once | None = None
@@ -476,8 +482,8 @@ class CacheHarness(Harness[SimNode]):
                         history.ok(call, result)
                     case _:
                         history.ok(call)
-            case Unavailable(definite):
-                self.world.coverage.hit("unavailable")
+            case Unavailable(definite, reason):
+                self.world.coverage.hit("refused_for_room" if reason == FULL else "unavailable")
                 (history.fail if definite else history.unknown)(call)
             case _ if answer is TIMED_OUT:
                 self.world.coverage.hit("timed_out")
@@ -569,6 +575,22 @@ class MembersHarness(CacheHarness):
                 self.world.coverage.hit("members_at_the_end")
 
 
+class FullDiskHarness(MembersHarness):
+    """Disks fill up and are cleared at any moment: what is refused for that never happens."""
+
+    def begin(self) -> None:
+        super().begin()
+        self.world.spawn(self.filler())
+
+    async def filler(self) -> None:
+        world = self.world
+        while not self._late():
+            name = world.rng.choice(self.names)
+            for why in (FULL, ""):
+                await world.sleep_ms(world.rng.uniform(1, 120))
+                world.tell(name, lambda node, why=why: node.fill(why))  # type: ignore[misc]
+
+
 class DurableHarness(CacheHarness):
     """--fsync=always: a power cut may come at any time."""
 
@@ -595,6 +617,10 @@ _WRONG_CLOCKS = Faults(wall_jump=4, pause=1, one_way=1, isolate=1, drift_ppm=4_0
 
 MEMBERS = Scenario(
     "members", MembersHarness.names, MembersHarness, 2_500, 3_500, faults=_ROUGH_TIMES,
+    links=_LINKS, wire=_wire,
+)  # fmt: skip
+FULL_DISKS = Scenario(
+    "full_disks", MembersHarness.names, FullDiskHarness, 2_500, 3_500, faults=_ROUGH_TIMES,
     links=_LINKS, wire=_wire,
 )  # fmt: skip
 DEADLINES = Scenario(

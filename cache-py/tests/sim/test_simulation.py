@@ -94,6 +94,10 @@ def test_members_that_come_and_go_at_any_time_lose_and_show_nothing_old() -> Non
         coverage.require(happening, 3)
 
 
+def test_a_change_that_a_full_disk_refused_never_happens() -> None:
+    many(harness.FULL_DISKS, seeds(15)).require("refused_for_room", 10)
+
+
 def test_values_that_run_out_on_clocks_that_jump_keep_every_invariant() -> None:
     coverage = many(harness.DEADLINES, seeds(30))
     for happening in ("entry S outdated", "entry EM outdated", "entry U outdated", "line S passed"):

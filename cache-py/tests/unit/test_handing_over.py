@@ -9,8 +9,18 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 from little_net import LEASE_MS, LittleNet
 
-from mesi_cache.core.membership.members import Members
-from mesi_cache.core.messages import GetM, Grant, Head, Message, Recalled, TakeHead, TakePage
+from mesi_cache.core.membership.change import Membership
+from mesi_cache.core.membership.members import Members, founding
+from mesi_cache.core.messages import (
+    GetM,
+    Grant,
+    HandedOver,
+    Head,
+    Message,
+    Recalled,
+    TakeHead,
+    TakePage,
+)
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Incr, Outcome
 from mesi_cache.core.step import Logged, Step
@@ -85,3 +95,17 @@ def test_a_change_that_the_old_home_has_done_is_not_done_again_at_the_new_one() 
     step = _answers(net, "b", "a", GetM(key, 1, machine.epoch, 5, 5, Incr(1)))
     (grant,) = [message for _, message in step.send if isinstance(message, Grant)]
     assert (grant.outcome, step.log, step.load) == (done, [], [])
+
+
+def test_the_leave_of_the_keeper_ends_without_a_further_word_of_it() -> None:
+    first = founding(("a", "b", "c"))
+    leaving = first.left_by(first.keeper, lost=False)
+    staying = {name: Membership(name, leaving, 40, taken=[first.keeper]) for name in leaving.names}
+    heard = {name: Step(0, 0) for name in staying}
+    for name, member in staying.items():
+        step = Step(0, 0)
+        member.tick(step, 1_000)
+        for target, message in step.send:
+            if target in staying and isinstance(message, HandedOver):
+                staying[target].on_handed_over(heard[target], name, message)
+    assert [step.adopt for step in heard.values()] == [leaving.settled()] * 2

@@ -7,7 +7,9 @@ of before can change nowhere. Only then does it hand over (`sealed`). The new ho
 the outcomes of changes (`Head`), so that one asked for again happens once; then it may serve, and
 fetches single keys as they are asked for (`One`), while all the rest follows page by page (`Page`).
 Who has everything says so to the keeper, and when all have, the keeper decides the list that ends
-the change. Every message may be lost or come twice: whoever waits asks again.
+the change. A keeper that leaves may be gone before anybody has heard that list, so then everybody
+is told and decides: only one list can follow. Every message may be lost or come twice: whoever
+waits asks again.
 """
 
 from collections.abc import Iterable
@@ -55,7 +57,7 @@ class Membership:
         }
         self._storing: set[str] = set()  # whose page is being stored here
         self._fetching: dict[str, float] = {}  # single keys that are asked for: since when
-        self._complete = {self.me} if not self._waited_for else set[str]()  # for the keeper
+        self._complete = {self.me} if not self._waited_for else set[str]()  # as reported here
 
     def join(self, step: Step, name: str, url: str) -> Verdict:
         """`name`, who is at `url`, wants to be a member."""
@@ -164,15 +166,15 @@ class Membership:
             self._report(step)
 
     def on_handed_over(self, step: Step, source: str, done: HandedOver) -> None:
-        """For the keeper: `source` has everything that is its own now."""
+        """`source` has everything that is its own now."""
         members = self.members
         if done.version < members.version:
             step.send.append((source, ListIs(members)))
-        if done.version != members.version or not members.before or members.keeper != self.me:
+        if done.version != members.version or not members.before:
             return
         self._complete.add(source)
         if self._complete >= {*members.names}:
-            step.adopt = members.settled()
+            self.on_list(step, self.me, members.settled())
 
     # --- time ---------------------------------------------------------------------------------
 
@@ -211,4 +213,6 @@ class Membership:
         step.send.append((source, ask))
 
     def _report(self, step: Step) -> None:
-        step.send.append((self.members.keeper, HandedOver(self.members.version)))
+        members = self.members
+        for name in (members.keeper,) if members.keeper in members.names else members.everybody:
+            step.send.append((name, HandedOver(members.version)))
