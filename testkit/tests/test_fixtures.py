@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from contextlib import closing
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
@@ -17,12 +18,27 @@ from testkit.fixtures.services import LAYOUTS
 
 ROOT = Path(__file__).resolve().parents[2]
 SUITE = """
-import os
+import logging
+import shutil
+from types import SimpleNamespace
 
 import pytest
 
 
-async def test_a_lock_outlives_its_leader(lock_cluster):
+@pytest.fixture
+def kafka_cluster():
+    return SimpleNamespace(log=logging.getLogger("kafka"))
+
+
+async def test_a_lock_outlives_its_leader(monkeypatch, lock_cluster):
+    delete, refused = shutil.rmtree, set()
+
+    def the_second_time(path, **options):
+        if path in refused:
+            delete(path, **options)
+        refused.add(path)
+
+    monkeypatch.setattr(shutil, "rmtree", the_second_time)
     async with lock_cluster.client() as client:
         async with client.lock("jobs", ttl_ms=60_000) as held:
             lock_cluster.kill(lock_cluster.leader)
@@ -31,7 +47,16 @@ async def test_a_lock_outlives_its_leader(lock_cluster):
             assert held.fencing_token > first
 
 
-def test_each_test_finds_it_whole_and_empty(lock_cluster):
+def test_each_test_finds_it_whole_and_empty(request, kafka_cluster):
+    lock_cluster = request.getfixturevalue("lock_cluster")
+    deposed = lock_cluster.leader
+    lock_cluster.partition(deposed)
+    assert lock_cluster.leader != deposed
+    lock_cluster.pause(deposed)
+    lock_cluster.kill(deposed)
+    with pytest.raises(ValueError, match="is not running"):
+        lock_cluster.pause(deposed)
+    lock_cluster.heal()
     lock_cluster.pause("node1")
     lock_cluster.partition("node2")
     lock_cluster.slow("node3", 20)
@@ -76,6 +101,12 @@ def test_a_suite_has_real_clusters_and_sees_their_logs_when_it_fails(tmp_path: P
 def test_a_service_that_is_not_installed_is_named(tmp_path: Path) -> None:
     with pytest.raises(NotInstalled, match=r"pip install \./queue-py"):
         LiveCluster(replace(LAYOUTS["queue"], package="no_such_package"), tmp_path)
+
+
+def test_a_cluster_without_a_leader_says_so(tmp_path: Path) -> None:
+    cluster = LiveCluster(LAYOUTS["cache"], tmp_path)
+    with closing(cluster), pytest.raises(AttributeError, match="no one node leads the cache"):
+        _ = cluster.leader
 
 
 @pytest.mark.parametrize("kind", ["client", "blocking"])
