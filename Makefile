@@ -63,8 +63,9 @@ security: $(LINT_READY) ## bandit (each finding answered where it is) and pip-au
 	$(LINT) .ci/bandit_findings.py
 	$(LINT) .ci/vulnerabilities.py
 
-shell: ## shellcheck
-	shellcheck -x scripts/*.sh .ci/run
+shell: ## shellcheck: the machine's, else PyPI's
+	@set -euo pipefail; . scripts/lib.sh; command -v shellcheck >/dev/null || prepare .run/shellcheck scripts/shellcheck.txt
+	PATH="$$PATH:.run/shellcheck/bin" shellcheck -x scripts/*.sh .ci/run
 
 test: ## every test; ARGS="queue-py -k recovery" narrows
 	./scripts/test.sh $(ARGS)

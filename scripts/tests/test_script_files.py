@@ -109,6 +109,25 @@ def test_make_knows_the_verb_and_says_what_it_does(verb: str) -> None:
     assert f"make {verb} " in shown.stdout
 
 
+@pytest.mark.skipif(sys.platform == "win32" or not shutil.which("make"), reason="needs make")
+def test_make_installs_shellcheck_where_the_machine_has_none(tmp_path: Path) -> None:
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    tools = tmp_path / "bin"
+    for folder in (tools, tmp_path / "scripts", tmp_path / ".run/shellcheck/bin"):
+        folder.mkdir(parents=True)
+    for tool in ("make", "ln", "echo"):
+        (tools / tool).symlink_to(str(shutil.which(tool)))
+    # In place of pip: what it installs prints its arguments.
+    (tmp_path / "scripts/lib.sh").write_text(
+        f'prepare() {{ [ -f "{ROOT}/$2" ]; ln -s "{tools}/echo" "$1/bin/shellcheck"; }}'
+    )
+    done = subprocess.run(
+        ["make", "-s", "shell"], cwd=tmp_path, env={"PATH": str(tools)},
+        capture_output=True, text=True, timeout=60, check=False,
+    )  # fmt: skip
+    assert (done.stdout, done.stderr) == ("-x scripts/lib.sh .ci/run\n", "")
+
+
 def test_pre_commit_and_ci_call_the_same_verbs() -> None:
     hooks = (ROOT / ".pre-commit-config.yaml").read_text()
     ci = (ROOT / ".ci" / "run").read_text()
