@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+import processes
 from shells import Shell
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -97,7 +98,7 @@ def settle_raft(base: int, data: Path, is_free: Callable[[int], bool]) -> None:
         return
     for first in range(base - RAFT_BELOW, base, 100):
         if all(is_free(first + place) for place in range(3)):
-            _raft_record(data).unlink(missing_ok=True)
+            processes.delete(_raft_record(data))
             if first != base - RAFT_BELOW:
                 data.mkdir(parents=True, exist_ok=True)
                 _raft_record(data).write_text(f"{first}\n")

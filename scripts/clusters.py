@@ -85,8 +85,8 @@ def running(service: Service) -> list[Running]:
 
 
 def _forget(path: Path) -> None:
-    path.unlink(missing_ok=True)
-    path.with_suffix(".pid").unlink(missing_ok=True)
+    processes.delete(path)
+    processes.delete(path.with_suffix(".pid"))
 
 
 def _spawn(
@@ -101,7 +101,7 @@ def _spawn(
     path = service.run / f"{node.name}.json"
     partial = path.with_suffix(".part")
     partial.write_text(json.dumps(asdict(record)))
-    partial.replace(path)
+    processes.patiently(lambda: partial.replace(path))
     path.with_suffix(".pid").write_text(f"{process.pid}\n")
     return record, process
 
@@ -260,7 +260,8 @@ def launch(plan: dict[Service, Conditions], shell: Shell, only: str = "") -> lis
             _wait_for("/healthz", begun, children)
             return begun
         if begun:
-            say(f"Started {len(begun)} nodes, waiting until each is ready ...")
+            nodes = "1 node" if len(begun) == 1 else f"{len(begun)} nodes"
+            say(f"Started {nodes}, waiting until each is ready ...")
         if any(now.classroom for now in plan.values()):
             say("In slow motion it can take half a minute until a cluster is ready.")
         _wait_for("/readyz", kept + begun, children)

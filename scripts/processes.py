@@ -16,10 +16,12 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 _PROC = Path("/proc")
 _DYING_S = 5.0
+_SCANNING_S = 2.0
 _CTRL_C = Path(__file__).with_name("ctrl_c.py")
 if sys.platform == "win32":
     # A console of its own without a window. (A process group of its own would be deaf to Ctrl-C.)
@@ -42,6 +44,25 @@ def say(text: str) -> None:
         nowhere = os.open(os.devnull, os.O_WRONLY)
         os.dup2(nowhere, sys.stdout.fileno())
         os.close(nowhere)
+
+
+def patiently(change: Callable[[], object]) -> None:
+    """A rename or a deletion, which Windows refuses while a virus scanner has the file open."""
+    deadline = time.monotonic() + _SCANNING_S
+    while True:
+        try:
+            change()
+        except PermissionError:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.02)
+        else:
+            return
+
+
+def delete(path: Path) -> None:
+    """Remove a file, if it is there."""
+    patiently(lambda: path.unlink(missing_ok=True))
 
 
 def start_detached(argv: list[str], cwd: Path, log: Path) -> subprocess.Popen[bytes]:

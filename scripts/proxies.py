@@ -81,8 +81,8 @@ def clear(service: Service) -> None:
     if found := report(service):
         processes.kill(found.pid)
         processes.wait_gone({found.pid: found.started}, PATIENCE_S)
-    _report_file(service).unlink(missing_ok=True)
-    conditions.file_of(service).unlink(missing_ok=True)
+    processes.delete(_report_file(service))
+    processes.delete(conditions.file_of(service))
 
 
 def serve(service: Service) -> None:

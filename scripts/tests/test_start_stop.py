@@ -48,6 +48,32 @@ def test_all_four_start_beside_each_other_and_stop_leaves_nothing(
     assert all(copy.pids(service) == {} for service in everyone)
 
 
+SCANNER = """
+import os
+
+def refusing(change, seen):
+    def once(path, *rest, **options):
+        if path not in seen:
+            seen.add(path)
+            raise PermissionError(13, "a virus scanner has it open")
+        change(path, *rest, **options)
+    return once
+
+os.replace, os.unlink = refusing(os.replace, set()), refusing(os.unlink, set())
+"""
+
+
+def test_renames_and_deletions_that_are_refused_once_are_tried_again(
+    copy: Copy, tmp_path: Path
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(SCANNER)
+    for script in ("start.sh", "stop.sh"):
+        done = copy.run(script, "lock", PYTHONPATH=str(tmp_path))
+        assert (done.returncode, done.stderr) == (0, "")
+    assert "stopped node1, node2, node3" in done.stdout
+    assert copy.pids("lock") == {}
+
+
 def test_a_second_start_says_so_and_changes_nothing(copy: Copy) -> None:
     assert copy.run("start.sh", "lock").returncode == 0
     before = copy.pids("lock")
