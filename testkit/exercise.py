@@ -70,6 +70,15 @@ def load() -> list[Exercise]:
     ]
 
 
+def _say(text: str) -> None:
+    """Also into `| head`, and into a file in Windows' code page, which may lack a character."""
+    encoding = sys.stdout.encoding or "utf-8"
+    try:
+        print(text.encode(encoding, "backslashreplace").decode(encoding), flush=True)
+    except OSError:  # EPIPE; EINVAL on Windows. Python would complain once more when it ends.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+
+
 def copy_of(number: int) -> Path:
     """Where a student works on it."""
     return teeth.ROOT / ".run" / f"exercise-{number}"
@@ -98,7 +107,7 @@ def plant(number: int, exercise: Exercise, called: str = MAKE) -> None:
     # Spelled out: PowerShell on Windows expands no pattern.
     found = sorted((folder / "tests").glob(exercise.where))
     tests = " ".join(each.relative_to(place).as_posix() for each in found)
-    print(
+    _say(
         f"Exercise {number} ({exercise.level}), {exercise.folder}\n\n{exercise.story.strip()}\n\n"
         f"There is one mistake in the copy of the service in {place}.\n"
         "Find a test that fails, say which rule is broken, and mend the code:\n\n"
@@ -114,7 +123,7 @@ def check(number: int, exercise: Exercise, called: str = MAKE) -> int:
         raise SystemExit(f"begin with: {called} {number}")
     bug = exercise.planted()
     code, output = teeth.run_tests(folder, bug.catch, bug.env, TIMEOUT_S)
-    print(output if code else f"Mended. An examiner may ask: {exercise.question.strip()}")
+    _say(output if code else f"Mended. An examiner may ask: {exercise.question.strip()}")
     return 1 if code else 0
 
 
@@ -158,7 +167,7 @@ def main(argv: list[str] | None = None) -> int:
     words = {*given.words, *(name for name, chosen in vars(given).items() if chosen is True)}
     exercises = load()
     if "sheet" in words:
-        print(sheet())
+        _say(sheet())
         return 0
     numbers = [int(word) for word in words if word.isdecimal()]
     if len(numbers) != 1 or not 1 <= numbers[0] <= len(exercises):
@@ -166,7 +175,7 @@ def main(argv: list[str] | None = None) -> int:
     (number,) = numbers
     exercise = exercises[number - 1]
     if "solution" in words:
-        print(solution(exercise))
+        _say(solution(exercise))
         return 0
     if "check" in words:
         return check(number, exercise, given.called)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -51,6 +53,18 @@ def test_a_mistake_is_planted_without_its_name_found_mended_and_explained(
 def test_the_lecturers_sheet_has_every_exercise(capsys: pytest.CaptureFixture[str]) -> None:
     assert exercise.main(["sheet"]) == 0
     assert len(capsys.readouterr().out.splitlines()) == 32
+
+
+def test_a_reader_that_is_gone_and_a_narrow_code_page_cause_no_traceback() -> None:
+    reading, writing = os.pipe()
+    os.close(reading)
+    with open(writing, "wb") as nobody:
+        done = subprocess.run(
+            [sys.executable, "-m", "testkit.exercise", "11", "solution"], cwd=teeth.ROOT,
+            env={**os.environ, "PYTHONIOENCODING": "ascii"},
+            stdout=nobody, stderr=subprocess.PIPE, check=False,
+        )  # fmt: skip
+    assert (done.returncode, done.stderr) == (0, b"")
 
 
 def test_a_mistyped_word_plants_nothing() -> None:
