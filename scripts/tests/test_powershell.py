@@ -27,7 +27,7 @@ foreach ($script in 'start', 'stop', 'demo', 'test', 'break', 'exercise') {
     $found["help $script"] = (Get-Help "./scripts/$script.ps1").Synopsis
 }
 foreach ($line in 'start.ps1 ', 'stop.ps1 LO', 'demo.ps1 -Service Qu', 'demo.ps1 x',
-    'break.ps1 lock kill ') {
+    'break.ps1 lock kill ', 'exercise.ps1 7 -so') {
     $text = "./scripts/$line"
     $matching = (TabExpansion2 $text $text.Length).CompletionMatches
     $found["tab $line"] = @($matching.CompletionText) -join ' '
@@ -43,6 +43,7 @@ foreach ($script in 'start', 'stop', 'demo') {
     Note "usage $script" { & "./scripts/$script.ps1" --help }
 }
 Note 'test' { ./scripts/test.ps1 --version }
+Note 'exercise' { ./scripts/exercise.ps1 7 -Check }
 Note 'started' { ./scripts/start.ps1 Queue -Classroom }
 Note 'slowed' { ./scripts/break.ps1 Queue Slow nodeb 250 }
 Note 'taken' { ./scripts/start.ps1 cache }
@@ -82,6 +83,9 @@ def test_the_scripts_are_at_home_in_powershell(copy: Copy) -> None:
         assert found[f"usage {script}"]["code"] == 0
     assert done.stderr.count('error: unknown service "kunci"') == 3
     assert found["test"]["code"] == 0
+    assert found["tab exercise.ps1 7 -so"] == "-Solution"
+    assert found["exercise"]["code"] == 1
+    assert "begin with: ./scripts/exercise.ps1 7" in done.stderr
     started = found["started"]
     assert started["code"] == 0
     assert f"Invoke-RestMethod http://127.0.0.1:{copy.port_base}/produce" in started["printed"]

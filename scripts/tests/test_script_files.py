@@ -67,7 +67,7 @@ def test_both_twins_know_the_same_usage_line(path: Path) -> None:
         lines = file.read_text(encoding="utf-8").splitlines()
         usages = [line.removeprefix("# ") for line in lines if "usage: " in line[:9]]
         # PowerShell spells a switch -Stay where bash has --stay.
-        usages = [re.sub(r"\[-([A-Z])", lambda m: f"[--{m[1].lower()}", line) for line in usages]
+        usages = [re.sub(r"-([A-Z])", lambda m: f"--{m[1].lower()}", line) for line in usages]
         return [line.replace(file.suffix, "") for line in usages]
 
     assert usage(path) == usage(path.with_suffix(".sh"))
