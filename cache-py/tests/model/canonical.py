@@ -162,7 +162,7 @@ class Picture:
                 self.out += [self._ms(at_ms), key]
         self._applied(home.applied)
         self.out.append("retries")
-        for name, (_, until_ms, outcome) in home.retries._kept.items():
+        for name, _, until_ms, outcome in home.retries.rows():
             self.out += [name, until_ms, repr(outcome)]
 
     def _entry(self, me: str, entry: Entry) -> None:

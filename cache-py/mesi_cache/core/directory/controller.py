@@ -164,7 +164,7 @@ class Directory:
             if self.applied.forgotten(asked.source, message.operation_id):
                 return
             if message.once is not None:
-                outcome = self.retries.outcome(message.once, step.wall_ms)
+                outcome = self.retries.outcome(message.once, step.now_ms, step.wall_ms)
                 if outcome is not None:
                     self.applied.add(asked.source, message.operation_id, outcome)
                     asked.result = (outcome, None)
@@ -404,7 +404,8 @@ class Directory:
         if record is None and message.once is None:
             return
         entry.record = record or entry.record
-        until_ms = self.retries.add(message.once, step.wall_ms, outcome) if message.once else 0
+        once = message.once
+        until_ms = self.retries.add(once, step.now_ms, step.wall_ms, outcome) if once else 0
         step.log.append(Logged(
             entry.key, record, asked.source, message.operation_id, message.floor, outcome,
             message.once, until_ms,
