@@ -85,17 +85,23 @@ class MovingHarness(RegisterHarness):
     async def operator(self) -> None:
         world = self.world
         for moves in range(1, 5):
-            while not self.everybody_is_told():
-                await world.sleep_ms(30)
+            if not await self.may_move():
+                return
             if world.rng.random() < 0.3:
                 self.move(moves, list(self.voters), self.at)
                 world.coverage.hit("all moved at once")
                 continue
             for node in world.rng.sample(self.voters, len(self.voters)):
-                while not self.everybody_is_told():
-                    await world.sleep_ms(30)
+                if not await self.may_move():
+                    return
                 self.move(moves, [node], world.rng.choice([self.at, self.first]))
                 world.coverage.hit("one moved")
+
+    async def may_move(self) -> bool:
+        """When the last move is known to all; False if the cluster could not settle afterwards."""
+        while not self.everybody_is_told():
+            await self.world.sleep_ms(30)
+        return self.world.clock.now_ms < MOVING.duration_ms
 
     def everybody_is_told(self) -> bool:
         """Every node runs, and has on its disk where the moved ones are."""
