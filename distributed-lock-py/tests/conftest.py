@@ -1,0 +1,11 @@
+"""These tests need testkit/, which a copy of this folder alone lacks."""
+
+from importlib.util import find_spec
+
+import pytest
+
+if find_spec("testkit") is None:
+    raise pytest.UsageError(
+        "these tests need testkit/ and pyproject.toml of the whole repository:"
+        " run them in a clone of it, with ./scripts/test.sh"
+    )
