@@ -29,7 +29,7 @@ _REASONS = {
     "data_e": "read here, and nobody else has it",
     "data_m": "written here",
     "commit": "written here",
-    "evict": "its slot is needed",
+    "evict": "its slot is needed, or this node stops",
     "erased": "deleted here",
     "refused": "its home took it back",
     "ask_home": "only its home knows",

@@ -37,8 +37,8 @@ _STEPS = {
 
 
 class Commentary:
-    """Names queues where the core has numbers of partitions. What concerns no known queue is told
-    by nobody: there are many partitions, and few of them matter to anybody."""
+    """Names queues where the core has numbers of partitions. What concerns no known queue is hardly
+    told: there are many partitions, and few of them matter to anybody."""
 
     def __init__(
         self,
@@ -65,13 +65,16 @@ class Commentary:
         if before == leader:
             return
         self._leaders[partition] = leader
-        queues = self._named(partition)
-        if before is None or not queues:
+        if before is None:
             return
         there = before == self._me or before in self._connected()
         old = self._name(before)
         why = f"{old} hands over" if there else f"{old} does not answer"
-        self._lecture.event(f"{queues}: leader {old} -> {self._name(leader)}, {why}")
+        change = f"leader {old} -> {self._name(leader)}, {why}"
+        if queues := self._named(partition):
+            self._lecture.event(f"{queues}: {change}")
+        elif self.on:  # it may hold queues that are empty, or whose names never came by
+            self._lecture.step(f"partition {partition}: {change}")
 
     def heard(self, node: int, now_s: float) -> None:
         """A message came from it. (In class only.)"""

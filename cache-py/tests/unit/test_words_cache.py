@@ -44,7 +44,7 @@ def test_every_state_is_told_in_the_textbooks_letters() -> None:
     net.machines["nodeA"].cache.surrender(step, 1)
     net.carry_out("nodeA", step)
     net.flow()
-    assert told(net, "nodeA") == [f"{key}: M -> I, its slot is needed"]
+    assert told(net, "nodeA") == [f"{key}: M -> I, its slot is needed, or this node stops"]
     net.ask("nodeB", key)
     net.flow()
     net.ask("nodeB", key, Write(b"Bontang"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lock_manager.api import words
 from lock_manager.api.countdown import Countdown
+from lock_manager.core.raft import ElectionStarted
 
 from .scripted_cluster import ClusterSettings, InitialState, ScriptedCluster
 
@@ -88,3 +89,8 @@ def test_a_countdown_speaks_only_of_a_leader_that_is_late() -> None:
         "heartbeat from node1: the election timer starts anew at 7 s",
         *(f"no heartbeat from node1: election in {left} s" for left in (4, 3, 2, 1)),
     ]
+
+
+def test_a_planned_election_does_not_blame_silence() -> None:
+    note = ElectionStarted(3, False, leader_id=1, silent_ms=16, transfer=True)
+    assert words.raft(note, "node{}".format) == "asking for votes in term 3: node1 hands over"

@@ -67,6 +67,8 @@ def test_a_follower_that_knows_no_queue_counts_down_too(caplog: pytest.LogCaptur
         told.leads(partition, 0)
     told.heard(0, 100.0)
     told.count_down(103.0)
+    told.leads(13, 2)
     assert caplog.messages == [
-        "nodeA, leader of 2 partitions, is silent for 3 s: it is replaced after 9 s"
+        "nodeA, leader of 2 partitions, is silent for 3 s: it is replaced after 9 s",
+        "partition 13: leader nodeA -> nodeC, nodeA does not answer",
     ]

@@ -78,7 +78,8 @@ class Reporter:
                 self._metrics.leaderships_lost += 1
             case LeaderChanged(term, leader_id):
                 name = self._directory.name(leader_id) if leader_id is not None else None
-                log.info("%s", text)
+                if name != self._config.node_id:  # a leader follows nobody
+                    log.info("%s", text)
                 self._events.publish("leader", term=term, leader_id=name)
             case TransferEnded(target):
                 log.warning(

@@ -65,6 +65,8 @@ def election(note: ElectionStarted, name: Name) -> str:
     text = f"asking for {'pre-votes' if note.pre_vote else 'votes'} in term {note.term}"
     if note.leader_id is None:
         return text
+    if note.transfer:
+        return f"{text}: {name(note.leader_id)} hands over"
     if note.silent_ms is None:
         return f"{text}: the connection with {name(note.leader_id)} broke"
     return f"{text}: {name(note.leader_id)} has been silent for {note.silent_ms} ms"

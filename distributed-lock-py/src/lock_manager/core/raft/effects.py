@@ -56,12 +56,13 @@ class ReadReady(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class ElectionStarted(msgspec.Struct, frozen=True, tag=True):
     """This node asks for votes. `pre_vote`: only whether it would get them; `term` is the proposed
     one. `leader_id`: whom it followed, and last heard `silent_ms` ago (None: the connection
-    broke)."""
+    broke); `transfer`: that one has asked it to."""
 
     term: int
     pre_vote: bool
     leader_id: int | None = None
     silent_ms: int | None = None
+    transfer: bool = False
 
 
 class Verdict(StrEnum):

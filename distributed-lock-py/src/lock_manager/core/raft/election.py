@@ -50,7 +50,7 @@ def stand(state: State, *, transfer: bool) -> None:
     state.set_hard_state(state.term + 1, state.me)
     state.reset_election_timer()
     state.votes = {}
-    state.notes.append(ElectionStarted(state.term, False, leader_id, silent_ms))
+    state.notes.append(ElectionStarted(state.term, False, leader_id, silent_ms, transfer))
     state.send_when_durable(VoteReply(sender=state.me, to=state.me, term=state.term, granted=True))
     _request_votes(state, state.term, pre_vote=False, transfer=transfer)
 
