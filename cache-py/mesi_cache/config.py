@@ -17,7 +17,14 @@ from urllib.parse import parse_qsl, urlsplit
 
 from mesi_cache.core.cache.slots import Policy
 from mesi_cache.nodekit import settings
-from mesi_cache.nodekit.addresses import Address, read_address, read_url, read_urls, unlinked
+from mesi_cache.nodekit.addresses import (
+    Address,
+    read_address,
+    read_reachable,
+    read_url,
+    read_urls,
+    unlinked,
+)
 from mesi_cache.nodekit.settings import (
     CLASSROOM_HELP,
     ConfigError,
@@ -91,7 +98,7 @@ class Config(settings.Node):
 
     addr: Address = setting(read_address, "host:port for clients and peers")
     advertise_addr: Address | None = setting(
-        read_address, "where others reach --addr, if that is elsewhere (NAT, published ports)",
+        read_reachable, "where others reach --addr, if that is elsewhere (NAT, published ports)",
         default=None, shown="--addr",
     )  # fmt: skip
     peers: tuple[str, ...] = setting(
@@ -144,8 +151,6 @@ class Config(settings.Node):
         vars(self)["join"] = tuple(member for member in self.join if member != self.url)
         if self.join and self.peers:
             raise ConfigError("--join: is instead of --peers")
-        if self.advertise_addr is not None and self.advertise_addr.is_wildcard:
-            raise ConfigError(f"--advertise_addr: others cannot dial {self.advertise_addr}")
         for flag, urls in (("--peers", self.peers), ("--join", self.join)):
             for url in urls:
                 if url.replace("//localhost:", "//127.0.0.1:") == self.url:

@@ -6,9 +6,9 @@ import pytest
 
 from nodekit.addresses import (
     Address,
-    reached_at,
     read_address,
     read_addresses,
+    read_reachable,
     read_url,
     read_urls,
 )
@@ -66,10 +66,9 @@ def test_others_cannot_dial_a_wildcard() -> None:
     everywhere, outside = Address("0.0.0.0", 1), Address("node1", 1)
     assert everywhere.is_wildcard
     assert not everywhere.is_loopback
-    assert reached_at(everywhere, outside) == outside
-    assert reached_at(outside, None) == outside
-    with pytest.raises(ValueError, match="advertise one"):
-        reached_at(everywhere, None)
+    assert read_reachable("node1:1") == outside
+    with pytest.raises(ValueError, match="others cannot dial"):
+        read_reachable("[::]:1")
 
 
 def test_a_link_that_an_editor_made_of_an_address_is_that_address() -> None:

@@ -141,7 +141,7 @@ async def admitted(
 
 
 async def _ask(config: Config, client_ssl: ssl.SSLContext | None) -> Place:
-    request = JoinRequest(config.node_id, str(config.addr))
+    request = JoinRequest(config.node_id, str(config.public_addr))
     told = ""
     async with asking(client_ssl) as session:
         while True:

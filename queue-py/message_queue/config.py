@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from message_queue.core.messages import MAX_MEMBERS
-from message_queue.nodekit.addresses import Address, read_address, read_addresses
+from message_queue.nodekit.addresses import Address, read_address, read_addresses, read_reachable
 from message_queue.nodekit.settings import (
     CLASSROOM_HELP,
     ConfigError,
@@ -29,6 +29,10 @@ class Config(Node):
     given."""
 
     addr: Address = setting(read_address, "host:port for clients and peers")
+    advertise_addr: Address | None = setting(
+        read_reachable, "where others reach --addr, if that is elsewhere (NAT, published ports)",
+        default=None, shown="--addr",
+    )  # fmt: skip
     data_dir: Path = setting(
         path, "where this node keeps its data", default=None, shown="data/<id>", flag="dataDir"
     )
@@ -70,10 +74,19 @@ class Config(Node):
         if len(self.peers) > MAX_MEMBERS:
             raise ConfigError(f"--peers: at most {MAX_MEMBERS} nodes")
         if self.peers:
-            if self.addr not in self.peers:
-                raise ConfigError(f"--peers: does not name this node's own address {self.addr}")
-            vars(self)["position"] = self.peers.index(self.addr)
+            own = self.addr if self.public_addr not in self.peers else self.public_addr
+            if own not in self.peers:
+                hint = " (see --advertise_addr)" if self.public_addr.is_wildcard else ""
+                raise ConfigError(
+                    f"--peers: does not name this node's own address {self.public_addr}{hint}"
+                )
+            vars(self)["position"] = self.peers.index(own)
         self.check_exposed("--addr", self.addr, to_clients=False)
+
+    @property
+    def public_addr(self) -> Address:
+        """Where others reach this node."""
+        return self.advertise_addr or self.addr
 
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:

@@ -83,7 +83,7 @@ class ClusterMembership:
         self.departed = False
         """This node has left the ring: it serves nobody any more."""
         config = node.config
-        self._heard = {place.position: Member(str(config.addr), config.node_id)}
+        self._heard = {place.position: Member(str(config.public_addr), config.node_id)}
         """As nodes announce themselves; the ring stores that with the next change."""
         self._kept = place.ring
         self._keeping = False
@@ -107,7 +107,7 @@ class ClusterMembership:
         if (
             position < founders == len(config.peers)
             and self._place.position < founders
-            and config.peers[self._place.position] == config.addr
+            and config.peers[self._place.position] in (config.public_addr, config.addr)
         ):
             return f"{config.scheme}://{config.peers[position]}"
         return url
@@ -127,7 +127,7 @@ class ClusterMembership:
         hear where they are. So a cluster finds together again at new addresses, if each node is
         told one other that is there (``--peers`` or ``--join``)."""
         node, config = self._node, self._node.config
-        request = JoinRequest(config.node_id, str(config.addr), config.position)
+        request = JoinRequest(config.node_id, str(config.public_addr), config.position)
         async with asking(client_ssl) as session:
             while not self.departed:
                 await asyncio.sleep(SEEK_S)
@@ -136,7 +136,7 @@ class ClusterMembership:
                     continue
                 known = {str(addr) for addr in (*config.peers, *config.join)}
                 known |= {node.addresses[position] for position in there & members.keys()}
-                for addr in sorted(known - {str(config.addr)}):
+                for addr in sorted(known - {str(config.public_addr), str(config.addr)}):
                     found = await place_from(session, config, addr, request)
                     if isinstance(found, Place) and found.cluster == self._place.cluster:
                         for position, member in nodes(found.ring).items():

@@ -118,7 +118,7 @@ class Node:
             config.position: config.node_id
         }
         self.addresses = {n: member.addr for n, member in members.items()} | {
-            config.position: str(config.addr)
+            config.position: str(config.public_addr)
         }
         """As each node announces itself; `--peers` may name a proxy."""
         self.changed = asyncio.Event()

@@ -106,7 +106,7 @@ async def serve(
     config, client_ssl = node.config, tls.client if tls else None
     links: Links[AnyMessage] = Links(
         Hello(
-            position=config.position, node_id=config.node_id, addr=str(config.addr),
+            position=config.position, node_id=config.node_id, addr=str(config.public_addr),
             cluster=cluster, incarnation=node.incarnation,
         ),
         node.membership.urls(),
@@ -148,6 +148,8 @@ async def serve(
     log.info("listening on %s://%s", config.scheme, config.addr)
     if not (config.addr.is_loopback or config.insecure or tokens):
         log.warning("--addr: whoever reaches %s may use it: see --tokens_file", config.addr)
+    if config.public_addr.is_wildcard and (config.join or len(config.peers) > 1):
+        log.warning("others cannot dial %s: name this node by --advertise_addr", config.addr)
     await asyncio.wait((stop, node.halted), return_when=asyncio.FIRST_COMPLETED)
     log.info("stopping")
     front.close()

@@ -165,7 +165,7 @@ class NodeService:
         node = self._node
         return {
             "id": node.config.node_id,
-            "addr": str(node.config.addr),
+            "addr": str(node.config.public_addr),
             "position": node.config.position,
             "ring_version": node.replicator.ring.version,
             "left": node.membership.departed,

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from lock_manager.nodekit import settings
-from lock_manager.nodekit.addresses import Address, read_address, read_addresses
+from lock_manager.nodekit.addresses import Address, read_address, read_addresses, read_reachable
 from lock_manager.nodekit.settings import (
     CLASSROOM_HELP,
     ConfigError,
@@ -36,11 +36,11 @@ class Config(settings.Node):
         read_addresses, "http_addr of every node, in the order of --peers"
     )
     advertise_raft_addr: Address | None = setting(
-        read_address, "where the other nodes reach --raft_addr, if that is elsewhere (NAT, "
+        read_reachable, "where the other nodes reach --raft_addr, if that is elsewhere (NAT, "
         "published ports)", default=None, shown="--raft_addr",
     )  # fmt: skip
     advertise_http_addr: Address | None = setting(
-        read_address, "where clients reach --http_addr, if that is elsewhere", default=None,
+        read_reachable, "where clients reach --http_addr, if that is elsewhere", default=None,
         shown="--http_addr",
     )  # fmt: skip
     join: bool = setting(

@@ -248,16 +248,17 @@ def api(
     `peer_routes`: what only nodes ask; `neighbours`: the others, asked for the page."""
     own = _table(Handlers(service, metrics, streams))
     if neighbours is not None:
-        url = f"{config.scheme}://{config.addr}"
+        url = f"{config.scheme}://{config.public_addr}"
         own += (
             Overviews(config.node_id, service.queues_here, neighbours).route(),
             neighbours.route(config.node_id, url, service.status),
         )
     pages = Pages("message_queue.dashboard")
     common = probes.routes(service, events, pages, own, "Message queue", __version__)
+    origins = Origins(config.scheme, config.addr, config.public_addr)
     return Api(
-        NAME, (*common, *peer_routes), metrics, origins=Origins(config.scheme, config.addr),
-        tokens=tokens, max_body_bytes=config.max_body_bytes,
+        NAME, (*common, *peer_routes), metrics, origins=origins, tokens=tokens,
+        max_body_bytes=config.max_body_bytes,
     )  # fmt: skip
 
 

@@ -61,6 +61,14 @@ def read_address(text: str) -> Address:
     return Address(_host(host, text), int(port))
 
 
+def read_reachable(text: str) -> Address:
+    """An address that a node advertises: one that can be dialled."""
+    address = read_address(text)
+    if address.is_wildcard:
+        raise ValueError(f"others cannot dial {address}")
+    return address
+
+
 def read_addresses(text: str) -> tuple[Address, ...]:
     """A list of them, separated by commas (or blanks or semicolons); none twice."""
     return _each(read_address, _unlinked_address(text))
@@ -93,15 +101,6 @@ def unlinked(text: str) -> str:
 def _unlinked_address(text: str) -> str:
     """As `unlinked`; an editor that makes a link of `a:1` writes `http://a:1` as its target."""
     return _COPIED_LINK.sub(lambda link: _SCHEME.sub("", link[2]).rstrip("/"), text).strip()
-
-
-def reached_at(listening: Address, advertised: Address | None) -> Address:
-    """Where others reach a node: what it advertises, else where it listens. Raises ValueError if
-    that is no place to dial."""
-    address = advertised or listening
-    if address.is_wildcard:
-        raise ValueError(f"{address} is no address that other nodes could dial: advertise one")
-    return address
 
 
 def _host(host: str, text: str) -> str:

@@ -1,0 +1,61 @@
+"""Nodes behind published ports: they listen at one address, and everybody else knows another."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from message_queue.config import parse
+from message_queue.nodekit.settings import ConfigError
+from testkit.cluster import HttpClient, LinkProxy, NodeProcess, Reply, Reservation
+
+from .nodes import MAIN, until
+
+
+@pytest.mark.cluster
+async def test_nodes_are_named_as_they_advertise(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        inside = [Reservation(), Reservation()]
+        outside = [stack.enter_context(closing(LinkProxy(each.address))).address for each in inside]
+        nodes = []
+        for name, listens, advertised in zip("ab", inside, outside, strict=True):
+            stack.callback(listens.release)
+            argv = [
+                sys.executable, str(MAIN), f"--id={name}", f"--addr={listens.address}",
+                f"--advertise_addr={advertised}", f"--peers={','.join(outside)}",
+            ]  # fmt: skip
+            node = NodeProcess(name, argv, log=tmp_path / f"{name}.log", cwd=tmp_path, fork=True)
+            nodes.append(stack.enter_context(node))
+        for node, listens in zip(nodes, inside, strict=True):
+            await node.wait_url(f"http://{listens.address}/readyz")
+
+        async def is_sent_on() -> bool:
+            """Whether one node stores a message from its own page, and the other names that one."""
+            said = {}
+            for address in outside:
+                async with HttpClient("127.0.0.1", int(address.partition(":")[2])) as client:
+                    ring = await client.get("/ring")
+                    reply = await client.request(
+                        "POST", "/produce?forward=false", body=b'{"queue": "q", "body": 1}',
+                        headers={"Origin": f"http://{address}"},
+                    )  # fmt: skip
+                assert isinstance(ring, Reply)
+                assert isinstance(reply, Reply)
+                assert [each["addr"] for each in ring.json["nodes"]] == outside
+                assert reply.status != 403
+                said[reply.status] = address, reply.json
+            return said.keys() == {201, 421} and said[201][0] in str(said[421][1])
+
+        await until("421 names the owner's advertised address", is_sent_on)
+
+
+def test_a_node_that_listens_everywhere_finds_its_place_by_what_it_advertises() -> None:
+    flags = ["--id=b", "--addr=0.0.0.0:8000", "--peers=a:8000,b:8000", "--insecure"]
+    assert parse([*flags, "--advertise_addr=b:8000"], {}).position == 1
+    with pytest.raises(ConfigError, match="see --advertise_addr"):
+        parse(flags, {})
+    with pytest.raises(ConfigError, match="--advertise_addr: others cannot dial"):
+        parse([*flags, "--advertise_addr=0.0.0.0:8000"], {})
