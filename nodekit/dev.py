@@ -78,10 +78,9 @@ class Cluster:
         """What it is called in a shell."""
         return self.package.replace("_", "-")
 
-    @property
-    def variable(self) -> str:
-        """Where the commands find the nodes' URLs."""
-        return f"{self.package} url".replace(" ", "_").upper()
+    def variable(self, what: str) -> str:
+        """Where the commands find their `url`, `token` or `ca`."""
+        return f"{self.package}_{what}".upper()
 
     def url(self, port: int) -> str:
         """Of a node on this machine."""
@@ -227,7 +226,7 @@ async def _tell_when_ready(cluster: Cluster, nodes: Sequence[Node], folder: Path
         say(f"  {node.name}  {url}/")
     variables = dict(cluster.variables(folder))
     if nodes[0].ports[0] != USUAL_PORT or variables:
-        variables[cluster.variable] = ",".join(urls)
+        variables[cluster.variable("url")] = ",".join(urls)
     say("In another terminal:")
     for name, value in variables.items():
         if sys.platform == "win32":

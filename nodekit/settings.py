@@ -300,7 +300,7 @@ class Node:
         readable, "PEM file of the authorities (or certificates) to trust in peers", default=None
     )
     insecure: bool = setting(
-        yes_or_no, "listen beyond loopback without a cluster secret or tokens", default=False
+        yes_or_no, "listen beyond loopback without a cluster secret", default=False
     )
     max_body_bytes: int = setting(positive, "largest request body", default=1 << 20)
     log_format: str = setting(one_of("text", "json"), "lines on stderr", default="text")
@@ -322,16 +322,11 @@ class Node:
     def scheme(self) -> str:
         return "https" if self.tls_cert else "http"
 
-    def check_exposed(self, flag: str, listening: Address, *, to_clients: bool = True) -> None:
-        """Beyond loopback peers need a secret and clients a token. Raises ConfigError."""
-        if listening.is_loopback or self.insecure:
-            return
-        needed = []
-        if self.cluster_secret is None:
-            needed.append("set CLUSTER_SECRET or --cluster_secret_file")
-        if to_clients and self.tokens_file is None:
-            needed.append("give --tokens_file")
-        if needed:
+    def check_exposed(self, flag: str, listening: Address) -> None:
+        """Beyond loopback peers need a secret. Raises ConfigError. (Without tokens a node starts,
+        as those of 0.1.0 did, and warns.)"""
+        if not (listening.is_loopback or self.insecure or self.cluster_secret):
             raise ConfigError(
-                f"{flag}: {listening} is beyond loopback: {' and '.join(needed)} (or --insecure)"
+                f"{flag}: {listening} is beyond loopback: set CLUSTER_SECRET or "
+                "--cluster_secret_file (or --insecure)"
             )

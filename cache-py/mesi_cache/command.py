@@ -49,7 +49,7 @@ main = command.program(
 
 @main.command(short_help="Print the value of a key.")
 @command.urls(main)
-@command.token(main)
+@command.access(main)
 @command.as_json
 @click.argument("key")
 def get(url: tuple[str, ...], token: str | None, as_json: bool, key: str) -> None:
@@ -64,7 +64,7 @@ def get(url: tuple[str, ...], token: str | None, as_json: bool, key: str) -> Non
 
 @main.command("set", short_help="Write a key.")
 @command.urls(main)
-@command.token(main)
+@command.access(main)
 @command.as_json
 @click.option("--ttl", "ttl_s", type=click.FloatRange(0.001), help="Seconds until it is forgotten.")
 @click.argument("key")
@@ -91,7 +91,7 @@ def set_(
 
 @main.command(short_help="Print the values of keys whenever they change.")
 @command.urls(main)
-@command.token(main)
+@command.access(main)
 @command.as_json
 @click.option("--every", "every_s", type=click.FloatRange(0.05), default=0.5, show_default=True,
               help="Seconds between two looks.")  # fmt: skip
@@ -124,7 +124,7 @@ def _ask(
     urls: tuple[str, ...], token: str | None, work: Callable[[CacheClient], Awaitable[T]]
 ) -> T:
     async def ask() -> T:
-        async with CacheClient(urls, token=token) as cache:
+        async with CacheClient(urls, token=token, tls=command.trusted()) as cache:
             return await work(cache)
 
     try:

@@ -181,7 +181,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Confi
     """Read and validate `argv`; raises ConfigError (bad flag, file, or combination of them)."""
     config = settings.load(Config, argv, environ, "MESI_CACHE", "One node of the coherent cache.")
     exposed = not config.addr.is_loopback and not config.insecure
-    config.check_exposed("--addr", config.addr, to_clients=False)
+    config.check_exposed("--addr", config.addr)
     if exposed and config.tokens_file is None:
         log.warning("clients need no token (--tokens_file): whoever reaches %s can do everything",
                     config.addr)  # fmt: skip

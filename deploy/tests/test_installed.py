@@ -3,19 +3,24 @@ is given for running it for good fits to it."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 import yaml
+from click.testing import CliRunner
 
 from deploy.tests.installed import SERVICES, Dev, Installed
 from scripts.tests.reader import commands
@@ -119,39 +124,80 @@ def test_a_package_runs_as_a_module_and_serves_by_the_flags_of_main_py(
 
 
 @pytest.mark.parametrize("name", NODES)
-async def test_a_node_of_the_compose_file_starts_by_its_command(
+async def test_the_nodes_of_the_compose_file_form_a_cluster_at_the_published_ports(
     name: str, installed: Installed, tmp_path: Path
 ) -> None:
     text = (SERVICES[name] / "deploy" / "compose.yaml").read_text()
     script = [line[4:] for line in text.splitlines() if line.startswith("#   ")]
     installed.run("sh", "-ec", "\n".join(script), folder=tmp_path)
-    nodes = yaml.safe_load(text)["services"]
-    reserved = {each: Reservation() for each in set(re.findall(r"\bnode\w:\d+", text))}
+    services = yaml.safe_load(text)["services"]
+    (published,) = services.pop("network")["ports"]
+    assert published == "127.0.0.1:8000-{0}:8000-{0}".format(7999 + len(services))
+    with ExitStack() as stack:
+        reserved = {port: Reservation() for port in set(re.findall(r":(\d{4})\b", text))}
+        for reservation in reserved.values():
+            stack.callback(reservation.release)
 
-    def here(word: str) -> str:
-        for address, reservation in reserved.items():
-            word = word.replace(address, reservation.address)
-        return word.replace("/secrets", f"{tmp_path}/secrets")
+        def here(word: str) -> str:
+            word = re.sub(r"[\d.]{7,}:(\d{4})\b", lambda found: reserved[found[1]].address, word)
+            return word.replace("/secrets", f"{tmp_path}/secrets")
 
-    host, first = next(iter(nodes.items()))
-    argv = installed.found((name, *map(here, first["command"])))
-    env = {"CLUSTER_SECRET": "x" * 32, "PYTHONPATH": ""}
-    with NodeProcess(host, argv, log=tmp_path / "log", cwd=tmp_path, env=env) as node:
-        url = here(first["healthcheck"]["test"][-1]).removeprefix("--url=")
-        tls = unverified() if url.startswith("https") else None
-        await node.wait_url(f"{url}/healthz", tls=tls)
-        assert await node.terminate() == 0
-    for reservation in reserved.values():
-        reservation.release()
-    for other in nodes.values():  # the others differ in names and addresses only
-        assert {_flag(word) for word in other["command"]} ^ {
-            _flag(word) for word in first["command"]
-        } <= {"--replica"}
-        assert other["healthcheck"]["test"][1:3] == [name, "status"]
+        checks = {}
+        for port, (host, service) in enumerate(services.items(), 8000):
+            serve, *flags = service["command"]
+            *check, url = service["healthcheck"]["test"]
+            assert (serve, check) == ("serve", ["CMD", name, "status"])
+            assert service["network_mode"] == "service:network"
+            assert f"addr=0.0.0.0:{port} --advertise" in " ".join(flags)
+            assert url.endswith(f"//127.0.0.1:{port}")
+            node = NodeProcess(
+                host, [sys.executable, _main(name), *map(here, flags)], log=tmp_path / host,
+                cwd=tmp_path, env={"CLUSTER_SECRET": "x" * 32}, fork=True,
+            )  # fmt: skip
+            checks[here(url).removeprefix("--url=")] = stack.enter_context(node)
+        for url, node in checks.items():
+            await node.wait_url(f"{url}/readyz", tls=unverified() if "https" in url else None)
 
 
-def _flag(word: str) -> str:
-    return word.partition("=")[0]
+def _main(name: str) -> str:
+    return str(next(SERVICES[name].glob("src/main.py"), SERVICES[name] / "main.py"))
+
+
+async def test_the_commands_trust_the_authority_of_the_page_on_tls(
+    installed: Installed, tmp_path: Path
+) -> None:
+    script = "\n".join(command for command, _ in commands("deploy/tls.md"))
+    installed.run("bash", "-ec", script, folder=tmp_path)
+    ca = tmp_path / "ca.crt"
+    strict = ssl.create_default_context(cafile=ca)
+    strict.verify_flags |= ssl.VERIFY_X509_STRICT  # as from Python 3.13 on
+    uses = {
+        "lock-manager": ("--raft_addr={1} --peers={1} --http_addr={0} --peer_http_addrs={0}",
+                         "run a true", "locks"),
+        "message-queue": ("--addr={0} --peers={0}", "send q a", "queues"),
+        "mesi-cache": ("--addr={0}", "set k a"),
+    }  # fmt: skip
+    with ExitStack() as stack:
+        nodes = {}
+        for name, (addresses, *_) in uses.items():
+            ports = Reservation(), Reservation()
+            for port in ports:
+                stack.callback(port.release)
+            flags = addresses.format(*(port.address for port in ports))
+            flags += f" --id={name} --tls_cert=node.crt --tls_key=node.key --tls_ca=ca.crt"
+            argv = [sys.executable, _main(name), *flags.split()]
+            node = NodeProcess(name, argv, log=tmp_path / name, cwd=tmp_path, fork=True)
+            nodes[name] = stack.enter_context(node), f"https://{ports[0].address}"
+        for name, (node, url) in nodes.items():
+            await node.wait_url(f"{url}/readyz", tls=strict)
+            main = import_module(f"{name.replace('-', '_')}.command").main
+            for use in uses[name][1:]:
+                words = [*use.split(), f"--url={url}", f"--ca={ca}"]
+                if words[0] == "run":  # it takes over signals
+                    installed.run(name, *words)
+                else:
+                    done = await asyncio.to_thread(CliRunner().invoke, main, words)
+                    assert done.exit_code == 0, done.output
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="a system without systemd")

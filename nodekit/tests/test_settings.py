@@ -103,9 +103,9 @@ def test_beyond_loopback_a_node_wants_secrets_or_to_be_told(tmp_path: Path) -> N
     everywhere = Address("0.0.0.0", 1)
     load().check_exposed("--addr", Address("127.0.0.1", 1))
     load("--insecure").check_exposed("--addr", everywhere)
-    with pytest.raises(ConfigError, match=r"CLUSTER_SECRET .* and give --tokens_file"):
+    with pytest.raises(ConfigError, match="beyond loopback: set CLUSTER_SECRET or"):
         load().check_exposed("--addr", everywhere)
-    load(CLUSTER_SECRET="s").check_exposed("--addr", everywhere, to_clients=False)
+    load(CLUSTER_SECRET="s").check_exposed("--addr", everywhere)
 
 
 def test_certificate_and_key_go_together(tmp_path: Path) -> None:

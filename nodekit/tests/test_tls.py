@@ -84,20 +84,6 @@ async def test_a_private_authority_and_a_certificate_of_its_own_are_trusted(tmp_
     assert await is_trusted(Tls(TlsFiles(own, own, None)))
 
 
-async def test_renewed_files_are_taken_over_if_they_fit(tmp_path: Path) -> None:
-    first, second = make("first"), make("second")
-    pem = save(tmp_path, "node", first)
-    tls = Tls(TlsFiles(pem, pem, None))
-    assert not tls.reload_if_changed()
-    pem.write_text("half written")
-    with pytest.raises(ConfigError, match="--tls_"):
-        tls.reload_if_changed()
-    assert await is_trusted(tls)
-    save(tmp_path, "node", second)
-    assert tls.reload_if_changed()
-    assert await is_trusted(tls)
-
-
 def test_files_that_do_not_fit_are_named(tmp_path: Path) -> None:
     one, other = (save(tmp_path, name, make(name)) for name in ("one", "other"))
     key = tmp_path / "key.pem"
@@ -109,18 +95,10 @@ def test_files_that_do_not_fit_are_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 async def test_files_are_read_as_windows_saves_them(tmp_path: Path, encoding: str) -> None:
-    def saved(name: str) -> Path:
-        pem = save(tmp_path, "node", make(name))
-        joined = pem.read_text().replace("-----BEGIN PRIVATE", "\ufeff-----BEGIN PRIVATE")
-        pem.write_text(joined, encoding, newline="\r\n")
-        return pem
-
-    pem = saved("first")
-    tls = Tls(TlsFiles(pem, pem, pem))
-    assert await is_trusted(tls)
-    saved("the second, whose file is longer")
-    assert tls.reload_if_changed()
-    assert await is_trusted(tls)
+    pem = save(tmp_path, "node", make("node"))
+    joined = pem.read_text().replace("-----BEGIN PRIVATE", "\ufeff-----BEGIN PRIVATE")
+    pem.write_text(joined, encoding, newline="\r\n")
+    assert await is_trusted(Tls(TlsFiles(pem, pem, pem)))
 
 
 @pytest.mark.parametrize("in_memory", [True, False])

@@ -1,61 +1,58 @@
-# A cluster on one machine:  CLUSTER_SECRET=$(openssl rand -hex 32) docker compose up --build
+# A cluster on one machine:  export CLUSTER_SECRET=$(openssl rand -hex 32); docker compose up --build
 # Its clients:  export MESSAGE_QUEUE_URL=http://127.0.0.1:8000,http://127.0.0.1:8001,http://127.0.0.1:8002
+# Only this machine reaches them, and they need no token: add --tokens_file before you publish more.
+# The nodes share one network, as in a pod, so 127.0.0.1:800x is the same node inside and on this
+# machine: redirects and every address in an answer work for clients, too.
 name: message-queue
+x-node: &node
+  build:
+    context: ..
+    dockerfile: deploy/Containerfile
+  image: message-queue
+  network_mode: service:network
+  environment:
+    CLUSTER_SECRET: "${CLUSTER_SECRET:?a long random text}"
+  restart: on-failure:5
 services:
+  network:
+    image: docker.io/library/python:3.13-slim
+    init: true
+    command: [sleep, infinity]
+    ports: ["127.0.0.1:8000-8002:8000-8002"]
+    restart: on-failure:5
   nodea:
-    build:
-      context: ..
-      dockerfile: deploy/Containerfile
-    image: message-queue
-    environment:
-      CLUSTER_SECRET: "${CLUSTER_SECRET:?a long random text}"
+    <<: *node
     command:
       - serve
       - --id=nodeA
-      - --addr=nodea:8000
-      - --peers=nodea:8000,nodeb:8000,nodec:8000
+      - --addr=0.0.0.0:8000
+      - --advertise_addr=127.0.0.1:8000
+      - --peers=127.0.0.1:8000,127.0.0.1:8001,127.0.0.1:8002
     healthcheck:
-      test: [CMD, message-queue, status, "--url=http://nodea:8000"]
-    ports: ["127.0.0.1:8000:8000"]
-    volumes:
-      - nodea:/data
-    restart: on-failure:5
+      test: [CMD, message-queue, status, "--url=http://127.0.0.1:8000"]
+    volumes: ["nodea:/data"]
   nodeb:
-    build:
-      context: ..
-      dockerfile: deploy/Containerfile
-    image: message-queue
-    environment:
-      CLUSTER_SECRET: "${CLUSTER_SECRET:?a long random text}"
+    <<: *node
     command:
       - serve
       - --id=nodeB
-      - --addr=nodeb:8000
-      - --peers=nodea:8000,nodeb:8000,nodec:8000
+      - --addr=0.0.0.0:8001
+      - --advertise_addr=127.0.0.1:8001
+      - --peers=127.0.0.1:8000,127.0.0.1:8001,127.0.0.1:8002
     healthcheck:
-      test: [CMD, message-queue, status, "--url=http://nodeb:8000"]
-    ports: ["127.0.0.1:8001:8000"]
-    volumes:
-      - nodeb:/data
-    restart: on-failure:5
+      test: [CMD, message-queue, status, "--url=http://127.0.0.1:8001"]
+    volumes: ["nodeb:/data"]
   nodec:
-    build:
-      context: ..
-      dockerfile: deploy/Containerfile
-    image: message-queue
-    environment:
-      CLUSTER_SECRET: "${CLUSTER_SECRET:?a long random text}"
+    <<: *node
     command:
       - serve
       - --id=nodeC
-      - --addr=nodec:8000
-      - --peers=nodea:8000,nodeb:8000,nodec:8000
+      - --addr=0.0.0.0:8002
+      - --advertise_addr=127.0.0.1:8002
+      - --peers=127.0.0.1:8000,127.0.0.1:8001,127.0.0.1:8002
     healthcheck:
-      test: [CMD, message-queue, status, "--url=http://nodec:8000"]
-    ports: ["127.0.0.1:8002:8000"]
-    volumes:
-      - nodec:/data
-    restart: on-failure:5
+      test: [CMD, message-queue, status, "--url=http://127.0.0.1:8002"]
+    volumes: ["nodec:/data"]
 volumes:
   nodea:
   nodeb:

@@ -6,6 +6,7 @@ import asyncio
 import sys
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
+from functools import partial
 from math import isfinite
 from pathlib import Path
 from typing import Any
@@ -76,7 +77,7 @@ def _ask(work: Coroutine[Any, Any, int]) -> int:
 
 @main.command(short_help="Put a message into a queue.")
 @command.urls(main)
-@command.token(main)
+@command.access(main)
 @command.as_json
 @click.option("--lines", is_flag=True, help="A message of each input line that is not empty.")
 @click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Many times.")
@@ -135,7 +136,7 @@ def send(
             terminal.put({"id": message_id} if as_json else message_id, always_json=as_json)
 
     async def produce() -> int:
-        async with QueueClient(url, token=token) as q:
+        async with QueueClient(url, token=token, tls=command.trusted()) as q:
             if not lines:
                 tell([await q.produce(queue, bodies[0], dedupe_id=dedupe_id, **how)])
             else:  # told batch by batch: after a refusal the ids show how far it came
@@ -163,7 +164,7 @@ def _batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
 
 @main.command(short_help="Take messages out of a queue and print them.")
 @command.urls(main)
-@command.token(main)
+@command.access(main)
 @command.as_json
 @click.option(
     "--max", "count", type=click.IntRange(1), default=1, show_default=True, help="How many at most."
@@ -180,7 +181,7 @@ def receive(
 
     async def consume() -> int:
         taken = 0
-        async with QueueClient(url, token=token) as q:
+        async with QueueClient(url, token=token, tls=command.trusted()) as q:
             messages = q.consume(queue, prefetch=min(count, MOST_AT_ONCE))
             while taken < count and (message := await _next(messages, wait_s)) is not None:
                 async with message:
@@ -219,7 +220,7 @@ def _text(message: Message) -> str:
 
 @main.command(short_help="Run a command for each message of a queue.")
 @command.urls(main)
-@command.token(main)
+@command.access(main)
 @click.option(
     "--jobs", type=click.IntRange(1, 1000), default=1, show_default=True, help="How many at once."
 )
@@ -249,7 +250,7 @@ def work(
 
     async def serve(commands: children.Children) -> int:
         worker = _Worker(commands, words, retry_s)
-        async with QueueClient(url, token=token) as q:
+        async with QueueClient(url, token=token, tls=command.trusted()) as q:
             try:
                 await worker.work(q.consume(queue, prefetch=jobs), idle_s)
             except asyncio.CancelledError:
@@ -319,11 +320,11 @@ class _Worker:
 
 @main.command(short_help="What each queue holds.")
 @command.urls(main)
-@command.token(main)
+@command.access(main)
 @command.as_json
 def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """What each queue holds."""
-    found = command.answer(asking.listed(url, "queues", token))
+    found = command.answer(asking.listed(url, "queues", token, command.trusted()))
     terminal.table(
         ("queue", "ready", "in_flight", "delayed", "dead", "owner"), found, always_json=as_json
     )
@@ -331,7 +332,7 @@ def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
 
 @main.command(short_help="Send dead letters back to their queue.")
 @command.urls(main)
-@command.token(main)
+@command.access(main)
 @command.as_json
 @click.argument("queue")
 def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) -> None:
@@ -342,7 +343,7 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
 
     def ask(method: str, name: str, rest: str = "") -> Any:
         path = f"/queues/{quote(name, safe='')}{rest}"
-        return command.answer(asking.ask(url, method, path, token=token))
+        return command.answer(asking.ask(url, method, path, token=token, tls=command.trusted()))
 
     begun = ask("POST", queue, "/redrive")
     remaining, total = begun["remaining"], begun["remaining"] + begun["messages"]
@@ -364,15 +365,15 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
 def _add_ring_change(name: str, help: str) -> None:
     @main.command(name, help=f"{help} Waits until its partitions have moved; prints the members.")
     @command.urls(main)
-    @command.token(main)
+    @command.access(main)
     @command.as_json
     @click.argument("addr")
     def change(url: tuple[str, ...], token: str | None, as_json: bool, addr: str) -> None:
-        asked = asking.ask(url, "POST", f"/admin/{name}", body={"addr": addr}, token=token)
-        begun = command.answer(asked)
+        ask = partial(asking.ask, url, token=token, tls=command.trusted())
+        begun = command.answer(ask("POST", f"/admin/{name}", body={"addr": addr}))
         with progress.bar("Moving partitions") as reach:
             while True:
-                ring = command.answer(asking.ask(url, "GET", "/ring", token=token))
+                ring = command.answer(ask("GET", "/ring"))
                 if ring["change"] is not None:
                     reach(ring["change"]["moved"], ring["change"]["partitions"])
                 elif ring["version"] >= begun.get("version", 0):

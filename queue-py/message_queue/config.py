@@ -81,7 +81,7 @@ class Config(Node):
                     f"--peers: does not name this node's own address {self.public_addr}{hint}"
                 )
             vars(self)["position"] = self.peers.index(own)
-        self.check_exposed("--addr", self.addr, to_clients=False)
+        self.check_exposed("--addr", self.addr)
 
     @property
     def public_addr(self) -> Address:

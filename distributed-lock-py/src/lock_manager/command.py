@@ -77,7 +77,7 @@ def _text(_: click.Context, __: click.Parameter, value: str) -> str:
     short_help="Run a command while holding a lock.",
 )
 @command.urls(main)
-@command.token(main)
+@command.access(main)
 @click.option("--wait", "wait_s", type=click.FloatRange(0, A_DAY_S), callback=_seconds,
               help="Seconds to wait for the lock; 0: not at all. (Default: a day, if a node "
                    "answers within 30 s.)")  # fmt: skip
@@ -110,7 +110,8 @@ def run(
     async def hold(commands: children.Children) -> int:
         kind = "shared" if shared else "exclusive"
         me = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
-        async with LockClient(url, client_id=me, token=token) as client, AsyncExitStack() as stack:
+        client = LockClient(url, client_id=me, token=token, ssl=command.trusted())
+        async with client, AsyncExitStack() as stack:
             lock = partial(client.lock, name, lock_type=kind, ttl_ms=round(ttl_s * 1000))
             try:  # by default a try first: a wait would look for the nodes of a wrong URL all day
                 held = await stack.enter_async_context(lock(wait_ms=round((wait_s or 0) * 1000)))
@@ -142,11 +143,11 @@ def run(
 
 @main.command(short_help="Who holds which lock, and who waits.")
 @command.urls(main)
-@command.token(main)
+@command.access(main)
 @command.as_json
 def locks(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """Who holds which lock, and who waits."""
-    found = command.answer(asking.listed(url, "locks", token))
+    found = command.answer(asking.listed(url, "locks", token, command.trusted()))
     if not as_json:
         for lock in found:
             lock["holders"] = ", ".join(each["client_id"] for each in lock["holders"])

@@ -65,7 +65,7 @@ class Config(settings.Node):
         super().__post_init__()
         vars(self)["position"] = self._position()
         for flag, address in (("--raft_addr", self.raft_addr), ("--http_addr", self.http_addr)):
-            self.check_exposed(flag, address, to_clients=False)
+            self.check_exposed(flag, address)
         if self.heartbeat_ms * 2 > self.election_timeout_ms:
             raise ConfigError(
                 f"--election_timeout_ms: {self.election_timeout_ms} must be at least twice "

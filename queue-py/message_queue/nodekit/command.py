@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import ssl
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from importlib import import_module
@@ -26,7 +27,7 @@ import aiohttp
 import click
 import msgspec
 
-from . import asking, dev, process, terminal, text
+from . import asking, dev, process, terminal, text, tls
 from .addresses import unlinked
 
 T = TypeVar("T")
@@ -83,16 +84,18 @@ def urls(made: Program) -> Callable[[F], F]:
     """The option that says which nodes are asked: `url`, a tuple without a slash at the end."""
     cluster = made.cluster
     return click.option(
-        "--url", multiple=True, envvar=cluster.variable, show_envvar=True, callback=_urls,
+        "--url", multiple=True, envvar=cluster.variable("url"), show_envvar=True, callback=_urls,
         default=(cluster.url(dev.USUAL_PORT),), show_default=True,
         help="A node; give several, by commas or many times, and any of them may be down.",
     )  # fmt: skip
 
 
-def token(made: Program) -> Callable[[F], F]:
-    """The option for a token where nodes want one: `token`, None without one. It is never an
-    argument: those are seen by everybody on this machine, and stay in the shell's history."""
-    variable = f"{made.cluster.package} token".replace(" ", "_").upper()
+def access(made: Program) -> Callable[[F], F]:
+    """The options for nodes that want a token, or have a private authority (see `trusted`).
+
+    `token` is None without one. It is never an argument: those are seen by everybody on this
+    machine, and stay in the shell's history."""
+    variable = made.cluster.variable("token")
 
     def read(_: click.Context, option: click.Parameter, path: str | None) -> str | None:
         if path is None:
@@ -102,10 +105,29 @@ def token(made: Program) -> Callable[[F], F]:
         except (OSError, ValueError) as e:
             raise click.BadParameter(getattr(e, "strerror", None) or str(e)) from None
 
-    return click.option(
+    token = click.option(
         "--token_file", "token", callback=read, metavar="FILE",
         help=f"It holds the token, if nodes want one.  [default: the variable {variable}]",
     )  # fmt: skip
+    authority = click.option(
+        "--ca", envvar=made.cluster.variable("ca"), show_envvar=True, callback=_trust,
+        expose_value=False, metavar="FILE",
+        help="For https: the authority (or certificate) to trust, as PEM.",
+    )  # fmt: skip
+    return lambda function: token(authority(function))
+
+
+def _trust(context: click.Context, _: click.Parameter, path: str | None) -> None:
+    if path is not None:
+        try:
+            context.meta[__name__] = tls.trusting(Path(os.path.expanduser(path)))
+        except OSError as e:
+            raise click.BadParameter(f"{path}: {tls.reason(e)}") from None
+
+
+def trusted() -> ssl.SSLContext | None:
+    """Whom the running command trusts by --ca; None: the system's authorities."""
+    return click.get_current_context().meta.get(__name__)
 
 
 as_json = click.option(

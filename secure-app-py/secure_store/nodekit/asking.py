@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -41,6 +42,7 @@ async def ask(
     body: object = None,
     headers: Mapping[str, str] | None = None,
     token: str | None = None,
+    tls: ssl.SSLContext | None = None,
 ) -> Any:
     """The answer of the first node that has one. It may be asked of several, so a change wants an
     idempotency key among the `headers`. Raises NoAnswer, Refused."""
@@ -52,7 +54,8 @@ async def ask(
     trouble = []
     left = deque(urls)
     redirects = 0
-    async with aiohttp.ClientSession(timeout=timeout) as session:
+    connector = aiohttp.TCPConnector(ssl=tls or True)
+    async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
         while left:
             url = left.popleft()
             try:
@@ -79,12 +82,14 @@ async def ask(
     raise NoAnswer("; ".join(trouble))
 
 
-async def listed(urls: Sequence[str], name: str, token: str | None) -> list[Any]:
+async def listed(
+    urls: Sequence[str], name: str, token: str | None, tls: ssl.SSLContext | None = None
+) -> list[Any]:
     """All of the list `GET /name`, page after page. Raises NoAnswer, Refused."""
     rows: list[Any] = []
     query: dict[str, str] = {}
     while True:
-        page = await ask(urls, "GET", f"/{name}", query=query, token=token)
+        page = await ask(urls, "GET", f"/{name}", query=query, token=token, tls=tls)
         rows += page[name]
         if page.get("next") is None:
             return rows

@@ -21,51 +21,30 @@ from .settings import ConfigError, TlsFiles
 
 
 class Tls:
-    """The contexts of one node; `reload_if_changed` takes renewed files over."""
+    """The contexts of one node."""
 
     def __init__(self, files: TlsFiles) -> None:
         """Raises ConfigError if the files do not fit together."""
-        self._files = files
-        self._stamp = self._look()
-        self.server, self.client = _contexts(files)
-
-    def reload_if_changed(self) -> bool:
-        """Whether there was something new. Raises ConfigError, and changes nothing, if it does not
-        fit (it may be half written: the next look tries again)."""
-        stamp = self._look()
-        if stamp == self._stamp:
-            return False
-        _contexts(self._files)  # on trial
-        for context in (self.server, self.client):
-            load_certificate(context, self._files.cert, self._files.key)
-        load_trusted(self.client, self._files.ca or self._files.cert)
-        self._stamp = stamp
-        return True
-
-    def _look(self) -> tuple[tuple[int, int], ...]:
-        paths = (self._files.cert, self._files.key, self._files.ca or self._files.cert)
+        self.server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         try:
-            return tuple((s.st_mtime_ns, s.st_size) for s in (path.stat() for path in paths))
+            self.client = trusting(files.ca or files.cert)
         except OSError as e:
-            raise ConfigError(f"{e.filename}: {e.strerror}") from None
+            raise ConfigError(f"--tls_{'ca' if files.ca else 'cert'}: {reason(e)}") from None
+        for context in (self.server, self.client):
+            context.minimum_version = ssl.TLSVersion.TLSv1_2  # Windows 10 has no newer one
+            try:
+                load_certificate(context, files.cert, files.key)
+            except OSError as e:
+                raise ConfigError(f"--tls_cert/--tls_key: {reason(e)}") from None
 
 
-def _contexts(files: TlsFiles) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # checks the name and the certificate
-    client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    client.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    try:
-        load_trusted(client, files.ca or files.cert)
-    except (ssl.SSLError, OSError) as e:
-        raise ConfigError(f"--tls_ca: {reason(e)}") from None
-    for context in (server, client):
-        context.minimum_version = ssl.TLSVersion.TLSv1_2  # Windows 10 has no newer one
-        try:
-            load_certificate(context, files.cert, files.key)
-        except (ssl.SSLError, OSError) as e:
-            raise ConfigError(f"--tls_cert/--tls_key: {reason(e)}") from None
-    return server, client
+def trusting(path: Path) -> ssl.SSLContext:
+    """A client's context that trusts these authorities or certificates only. Raises OSError."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # checks the name and the certificate
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    load_trusted(context, path)
+    return context
 
 
 def reason(e: OSError) -> str:
