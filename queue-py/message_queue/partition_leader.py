@@ -316,7 +316,7 @@ class PartitionLeader:
         trouble = self.store.log.trouble
         if trouble is not None:
             if trouble is Trouble.FULL:
-                return refusal(507, str(trouble.value), 5)
+                return refusal(507, str(trouble.value), 5, definite=True)
             return refusal(503, str(trouble.value), 1, definite=True)
         if self.node.memory.full:
             return refusal(429, "Node's memory is full of messages", 5)

@@ -31,6 +31,7 @@ from message_queue.nodekit.tls import Tls
 from message_queue.service import NodeService
 from message_queue.sqs import front as sqs
 from message_queue.storage.data_dir import open_data_dir
+from message_queue.storage.log import make_room_to_start
 from message_queue.transport.links import LINK_PATH, Hello, Links
 
 log = logging.getLogger(__name__)
@@ -86,10 +87,11 @@ async def live(
     # Who joined once has its place from the ring, also when it starts again with --join.
     config = replace(config, position=place.position)
     with closing(open_data_dir(config.data_dir, admission.identity(config, place))) as data_dir:
-        admission.keep_ring(config.data_dir, place.ring)
+        make_room_to_start(config.data_dir / "log")
         metrics, events = Metrics(), EventHub()
-        opening = asyncio.ensure_future(Node.open(config, place, metrics, events, data_dir))
         try:
+            admission.keep_ring(config.data_dir, place.ring)
+            opening = asyncio.ensure_future(Node.open(config, place, metrics, events, data_dir))
             if not (await asyncio.wait({opening}, timeout=LONG_START_S))[0]:
                 await explain("reading its log")
             node = await opening

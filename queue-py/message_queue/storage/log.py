@@ -71,6 +71,8 @@ MAX_BATCH_BYTES = 8 * 1024 * 1024
 _RETRY_FIRST_S = 0.02
 _RETRY_MOST_S = 1.0
 RESERVE_BYTES = 8 * 1024 * 1024
+START_BYTES = 256 * 1024
+_RESERVE = "reserve"
 
 
 class Fsync(StrEnum):
@@ -513,6 +515,15 @@ class Trouble(StrEnum):
     FAILING = "Disk failing"
 
 
+def make_room_to_start(directory: Path) -> None:
+    """On a full disk, give back as much of the log's reserve as a start writes: only a node that
+    runs takes the acks that free space."""
+    with suppress(OSError):  # there is no reserve
+        if segments.free_bytes(directory) < START_BYTES:
+            reserve = directory / _RESERVE
+            os.truncate(reserve, max(0, reserve.stat().st_size - START_BYTES))
+
+
 class Space:
     """A file kept in reserve, so that acks (which free space) still fit on a disk that is full, and
     what follows when it is. `on_trouble` is told when `trouble` changes."""
@@ -527,7 +538,7 @@ class Space:
     ) -> None:
         self.trouble: Trouble | None = None
         self._directory = directory
-        self._reserve = directory / "reserve"
+        self._reserve = directory / _RESERVE
         self._reserve_bytes = reserve_bytes
         self._write_thread = write_thread
         self._read_thread = read_thread

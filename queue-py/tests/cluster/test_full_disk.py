@@ -59,7 +59,7 @@ async def test_a_full_disk_refuses_messages_takes_acks_and_recovers(
                 if reply.status == 201:
                     ids.append(reply.json["id"])
             assert refused is not None, "16 MiB cannot hold 40 MB"
-            assert refused.json["error"] == "Disk full"
+            assert refused.json == {"error": "Disk full", "definite": True}
             assert "retry-after" in refused.headers
             # Everything that was answered with 201 is there, and can be acked: that frees space.
             seen: set[str] = set()
@@ -82,6 +82,8 @@ async def test_a_full_disk_refuses_messages_takes_acks_and_recovers(
             await until("the node takes messages again", recovered)
         assert cluster.nodes[0].running
         cluster.power_cut()
+        with pytest.raises(OSError, match="No space"):  # a node starts on a full disk, too
+            (small_disk / "filler").write_bytes(bytes(16 << 20))
         await cluster.start_all()
         async with cluster.client(0) as client:
             reply = await client.get(f"/consume?queue={queue}&max=100")
