@@ -178,11 +178,22 @@ class Config(settings.Node):
 
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
+    """`read`, and `warn`."""
+    config = read(argv, environ)
+    warn(config)
+    return config
+
+
+def read(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
     """Read and validate `argv`; raises ConfigError (bad flag, file, or combination of them)."""
     config = settings.load(Config, argv, environ, "MESI_CACHE", "One node of the coherent cache.")
-    exposed = not config.addr.is_loopback and not config.insecure
     config.check_exposed("--addr", config.addr)
-    if exposed and config.tokens_file is None:
+    return config
+
+
+def warn(config: Config) -> None:
+    """Log what is allowed, but seldom meant."""
+    if not (config.addr.is_loopback or config.insecure or config.tokens_file):
         log.warning("clients need no token (--tokens_file): whoever reaches %s can do everything",
                     config.addr)  # fmt: skip
     for url in (*config.peers, *config.join):
@@ -191,4 +202,3 @@ def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Confi
                         url, config.scheme)  # fmt: skip
     if config.addr.is_wildcard and not config.advertise_addr and (config.peers or config.join):
         log.warning("others cannot dial %s: name this node by --advertise_addr", config.addr)
-    return config

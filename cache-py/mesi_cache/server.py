@@ -22,8 +22,9 @@ def main(argv: Sequence[str]) -> int:
 
 
 def run(argv: Sequence[str]) -> int:
-    config = configuration.parse(argv)
+    config = configuration.read(argv)
     logs.configure(config.node_id, config.log_format, config.log_level)
+    configuration.warn(config)
     most_connections = process.room_for_clients()
     opened = open_member(config)
     try:

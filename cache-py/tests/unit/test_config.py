@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from mesi_cache import config
+from mesi_cache import config, server
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.nodekit.settings import manual
 
@@ -33,6 +34,16 @@ def test_a_node_is_a_member_under_the_address_that_it_advertises() -> None:
 def test_a_peer_of_another_scheme_is_named(caplog: pytest.LogCaptureFixture) -> None:
     config.parse([*SEED, "--peers=https://b:1"], {})
     assert "https://b:1 is named, but this node speaks http" in caplog.text
+
+
+def test_a_node_warns_when_its_log_has_its_format(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server.logs, "configure", lambda *_: caplog.clear())
+    monkeypatch.setattr(server.process, "room_for_clients", Mock(side_effect=InterruptedError))
+    with pytest.raises(InterruptedError):
+        server.run([*SEED, "--peers=https://b:1"])
+    assert "https://b:1 is named" in caplog.text
 
 
 def test_a_store_may_be_in_the_home_directory() -> None:
