@@ -49,7 +49,7 @@ groups:
         annotations:
           summary: "The store behind {{ $labels.instance }} does not answer: what is not cached is 503."
       - alert: CachePeersAway
-        expr: mesi_cache_peers_connected < max by (job) (max_over_time(mesi_cache_peers_connected[1h]))
+        expr: mesi_cache_peers_connected < on (job) group_left () max by (job) (max_over_time(mesi_cache_peers_connected[1h]))
         for: 2m
         annotations:
           summary: "{{ $labels.instance }} does not reach all other nodes: their keys are 503 there."

@@ -215,6 +215,8 @@ def test_systemd_finds_nothing_wrong_with_the_units(installed: Installed, tmp_pa
 
 
 def test_alerts_and_dashboard_ask_for_what_nodes_give(running: Mapping[str, str]) -> None:
+    produce = f"{running['MESSAGE_QUEUE_URL']}/produce"
+    urllib.request.urlopen(produce, b'{"queue": "watched", "body": 1}').close()  # noqa: S310
     given = {"up"}
     for name in NODES:
         url = running[f"{name.replace('-', '_').upper()}_URL"].partition(",")[0]
@@ -235,6 +237,8 @@ def test_alerts_and_dashboard_ask_for_what_nodes_give(running: Mapping[str, str]
         labels = re.findall(r"\w+=\"[^\"]*\"", expression)
         assert names or "up{" in expression
         assert {*names, *labels} <= given, expression
+        # One node's series has other labels than a sum of all: compared plainly, none matches.
+        assert not re.search(r"^\w+ [<>=!]+ \w+ by ", expression), expression
 
 
 # --- the recipes --------------------------------------------------------------------------------
