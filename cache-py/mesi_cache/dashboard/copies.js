@@ -1,6 +1,6 @@
 // Keys against nodes: each cell is M, E, S or I, and changes as it happens. One key can be opened.
 
-import { FIRST, askFirst, attempt, clock, count, html, redraw } from "./kit.js";
+import { FIRST, askFirst, attempt, clock, count, html, redraw, typed } from "./kit.js";
 
 const MEANS = {
   M: "modified: the only copy, written here",
@@ -120,7 +120,7 @@ export class Copies {
 
   #read(key) {
     return attempt(async () => {
-      const found = await this.#live.ask(`read?key=${encodeURIComponent(key)}`);
+      const found = await this.#live.ask(`read?key=${encodeURIComponent(key)}`, { verbatim: "value" });
       if (this.#opened?.key === key) this.#opened.value = found.value;
       return found;
     }, ({ hit }) => (hit ? "Read from this node's copy" : "Read, and kept at this node"));
@@ -137,7 +137,7 @@ export class Copies {
       ],
     });
     if (!given) return;
-    const body = { key: key || given.key, value: asJson(given.value) };
+    const body = { key: key || given.key, value: typed(given.value) };
     await attempt(() => this.#live.ask("write", { method: "POST", body }), (done) => `Written: ${done.key} is at version ${done.version}`);
     if (this.#opened?.key === body.key) delete this.#opened.value;
   }
@@ -245,13 +245,4 @@ function arrow(columns) {
     <svg class="arrow ${columns > 0 ? "right" : "left"}" width=${width} height="12" viewBox="0 0 ${width} 12" aria-hidden="true">
       <path pathLength="1" d="M${from} 1C${from} 12 ${to} 12 ${to} 2" /><path class="tip" d="M${to - 4} 6L${to} 1L${to + 4} 6" />
     </svg>`;
-}
-
-function asJson(text) {
-  try {
-    // Numbers go as they were typed, where the browser can do that.
-    return JSON.parse(text, (_, value, context) => (typeof value === "number" && JSON.rawJSON ? JSON.rawJSON(context.source) : value));
-  } catch {
-    return text;
-  }
 }

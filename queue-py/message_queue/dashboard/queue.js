@@ -1,6 +1,6 @@
 // The queue's page: the ring, all queues, and one queue laid open (its name stands behind the # of the address).
 
-import { Frame, Live, Loader, Spark, Table, askFirst, attempt, bytes, count, draw, html, lasting, moment, redraw } from "./kit.js";
+import { Frame, Live, Loader, Spark, Table, askFirst, attempt, bytes, count, draw, html, lasting, moment, redraw, typed } from "./kit.js";
 import { Ring, colourOf } from "./ring.js";
 
 const HISTORY = 60; // depths kept of a queue
@@ -56,7 +56,7 @@ const queuesNow = new Loader(async (isWanted) => {
 const oneNow = new Loader(async (isWanted) => {
   const found = await live.ask(`queues/${encodeURIComponent(name)}`);
   const at = state === "dead" ? found.settings.dead_letter : name;
-  const seen = await live.ask(`queues/${encodeURIComponent(at)}/peek?max=${most}${state === "dead" ? "" : `&state=${state}`}`);
+  const seen = await live.ask(`queues/${encodeURIComponent(at)}/peek?max=${most}${state === "dead" ? "" : `&state=${state}`}`, { verbatim: "body" });
   if (isWanted()) {
     one = found;
     messages = seen.messages;
@@ -143,15 +143,6 @@ const Queues = () => html`
 
 const path = (queue, rest = "") => `queues/${encodeURIComponent(queue)}${rest}`;
 
-/** What a person typed: JSON if it is some, else text. */
-function bodyOf(text) {
-  try {
-    return JSON.parse(text);
-  } catch {
-    return text;
-  }
-}
-
 async function send(queue) {
   const given = await askFirst({
     title: queue ? `Send a message to ${queue}` : "Send a message",
@@ -163,7 +154,7 @@ async function send(queue) {
     action: "Send",
   });
   if (!given) return;
-  const body = { queue: queue || given.queue, body: bodyOf(given.body), delay_ms: Math.round(1000 * given.delay) };
+  const body = { queue: queue || given.queue, body: typed(given.body), delay_ms: Math.round(1000 * given.delay) };
   await attempt(() => live.ask("produce", { method: "POST", body }), ({ id }) => `Stored in ${body.queue} as ${id}`);
   (name ? oneNow : queuesNow).now();
 }

@@ -76,7 +76,7 @@ export class Keys {
     if (version in opened.shown) delete opened.shown[version];
     else {
       try {
-        const { value } = await this.#live.ask(`get?key=${encodeURIComponent(opened.key)}&version=${version}`);
+        const { value } = await this.#live.ask(`get?key=${encodeURIComponent(opened.key)}&version=${version}`, { verbatim: "value" });
         opened.shown[version] = typeof value === "string" ? value : JSON.stringify(value, null, 2);
       } catch (error) {
         opened.error = error.message;

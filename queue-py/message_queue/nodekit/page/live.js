@@ -1,12 +1,33 @@
 // The node behind the page: what it is asked, and what it tells as it happens (GET /events).
 
-/** The node refused: `status` and the fields of its answer, `error` among them. */
-export class Refused extends Error {
+/** The node refused: `status`, and its answer's words as the message. */
+class Refused extends Error {
   constructor(status, body) {
     const more = [body.field, body.detail, body.reason].filter((part) => typeof part === "string");
     super([body.error ?? `The node answers ${status}`, ...more].join(": "));
     this.status = status;
-    this.body = body;
+  }
+}
+
+/** JSON whose numbers stay as they are written (for JSON.stringify), where the browser can do that. */
+function exact(text) {
+  return JSON.parse(text, (_, value, context) => (typeof value === "number" && JSON.rawJSON ? JSON.rawJSON(context.source) : value));
+}
+
+/** `exact` JSON with numbers to reckon with, except in the fields called `field`. */
+function figures(part, field) {
+  if (JSON.isRawJSON?.(part)) return Number(part.rawJSON);
+  if (Array.isArray(part)) return part.map((each) => figures(each, field));
+  if (part === null || typeof part !== "object") return part;
+  return Object.fromEntries(Object.entries(part).map(([key, each]) => [key, key === field ? each : figures(each, field)]));
+}
+
+/** What a person typed, to be sent: JSON if it is some, else text. No number is rounded. */
+export function typed(text) {
+  try {
+    return exact(text);
+  } catch {
+    return text;
   }
 }
 
@@ -60,18 +81,21 @@ export class Live {
     return this.#token !== "";
   }
 
-  /** Ask the node; gives the answer's JSON (null for 204). Throws Refused, or TypeError if it is away. */
-  async ask(path, { method = "GET", body, signal } = {}) {
+  /**
+   * Ask the node; gives the answer's JSON (null for 204). Throws Refused, or TypeError if it is away.
+   * `verbatim` names the fields that hold users' values: no number in them is rounded.
+   */
+  async ask(path, { method = "GET", body, verbatim } = {}) {
     const answer = await fetch(path, {
-      method, signal, cache: "no-store", headers: this.#headers(),
+      method, cache: "no-store", headers: this.#headers(),
       body: body === undefined ? undefined : JSON.stringify(body),
     });
     const text = await answer.text();
     let found = null;
     try {
-      found = text ? JSON.parse(text) : null;
+      if (text) found = verbatim ? figures(exact(text), verbatim) : JSON.parse(text);
     } catch {
-      found = { error: `The node answers ${answer.status}, but no JSON` };
+      throw new Refused(answer.status, { error: `The node answers ${answer.status}, but no JSON` });
     }
     if (!answer.ok) throw new Refused(answer.status, found ?? {});
     return found;

@@ -3,8 +3,7 @@
 import htm from "./htm.js";
 import { Component, h, render } from "./preact.js";
 
-export { Component };
-export { Live, Refused } from "./live.js";
+export { Live, typed } from "./live.js";
 export const html = htm.bind(h);
 export const FIRST = 100; // rows that a table shows; the rest is found by searching
 
