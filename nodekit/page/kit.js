@@ -119,6 +119,9 @@ export function Frame({ name, node, live, children }) {
     <main class=${live.state === "lost" ? "stale" : ""}>${live.state === "token" ? html`<${AskToken} live=${live} />` : children}</main>`;
 }
 
+/** As an element's `ref`: keyboard and screen reader go on from there when it appears. */
+export const focus = (element) => queueMicrotask(() => element?.focus({ preventScroll: true }));
+
 function AskToken({ live }) {
   const use = (event) => {
     event.preventDefault();
@@ -129,7 +132,7 @@ function AskToken({ live }) {
       <h2>This node asks for a token</h2>
       <form onSubmit=${use}>
         <label class="unseen" for="token">Token</label>
-        <input id="token" name="token" type="password" autocomplete="off" required placeholder="Token" />
+        <input id="token" name="token" type="password" autocomplete="off" required placeholder="Token" pattern="[ -ÿ]+" ref=${focus} />
         <button class="main">Show the page</button>
       </form>
       ${live.why && html`<p class="bad" role="alert">${live.why}</p>`}
@@ -203,7 +206,7 @@ export class Table extends Component {
       ${((total ?? rows.length) > 8 || sought) && html`
         <p><input type="search" placeholder="Search" aria-label="Search ${label}" value=${sought} onInput=${seek} /></p>`}
       ${found.length === 0
-        ? html`<p class="empty">${sought ? `Nothing has “${sought}” in its name.` : empty}</p>`
+        ? html`<p class="empty">${sought ? `Nothing here has “${sought}” in it.` : empty}</p>`
         : html`<div class="scroll"><table aria-label=${label}>
             <thead><tr>${columns.map((c) => html`
               <th scope="col" class=${kindOf(c)} aria-sort=${c.sorted ? "descending" : null}>
@@ -244,15 +247,6 @@ export function Bar({ value, most, what, tone = "" }) {
     </span>`;
 }
 
-/** Values side by side: `items` are `{label, value, tone}`. */
-export function Bars({ items }) {
-  const most = Math.max(...items.map((item) => item.value), 1);
-  return html`<div class="bars">
-    ${items.map(({ label, value, tone }) => html`
-      <span>${label}</span><${Bar} value=${value} most=${most} what="${label}: ${count(value)}" tone=${tone} /><span class="number">${count(value)}</span>`)}
-  </div>`;
-}
-
 // --- words and numbers -----------------------------------------------------------------------------
 
 const NUMBERS = new Intl.NumberFormat("en");
@@ -261,6 +255,9 @@ const NUMBERS = new Intl.NumberFormat("en");
 export function count(value) {
   return NUMBERS.format(Math.abs(value) < 10 ? Math.round(value * 100) / 100 : Math.round(value));
 }
+
+/** "1 queue", "2 queues". */
+export const many = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
 
 /** Milliseconds as people say them: "350 ms", "4.2 s", "3 min", "5 h", "12 days". */
 export function lasting(ms) {

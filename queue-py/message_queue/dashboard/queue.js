@@ -1,6 +1,6 @@
 // The queue's page: the ring, all queues, and one queue laid open (its name stands behind the # of the address).
 
-import { Frame, Live, Loader, Spark, Table, askFirst, attempt, bytes, count, draw, html, lasting, moment, redraw, typed } from "./kit.js";
+import { FIRST, Frame, Live, Loader, Spark, Table, askFirst, attempt, bytes, count, draw, focus, html, lasting, many, moment, redraw, typed } from "./kit.js";
 import { Ring, colourOf } from "./ring.js";
 
 const HISTORY = 60; // depths kept of a queue
@@ -18,6 +18,7 @@ let heard = 0;
 
 let name = "";
 let one = null; // the opened queue's figures
+let missing = ""; // why there are none
 let state = "ready";
 let messages = [];
 let most = PEEKED;
@@ -54,23 +55,35 @@ const queuesNow = new Loader(async (isWanted) => {
 });
 
 const oneNow = new Loader(async (isWanted) => {
-  const found = await live.ask(`queues/${encodeURIComponent(name)}`);
-  const at = state === "dead" ? found.settings.dead_letter : name;
-  const seen = await live.ask(`queues/${encodeURIComponent(at)}/peek?max=${most}${state === "dead" ? "" : `&state=${state}`}`, { verbatim: "body" });
-  if (isWanted()) {
-    one = found;
-    messages = seen.messages;
-    depths.set(name, [...(depths.get(name) ?? []), depth(one)].slice(-HISTORY));
+  if (!name) return 0; // it was closed since
+  try {
+    const found = await live.ask(path(name));
+    const peek = state === "dead" ? path(found.settings.dead_letter, `/peek?max=${most}`) : path(name, `/peek?max=${most}&state=${state}`);
+    const seen = await live.ask(peek, { verbatim: "body" });
+    if (isWanted()) {
+      [one, messages] = [found, seen.messages];
+      depths.set(name, [...(depths.get(name) ?? []), depth(one)].slice(-HISTORY));
+    }
+  } catch (error) {
+    if (!error.status) throw error;
+    // (Browsers take "." and ".." out of a path, however they are written.)
+    if (isWanted()) [one, messages, missing] = [null, [], /^\.\.?$/.test(name) ? "A browser cannot ask for a queue of this name" : error.message];
   }
   return 450;
 });
 
+const path = (queue, rest = "") => `queues/${encodeURIComponent(queue)}${rest}`;
 const depth = (queue) => queue.ready + queue.in_flight + queue.delayed;
 const nameOf = (addr) => ring?.nodes.find((node) => node.addr === addr)?.id ?? addr;
 
 function open() {
-  name = decodeURIComponent(location.hash.slice(1));
-  [one, state, messages, most] = [null, "ready", [], PEEKED];
+  name = location.hash.slice(1);
+  try {
+    name = decodeURIComponent(name);
+  } catch {
+    // typed by hand, as in #50%
+  }
+  [one, missing, state, messages, most] = [null, "", "ready", [], PEEKED];
   if (live.state === "live") (name ? oneNow : queuesNow).now();
   scrollTo(0, 0);
   redraw();
@@ -105,7 +118,7 @@ function RingAndNodes() {
             <span onMouseEnter=${() => { lit = node.addr; redraw(); }} onMouseLeave=${() => { lit = null; redraw(); }}>
               <span class="swatch" style=${{ background: colourOf(node.position) }}></span><a href="${location.protocol}//${node.addr}/">${node.id ?? node.addr}</a>
             </span>` },
-          { title: "Leads", cell: (node) => `${node.owned} partitions` },
+          { title: "Leads", cell: (node) => many(node.owned, "partition") },
           { title: "State", cell: says },
         ]} />
       </div>
@@ -122,7 +135,7 @@ const by = (order, title, more) => ({
 const Queues = () => html`
   <section aria-labelledby="queues">
     <div class="head"><h2 id="queues">Queues</h2>
-      <span class="soft">${count(queues.messages)} messages in ${count(queues.matching)} queues</span>
+      <span class="soft">${many(queues.messages, "message")} in ${many(queues.matching, "queue")}</span>
       <span class="right"><button onClick=${() => send("")}>Send a message…</button></span>
     </div>
     ${Object.entries(queues.missing ?? {}).map(([node, why]) => html`<p class="warn">The queues of ${node} are missing: ${why}</p>`)}
@@ -140,8 +153,6 @@ const Queues = () => html`
   </section>`;
 
 // --- one queue ---------------------------------------------------------------------------------------
-
-const path = (queue, rest = "") => `queues/${encodeURIComponent(queue)}${rest}`;
 
 async function send(queue) {
   const given = await askFirst({
@@ -167,7 +178,7 @@ async function purge() {
     danger: true,
   });
   if (!sure) return;
-  await attempt(() => live.ask(path(name, "/messages"), { method: "DELETE" }), ({ messages: ended }) => `${count(ended)} messages of ${name} ended`);
+  await attempt(() => live.ask(path(name, "/messages"), { method: "DELETE" }), ({ messages: ended }) => `${many(ended, "message")} of ${name} ended`);
   oneNow.now();
 }
 
@@ -178,13 +189,13 @@ async function redrive() {
   const there = isGrave() && state !== "dead" ? "where they came from" : `to ${name}`;
   const sure = await askFirst({
     title: `Send the dead letters back ${there}?`,
-    text: `${count(one.dead || one.ready)} messages are delivered anew, with all their attempts. What killed them should be mended.`,
+    text: `${many(one.dead || one.ready, "message")} will be delivered anew, with all their attempts. What killed them should be mended.`,
     action: "Send them back",
   });
   if (!sure) return;
   await attempt(
     () => live.ask(path(name, "/redrive"), { method: "POST" }),
-    ({ messages: back, remaining }) => `${count(back)} dead letters went back ${there}${remaining ? `; ${count(remaining)} follow` : ""}`,
+    ({ messages: back, remaining }) => `${many(back, "dead letter")} went back ${there}${remaining ? `; ${count(remaining)} follow` : ""}`,
   );
   oneNow.now();
 }
@@ -194,7 +205,7 @@ const Figure = ({ label, children }) => html`<div><dt>${label}</dt><dd class="fi
 function One() {
   const head = html`
     <p><a href="#">All queues</a></p>
-    <div class="head one"><h2>${name}</h2>
+    <div class="head one"><h2 tabindex="-1" ref=${focus}>${name}</h2>
       <span class="soft">${one && `partition ${one.partition}, led by ${nameOf(one.owner)}; copies at ${one.replicas.filter((addr) => addr !== one.owner).map(nameOf).join(", ")}`}</span>
       <span class="right">
         <button onClick=${() => send(name)}>Send…</button>
@@ -202,7 +213,7 @@ function One() {
         <button disabled=${!one || !depth(one)} onClick=${purge}>Purge…</button>
       </span>
     </div>`;
-  if (!one) return html`<section>${head}</section>`;
+  if (!one) return html`<section>${head}${missing && html`<p class="bad" role="alert">${missing}</p>`}</section>`;
   const states = { ready: ["Ready", one.ready], in_flight: ["In flight", one.in_flight], delayed: ["Delayed", one.delayed] };
   if (one.settings.dead_letter) states.dead = ["Dead letters", one.dead];
   const choose = (each) => { [state, messages, most] = [each, [], PEEKED]; oneNow.now(); redraw(); };
@@ -244,7 +255,7 @@ const Messages = ({ held }) => html`
     { title: "Id", spare: true, cell: (message) => html`<code>${message.id}</code>` },
   ]} />
   ${held > messages.length && messages.length === most && html`
-    <p class="more">The first ${messages.length} of ${count(held)}. <button class="plain" onClick=${() => { most *= 5; oneNow.now(); }}>Show more</button></p>`}`;
+    <p class="more">The first ${messages.length} of ${count(held)}. ${most < FIRST && html`<button class="plain" onClick=${() => { most = FIRST; oneNow.now(); }}>Show more</button>`}</p>`}`;
 
 open();
 draw(() => html`

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import pytest_asyncio
 
-from testkit.browser import Visitor
+from testkit.browser import PHONE, Visitor
 from testkit.cluster import Cluster, Reply
 
 from .ring_cluster import FOUNDERS, ask, founded, ring
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
+NUMBERS = '{"body":[12345678901234567.89,18446744073709551616,1.10]}'
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
@@ -53,6 +55,7 @@ async def test_a_queue_lies_open_and_can_be_worked_on(visitor: Visitor, cluster:
 
     page = await look(visitor, cluster)
     await page.get_by_role("link", name="mail", exact=True).press("Enter")
+    await expect(page.get_by_role("heading", name="mail")).to_be_focused()
     await page.get_by_role("button", name="Dead letters 1").click()
     row = page.get_by_role("table", name="messages").locator("tbody tr")
     await expect(row).to_contain_text('{"to":"<b>ann</b>"}')  # a body is text, whatever is in it
@@ -60,16 +63,16 @@ async def test_a_queue_lies_open_and_can_be_worked_on(visitor: Visitor, cluster:
 
     await page.get_by_role("button", name="Redrive…").click()
     await page.get_by_role("button", name="Send them back").click()
-    await expect(page.get_by_text("1 dead letters went back to mail")).to_be_visible()
+    await expect(page.get_by_text("1 dead letter went back to mail")).to_be_visible()
     await consume(cluster, "mail")
     await page.get_by_role("button", name="In flight 1").click()
     await expect(row).to_contain_text("ann")
     await page.get_by_role("button", name="Ready 0").click()
 
     await page.get_by_role("button", name="Send…").click()
-    await page.get_by_label("Body").fill("to whom it may concern")
+    await page.get_by_label("Body").fill(NUMBERS)
     await page.get_by_role("button", name="Send", exact=True).click()
-    await expect(row).to_contain_text("to whom it may concern")
+    await expect(row).to_contain_text(NUMBERS)  # not rounded, on either way
 
     await page.get_by_role("button", name="Purge…").click()
     await page.get_by_role("button", name="Cancel").click()
@@ -79,6 +82,11 @@ async def test_a_queue_lies_open_and_can_be_worked_on(visitor: Visitor, cluster:
     await expect(page.get_by_text("2 messages of mail ended")).to_be_visible()
     await expect(page.get_by_role("button", name="Ready 0")).to_be_visible()
 
+    visitor.expect_error("404")
+    await page.goto(cluster.url(1, "/#50%"))
+    await expect(page.get_by_role("heading", name="50%")).to_be_visible()
+    await expect(page.get_by_role("alert")).to_have_text("No such queue")
+
 
 async def test_the_fullest_queues_come_first_and_others_are_found_on_a_phone_as_well(
     visitor: Visitor, cluster: Cluster
@@ -86,19 +94,29 @@ async def test_the_fullest_queues_come_first_and_others_are_found_on_a_phone_as_
     from playwright.async_api import expect
 
     for number in range(120):
-        some = [{"body": number}] * (3 if number == 77 else 1)
+        some = [{"body": number}] * (101 if number == 77 else 1)
         await ask(cluster, 0, "/produce", {"queue": f"tenant/{number:03}", "messages": some})
     page = await look(visitor, cluster, phone=True, dark=True)
     rows = page.get_by_role("table", name="queues").locator("tbody tr")
     await expect(rows).to_have_count(100)
     await expect(rows.first).to_contain_text("tenant/077")
+    history = rows.first.get_by_role("img", include_hidden=True)  # a phone has no room for it
+    await expect(history).to_have_attribute("aria-label", re.compile("tenant/077: now 101"))
     await expect(page.get_by_text("The first 100 of")).to_be_visible()
     await page.get_by_role("searchbox", name="Search queues").fill("tenant/119")
     await expect(rows).to_have_count(1)
     await page.get_by_role("searchbox", name="Search queues").fill("")
     await page.get_by_role("button", name="Queue", exact=True).click()  # by name
     await expect(rows.filter(has_text="tenant/").first).to_contain_text("tenant/000")
-    assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    assert await page.evaluate("document.documentElement.scrollWidth") == PHONE[0]
+    await page.get_by_role("button", name="Oldest").click()
+    await expect(page.get_by_role("columnheader", name="Oldest")).to_have_attribute(
+        "aria-sort", "descending"
+    )
+
+    await page.get_by_role("link", name="tenant/077").click()
+    await page.get_by_role("button", name="Show more").click()
+    await expect(page.get_by_text("The first 100 of 101.")).to_have_text("The first 100 of 101.")
 
 
 async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Cluster) -> None:
