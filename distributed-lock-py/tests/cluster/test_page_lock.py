@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from testkit.browser import Visitor
+from testkit.browser import PHONE, Visitor
 from testkit.cluster import Reply
 
 from .lock_cluster import LockCluster, make_cluster, until
@@ -23,6 +23,9 @@ pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
 TOKEN = "an-operator"
+WIDE = "W" * 100
+NAMES_FIT = """clients => clients.every((client) =>
+    client.querySelector("text").getBBox().width < client.querySelector("rect").getBBox().width)"""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
@@ -79,7 +82,16 @@ async def test_it_shows_nodes_locks_and_waits_and_lights_up_a_refused_deadlock(
     assert refused.json["status"] == "deadlock"
     await expect(page.get_by_role("alert")).to_contain_text("ann asked for customers")
     await expect(page.locator("svg .client.lit")).to_have_count(2)
+    await page.get_by_role("button", name="orders").click()
+    await expect(page.get_by_role("table", name="waiters")).to_contain_text("<b>bob</b>")
     await cluster.ask(leader, "/release_all", {"client_id": "ann"})
+    await waits
+
+    # The two change places: what was refused is drawn apart from who waits now.
+    waits = asyncio.create_task(acquire(cluster, leader, "ann", "orders", wait_ms=60_000))
+    await expect(waits_for).to_have_text("ann waits for <b>bob</b> (orders)")
+    await expect(page.locator("svg.waits")).to_have_count(2)
+    await cluster.ask(leader, "/release_all", {"client_id": "<b>bob</b>"})
     await waits
 
 
@@ -123,7 +135,27 @@ async def test_the_first_hundred_are_shown_and_others_are_found_on_a_phone_as_we
     await expect(rows).to_contain_text("clerk3")
     await page.get_by_role("searchbox", name="Search locks").fill("clerk2")
     await expect(rows).to_have_count(60)
-    assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+    # More pairs wait than are drawn, whatever is searched for; then one with wide names deadlocks.
+    held = [{"lock_name": name} for name in ("..", WIDE)]
+    await cluster.ask(leader, "/acquire", {"client_id": WIDE, "locks": held})
+    await asyncio.gather(*(acquire(cluster, leader, f"has{n}", f"desk{n}") for n in range(41)))
+    waits = [
+        asyncio.create_task(acquire(cluster, leader, client, lock, wait_ms=60_000))
+        for client, lock in [*((f"wants{n}", f"desk{n}") for n in range(41)), (WIDE, "shelf/0/00")]
+    ]
+    await expect(page.get_by_text("And 44 more clients.")).to_be_visible()
+    await expect(page.locator("svg .edge")).to_have_count(20)
+    assert (await acquire(cluster, leader, "clerk0", WIDE, wait_ms=60_000)).status == 409
+    await expect(page.locator("svg .client.lit")).to_have_count(2)
+    assert await page.locator("svg .client.lit").evaluate_all(NAMES_FIT)
+    await page.get_by_role("searchbox", name="Search locks").fill("..")
+    await page.get_by_role("button", name="..", exact=True).click()  # no path can name it
+    await expect(page.get_by_role("table", name="holders")).to_contain_text(WIDE)
+    assert await page.evaluate("document.documentElement.scrollWidth") == PHONE[0]
+    for each in waits:
+        each.cancel()
+    await asyncio.gather(*waits, return_exceptions=True)
 
 
 async def test_an_election_is_seen_as_it_happens_and_a_lost_connection_comes_back(

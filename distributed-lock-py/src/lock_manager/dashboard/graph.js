@@ -1,6 +1,6 @@
 // The wait-for graph as a picture: who waits for nobody stands left, arrows lead to whom somebody waits for.
 
-import { html } from "./kit.js";
+import { html, many } from "./kit.js";
 
 const BOX = { width: 126, height: 28 };
 const COLUMN = 226; // between them is room for the name of a lock
@@ -8,24 +8,39 @@ const ROW = 42;
 const ARC = 44; // above the top row, for the refused wait
 const CLIENTS = 40;
 
-const short = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);
+const ruler = document.createElement("canvas").getContext("2d");
+
+/** As much of `text` as fits into `width` px. */
+function short(text, width) {
+  ruler.font = `12.5px ${getComputedStyle(document.body).fontFamily}`; // (lock.css)
+  const fits = (part) => ruler.measureText(part).width <= width;
+  if (fits(text)) return text;
+  let begin = "";
+  for (const letter of text) {
+    if (!fits(`${begin}${letter}…`)) break;
+    begin += letter;
+  }
+  return `${begin}…`;
+}
 
 /**
  * `edges`: {waiter, blocker, lock_name}; `refused`: the last deadlock, whose first client was told so instead
- * of having to wait.
+ * of having to wait. Once one of its waits has ended, it is drawn apart from those of now.
  */
 export function waitGraph(edges, refused) {
-  const cycle = refused?.cycle ?? [];
   const shown = withoutDetours(edges);
-  const lit = new Set();
-  cycle.slice(1).forEach((waiter, i) => {
-    const blocker = cycle[i + 2] ?? cycle[0];
-    let way = path(shown, waiter, blocker);
-    if (!way) shown.push(...(way = [{ waiter, blocker, lock_name: "" }])); // it has ended since
-    way.forEach((edge) => lit.add(edge));
-  });
-  const places = placed(shown, cycle);
-  const drawn = shown.filter((edge) => places.has(edge.waiter) && places.has(edge.blocker));
+  const cycle = refused?.cycle ?? [];
+  const waits = cycle.slice(1).map((waiter, i) => ({ waiter, blocker: cycle[i + 2] ?? cycle[0], lock_name: "" }));
+  const ways = waits.map(({ waiter, blocker }) => path(shown, waiter, blocker));
+  if (ways.every(Boolean)) return picture(shown, ways.flat(), refused);
+  return html`${picture(waits, waits, refused)}${shown.length > 0 && html`<p class="soft">Now:</p>${picture(shown, [], null)}`}`;
+}
+
+/** `lit`: those of `edges` that `refused` would have made a cycle of. */
+function picture(edges, lit, refused) {
+  const cycle = refused?.cycle ?? [];
+  const places = placed([...lit, ...edges], cycle);
+  const drawn = edges.filter((edge) => places.has(edge.waiter) && places.has(edge.blocker));
   const top = refused ? ARC : 0;
   const width = Math.max(...[...places.values()].map((place) => place.x)) + BOX.width + 2;
   const height = Math.max(...[...places.values()].map((place) => place.y)) + BOX.height + 8 + top;
@@ -37,7 +52,7 @@ export function waitGraph(edges, refused) {
       ${drawn.map((edge) => {
         const from = places.get(edge.waiter);
         const to = places.get(edge.blocker);
-        const kind = lit.has(edge) ? "lit" : "";
+        const kind = lit.includes(edge) ? "lit" : "";
         const [x, y, endX, endY] = [from.x, from.y + BOX.height / 2, to.x + BOX.width, to.y + BOX.height / 2];
         return html`<path key="${edge.waiter}\n${edge.blocker}\n${edge.lock_name}" class="edge ${kind}" marker-end="url(#arrow${kind})"
           d="M${x} ${y}C${x - 60} ${y} ${endX + 60} ${endY} ${endX + 2} ${endY}" />`;
@@ -47,14 +62,14 @@ export function waitGraph(edges, refused) {
         <g key=${client} class="client ${cycle.includes(client) ? "lit" : ""}" style=${{ transform: `translate(${x}px, ${y}px)` }}>
           <title>${client}</title>
           <rect width=${BOX.width} height=${BOX.height} rx="4" />
-          <text x=${BOX.width / 2} y="18" text-anchor="middle">${short(client, 17)}</text>
-          ${x > 0 && html`<text class="lock" x="-8" y="9" text-anchor="end">${short(locksOf(client, drawn), 13)}</text>`}
+          <text x=${BOX.width / 2} y="18" text-anchor="middle">${short(client, BOX.width - 10)}</text>
+          ${x > 0 && html`<text class="lock" x="-8" y="9" text-anchor="end">${short(locksOf(client, drawn), COLUMN - BOX.width - 8)}</text>`}
         </g>`)}
     </svg></div>
-    <ul class="unseen">${drawn.map((edge) => html`
-      <li>${edge.waiter} waits for ${edge.blocker}${edge.lock_name && ` (${edge.lock_name})`}</li>`)}
+    <ul class="unseen">${drawn.filter((edge) => edge.lock_name).map((edge) => html`
+      <li>${edge.waiter} waits for ${edge.blocker} (${edge.lock_name})</li>`)}
     </ul>
-    ${places.rest > 0 && html`<p class="more">And ${places.rest} more clients.</p>`}`;
+    ${places.rest > 0 && html`<p class="more">And ${many(places.rest, "more client")}.</p>`}`;
 }
 
 /** The wait that would have closed the cycle. */
@@ -64,7 +79,7 @@ function Refused({ from, to, locks }) {
   const high = 12 - ARC;
   return html`
     <path class="edge lit refused" marker-end="url(#arrowlit)" d="M${x} ${y}C${x} ${high} ${endX} ${high} ${endX} ${endY - 2}" />
-    <text class="lock lit" x=${(x + endX) / 2} y=${high} text-anchor="middle">${short(locks.join(", "), 24)}: refused</text>`;
+    <text class="lock lit" x=${(x + endX) / 2} y=${high} text-anchor="middle">${short(locks.join(", "), COLUMN - 50)}: refused</text>`;
 }
 
 const locksOf = (client, edges) => [...new Set(edges.filter((edge) => edge.waiter === client).map((edge) => edge.lock_name))].filter(Boolean).join(", ");
@@ -96,11 +111,13 @@ function path(edges, waiter, blocker) {
 
 /** Where each client stands: a column behind those it waits for, near them; a cycle in the top row. */
 function placed(edges, cycle) {
-  const blockers = new Map(cycle.map((client) => [client, []]));
-  for (const { waiter, blocker } of edges) {
-    if (!blockers.has(blocker)) blockers.set(blocker, []);
-    // (The refused wait is none: without it there is no cycle.)
-    blockers.set(waiter, [...(blockers.get(waiter) ?? []), blocker]);
+  const blockers = new Map();
+  const everybody = new Set(edges.flatMap(({ waiter, blocker }) => [waiter, blocker]));
+  for (const { waiter, blocker } of edges) { // the first waits, each with both its ends
+    const unknown = [blocker, waiter].filter((client) => !blockers.has(client));
+    if (blockers.size + unknown.length > CLIENTS) continue;
+    unknown.forEach((client) => blockers.set(client, []));
+    blockers.get(waiter).push(blocker);
   }
   const depths = new Map();
   const depth = (client) => {
@@ -110,7 +127,7 @@ function placed(edges, cycle) {
     }
     return depths.get(client);
   };
-  const clients = [...blockers.keys()].sort((a, b) => depth(a) - depth(b) || cycle.includes(b) - cycle.includes(a)).slice(0, CLIENTS);
+  const clients = [...blockers.keys()].sort((a, b) => depth(a) - depth(b) || cycle.includes(b) - cycle.includes(a));
   const places = new Map();
   const taken = [];
   for (const client of clients) {
@@ -120,6 +137,6 @@ function placed(edges, cycle) {
     taken[column] = y + ROW;
     places.set(client, { x: column * COLUMN, y });
   }
-  places.rest = blockers.size - clients.length;
+  places.rest = everybody.size - clients.length;
   return places;
 }

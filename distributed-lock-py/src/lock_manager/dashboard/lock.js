@@ -36,8 +36,11 @@ const nodesNow = new Loader(async () => {
 
 const locksNow = new Loader(async (isWanted) => {
   const found = await live.ask(`overview?search=${encodeURIComponent(sought)}`);
-  const graph = found.locks.some((lock) => lock.waited_for_by) && await live.ask(`wait-graph?consistency=stale&most=${EDGES}`);
-  const one = opened && await live.ask(`locks/${encodeURIComponent(opened.lock_name)}?consistency=stale`);
+  const graph = (sought || found.locks.some((lock) => lock.waited_for_by)) && await live.ask(`wait-graph?consistency=stale&most=${EDGES}`);
+  const name = opened?.lock_name;
+  const one = name && (/^\.\.?$/.test(name) // which browsers take out of a path
+    ? found.locks.find((lock) => lock.lock_name === name)
+    : await live.ask(`locks/${encodeURIComponent(name)}?consistency=stale`));
   if (isWanted()) {
     locks = { ...found, at: performance.now() };
     edges = graph || { edges: [] };
