@@ -189,7 +189,7 @@ export class Copies {
             ${this.#taken.length === 0
               ? html`<p class="soft">None since this page was opened. A write takes the other copies away.</p>`
               : html`<ol class="taken">${this.#taken.map(({ key, by, from, at }) => html`
-                  <li key="${at} ${key} ${by}"><time class="soft">${clock(at)}</time> <span>${key}: ${by} wrote, ${from.join(", ")} lost ${from.length > 1 ? "their copies" : "its copy"}</span></li>`)}</ol>`}
+                  <li key="${at} ${key} ${by}"><time class="soft">${clock(at)}</time> <span>${key}: ${by} wrote; ${from.join(", ")} lost ${from.length > 1 ? "their copies" : "its copy"}</span></li>`)}</ol>`}
           </section>
         </div>
       </div>`;

@@ -34,8 +34,8 @@ export class Figures {
         <div class="head"><h2 id="nodes">Nodes</h2><span class="soft">the last two minutes</span></div>
         <div class="scroll"><table aria-labelledby="nodes" class="nodes">
           <thead><tr>
-            <th scope="col">Node</th><th scope="col">Lines</th><th scope="col">Reads that hit</th>
-            <th scope="col">A miss takes</th><th scope="col">A write takes</th><th scope="col" class="number">Calls a second</th>
+            <th scope="col">Node</th><th scope="col" class="spare">Lines</th><th scope="col">Reads that hit</th>
+            <th scope="col">A miss takes</th><th scope="col">A write takes</th><th scope="col" class="number spare">Calls a second</th>
           </tr></thead>
           <tbody>${this.nodes.map((node) => this.#node(node))}</tbody>
         </table></div>
@@ -54,13 +54,13 @@ export class Figures {
     return html`
       <tr key=${id}>
         ${name}
-        <td><div class="over-time"><span class="now">${count(now.lines)} of ${count(now.capacity)}</span>
+        <td class="spare"><div class="over-time"><span class="now">${count(now.lines)} of ${count(now.capacity)}</span>
           <${Bar} value=${now.lines} most=${now.capacity} what="${now.lines} of ${now.capacity} lines" /></div></td>
         <td><div class="over-time"><span class="now">${hits.length ? `${count(hits.at(-1))} %` : "–"}</span>
           <${Spark} values=${hits} most=${100} unit=" %" what="Reads that hit at ${id}" /></div></td>
         <td>${spans(past, "miss_ms", `A miss at ${id}`)}</td>
         <td>${spans(past, "write_ms", `A write at ${id}`)}</td>
-        <td class="number">${count(calls)}</td>
+        <td class="number spare">${count(calls)}</td>
       </tr>`;
   }
 }

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from testkit.browser import Visitor
+from testkit.browser import PHONE, Visitor
 from testkit.cluster import Cluster, Reply
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -24,6 +24,9 @@ expect = pytest.importorskip("playwright.async_api", reason="playwright is not i
 pytest_plugins = ("testkit.browser",)
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 NASTY = "<img src=x onerror=document.title=1>"
+NOTE_ARROW = """cell => new MutationObserver(() => {
+    for (const arrow of cell.querySelectorAll("svg")) cell.dataset.arrow = arrow.classList;
+}).observe(cell, {childList: true})"""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
@@ -61,10 +64,12 @@ async def test_any_node_shows_every_copy_as_it_changes_and_who_took_it_away(
     await expect(cells(page, "city")).to_have_text(["I", "M", "I"])
     await ask(cluster, 2, "/read?key=city")
     await expect(cells(page, "city")).to_have_text(["I", "S", "S"])
+    # The arrow is there for a moment only, so the page itself takes note of it.
+    await cells(page, "city").nth(1).evaluate(NOTE_ARROW)
     await write(cluster, 2, "city")
-    await expect(cells(page, "city").nth(1).locator("svg.arrow")).to_be_attached()
+    await expect(cells(page, "city").nth(1)).to_have_attribute("data-arrow", "arrow right")
     await expect(cells(page, "city")).to_have_text(["I", "I", "M"])
-    await expect(page.get_by_text("city: nodeC wrote, nodeB lost its copy")).to_be_visible()
+    await expect(page.get_by_text("city: nodeC wrote; nodeB lost its copy")).to_be_visible()
     await write(cluster, 1, "new-city")
     await expect(cells(page, "new-city")).to_have_text(["I", "M", "I"])
 
@@ -80,7 +85,7 @@ async def test_a_key_is_looked_up_with_the_keyboard(visitor: Visitor, cluster: C
     await page.get_by_role("button", name="Read it here").press("Enter")
     await expect(about).to_have_text(f"Home{home}OwnernoneSharersnodeB, nodeCVersion1")
     await expect(page.get_by_text('"a value"')).to_be_visible()
-    assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    assert await page.evaluate("document.documentElement.scrollWidth") == PHONE[0]
 
 
 async def test_hit_ratio_and_latency_are_drawn_for_each_node(
@@ -124,6 +129,12 @@ async def test_what_people_wrote_stays_text(visitor: Visitor, cluster: Cluster) 
     await page.get_by_role("button", name="Read it here").click()
     await expect(page.locator("pre")).to_have_text(f'"{NASTY}"')
     assert await page.title() == "Coherent cache"
+    await page.get_by_role("button", name="Write it here").click()
+    await page.get_by_label("Value", exact=True).fill("12345678901234567.89")
+    await page.get_by_role("button", name="Write", exact=True).click()
+    await expect(page.locator("pre")).to_have_count(0)
+    await page.get_by_role("button", name="Read it here").click()
+    await expect(page.locator("pre")).to_have_text("12345678901234567.89")  # not rounded
 
 
 async def test_a_lost_connection_says_so_and_comes_back(visitor: Visitor, cluster: Cluster) -> None:
