@@ -18,6 +18,11 @@ export class Keys {
     this.#live = live;
   }
 
+  /** Hide the values that were asked for. */
+  hide() {
+    if (this.#opened) this.#opened.shown = {};
+  }
+
   async load() {
     const asked = ++this.#asked;
     const names = [];
@@ -38,9 +43,10 @@ export class Keys {
   /** The event `keys`: which of them were written or deleted. */
   follow({ there, more }) {
     for (const [key, isThere] of Object.entries(there)) {
-      this.#changed.set(key, Date.now());
       if (key === this.#opened?.key) this.#look(this.#opened);
-      const isShown = key.startsWith(this.#prefix) && (!this.#hasMore || key < this.#names.at(-1));
+      const isShown = key.startsWith(this.#prefix) && (!this.#hasMore || key <= this.#names.at(-1));
+      if (isThere && isShown) this.#changed.set(key, Date.now());
+      else this.#changed.delete(key);
       if (isThere && isShown && !this.#names.includes(key)) {
         const names = [...this.#names, key].sort((a, b) => (a < b ? -1 : 1));
         this.#hasMore ||= names.length > FIRST;

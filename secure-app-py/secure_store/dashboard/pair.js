@@ -24,7 +24,7 @@ export class Pair {
     const both = [here, isHeard ? other : away].filter(Boolean);
     if (both[1]?.role === "primary" || here.role === "replica") both.reverse();
     const [primary, replica] = both;
-    const rates = this.#written.slice(OVER).map((seq, at) => Math.max(0, seq - this.#written[at]) / OVER);
+    const rates = this.#written.map((seq, at) => Math.max(0, seq - this.#written[Math.max(0, at - OVER)]) / Math.min(at, OVER)).slice(1).slice(-HISTORY);
     return html`
       <section aria-labelledby="pair">
         <div class="head"><h2 id="pair">The pair</h2><span class="soft">${MODES[here.mode]}</span></div>

@@ -51,7 +51,7 @@ export class Rights {
             <thead><tr><th scope="col">Name</th><th scope="col">Roles</th><th scope="col">Until</th></tr></thead>
             <tbody>${this.#tokens.slice(0, FIRST).map((token) => html`
               <tr key=${token.accessor}><td class="name">${token.name || token.accessor}</td><td>${token.roles.join(", ")}</td>
-                <td>${token.expires_ms ? moment(token.expires_ms) : "revoked"}${token.uses_left !== null && `, ${count(token.uses_left)} uses left`}</td></tr>`)}</tbody>
+                <td>${token.expires_ms ? moment(token.expires_ms) : "it is revoked"}${token.uses_left !== null && `, ${count(token.uses_left)} uses left`}</td></tr>`)}</tbody>
           </table></div>
           ${this.#tokens.length > FIRST && html`<p class="more">The first ${FIRST} of ${count(this.#tokens.length)}.</p>`}`}
       </section>`;

@@ -28,6 +28,7 @@ const audit = new AuditLog(live, rights);
 
 /** Another token, or other policies: what was shown before may be no business of who looks now. */
 async function begin() {
+  keys.hide();
   const now = await live.ask("whoami");
   if (now.name !== me?.name || !now.may_see.audit) audit.clear();
   me = now;

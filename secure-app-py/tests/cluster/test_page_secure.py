@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from testkit.browser import Visitor
+from testkit.browser import PHONE, Visitor
 
 from .pair import ADMIN, USER, Pair, call, pair
 
@@ -27,7 +27,7 @@ NASTY = "<img src=x onerror=document.title=1>"
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pair]:
     async with pair(tmp_path_factory.mktemp("page")) as nodes:
         await ask(nodes, "POST", "/set", {"key": "shop/password", "value": "old secret"})
-        await ask(nodes, "POST", "/set", {"key": "shop/password", "value": "new secret"})
+        await ask(nodes, "POST", "/set", {"key": "shop/password", "value": 2**64 - 1})
         await ask(nodes, "POST", "/set", {"key": "wifi/guests", "value": NASTY})
         yield nodes
 
@@ -42,7 +42,8 @@ async def ask(cluster: Pair, method: str, path: str, body: object = None, node: 
 async def entered(visitor: Visitor, cluster: Pair, node: int, token: str, **how: Any) -> Page:
     """The page of a node, with a token."""
     page = await visitor.open(cluster.url(node), **how)
-    await page.get_by_label("Token").fill(token)
+    await expect(page.get_by_label("Token")).to_be_focused()
+    await page.keyboard.insert_text(token)
     await page.keyboard.press("Enter")
     await expect(page.get_by_role("heading", name="Keys")).to_be_visible()
     return page
@@ -80,7 +81,7 @@ async def test_either_node_shows_the_pair_and_how_far_the_replica_is(
         for text in ("nodeA primary", "nodeB replica", "in step"):
             await expect(shown).to_contain_text(text)
         await expect(shown.get_by_text(f"record {record}")).to_have_count(2)
-    assert await replica.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    assert await replica.evaluate("document.documentElement.scrollWidth") == PHONE[0]
     state = replica.get_by_role("banner").get_by_role("status")
     cluster.kill(1)
     await expect(state).to_contain_text("Connection lost")
@@ -102,6 +103,8 @@ async def test_a_value_is_hidden_until_somebody_asks_for_it(
     await expect(history.locator("pre")).to_have_text("old secret")
     await history.get_by_role("button", name="Hide version 1").press("Enter")
     await expect(history.locator("pre")).to_have_count(0)
+    await history.get_by_role("button", name="Show version 2").press("Enter")
+    await expect(history.locator("pre")).to_have_text(str(2**64 - 1))  # not rounded
     await key(page, "wifi/guests").click()
     guests = page.get_by_role("table", name="History of wifi/guests")
     await guests.get_by_role("button", name="Show version 1").click()
@@ -123,6 +126,12 @@ async def test_nothing_is_shown_that_the_token_may_not_see(visitor: Visitor, clu
     assert "shop/" not in await page.content()
     await ask(cluster, "PUT", "/policies/support", {"rules": [{**rule, "pattern": "wifi/staff"}]})
     await expect(key(page, "wifi/guests")).to_have_count(0)
+    await key(page, "wifi/staff").click()
+    await page.get_by_role("button", name="Show version 1").click()
+    await expect(page.locator("pre")).to_have_text("1")
+    await ask(cluster, "PUT", "/policies/support", {"rules": [{**rule, "verbs": ["list"]}]})
+    await expect(key(page, "wifi/guests")).to_be_visible()
+    await expect(page.locator("pre")).to_have_count(0)
 
 
 async def test_roles_and_patterns_are_a_table(visitor: Visitor, cluster: Pair) -> None:
