@@ -5,6 +5,8 @@ import { Ring, colourOf } from "./ring.js";
 
 const HISTORY = 60; // depths kept of a queue
 const PEEKED = 20;
+const SHORT = 100; // letters of a body that stand in one line
+const LONG = 2000; // and that are shown until somebody asks for all
 const LOOK_ANEW = 20; // figures, until the ring is looked at though nothing was heard of it
 
 let nodes = []; // what each says of itself
@@ -22,6 +24,7 @@ let missing = ""; // why there are none
 let state = "ready";
 let messages = [];
 let most = PEEKED;
+let whole = null; // the id of the message whose body is not cut short
 
 const live = new Live({
   kinds: ["figures", "ring_change", "peer_up", "peer_down"],
@@ -46,12 +49,14 @@ const ringNow = new Loader(async () => {
 });
 
 const queuesNow = new Loader(async (isWanted) => {
+  const idle = ring?.nodes.filter((node) => !node.owned).map((node) => node.id ?? node.addr) ?? [];
   const found = await live.ask(`overview?${new URLSearchParams(wanted)}`);
   if (isWanted()) {
+    for (const node of idle) delete found.missing?.[node]; // who leads nothing has no queues to miss
     queues = found;
     depths = new Map(found.queues.map((queue) => [queue.queue, [...(depths.get(queue.queue) ?? []), depth(queue)].slice(-HISTORY)]));
   }
-  return Math.max(900, 100 * found.cpu_ms); // a hundredth of a core
+  return Math.max(900, 200 * found.cpu_ms); // half a hundredth of a core: the rest is for sending it
 });
 
 const oneNow = new Loader(async (isWanted) => {
@@ -61,7 +66,7 @@ const oneNow = new Loader(async (isWanted) => {
     const peek = state === "dead" ? path(found.settings.dead_letter, `/peek?max=${most}`) : path(name, `/peek?max=${most}&state=${state}`);
     const seen = await live.ask(peek, { verbatim: "body" });
     if (isWanted()) {
-      [one, messages] = [found, seen.messages];
+      [one, messages] = [found, seen.messages.map((message) => ({ ...message, body: readable(message.body) }))];
       depths.set(name, [...(depths.get(name) ?? []), depth(one)].slice(-HISTORY));
     }
   } catch (error) {
@@ -69,7 +74,7 @@ const oneNow = new Loader(async (isWanted) => {
     // (Browsers take "." and ".." out of a path, however they are written.)
     if (isWanted()) [one, messages, missing] = [null, [], /^\.\.?$/.test(name) ? "A browser cannot ask for a queue of this name" : error.message];
   }
-  return 450;
+  return Math.max(450, messages.reduce((sum, { body }) => sum + body.length, 0) / 200); // large bodies seldom
 });
 
 const path = (queue, rest = "") => `queues/${encodeURIComponent(queue)}${rest}`;
@@ -233,11 +238,17 @@ function One() {
     </section>`;
 }
 
-const SHORT = 100;
+function readable(body) {
+  if (typeof body === "string") return body;
+  const text = JSON.stringify(body);
+  return text.length <= SHORT ? text : JSON.stringify(body, null, 2);
+}
 
-function Body({ body }) {
-  const text = typeof body === "string" ? body : JSON.stringify(body);
-  return html`<pre class="body">${typeof body === "string" || text.length <= SHORT ? text : JSON.stringify(body, null, 2)}</pre>`;
+function Body({ message: { id, body } }) {
+  const isCut = body.length > LONG && id !== whole;
+  return html`
+    <pre class="body">${isCut ? `${body.slice(0, LONG)}…` : body}</pre>
+    ${body.length > LONG && html`<button class="plain" onClick=${() => { whole = isCut ? id : null; redraw(); }}>${isCut ? "Show all of it" : "Show less"}</button>`}`;
 }
 
 function Reason({ message: { reason, deliveries } }) {
@@ -246,8 +257,8 @@ function Reason({ message: { reason, deliveries } }) {
 }
 
 const Messages = ({ held }) => html`
-  <${Table} label="messages" rows=${messages} keyOf=${(message) => message.id} textOf=${(message) => JSON.stringify(message)} empty="No such message." columns=${[
-    { title: "Body", name: true, cell: (message) => html`<${Body} body=${message.body} />` },
+  <${Table} label="messages" rows=${messages} keyOf=${(message) => message.id} textOf=${({ body, ...rest }) => body + JSON.stringify(rest)} empty="No such message." columns=${[
+    { title: "Body", name: true, cell: (message) => html`<${Body} message=${message} />` },
     ...(isGrave() ? [{ title: "Why it died", name: true, cell: (message) => html`<${Reason} message=${message} />` }] : []),
     { title: "Headers", spare: true, cell: ({ headers }) => Object.entries(headers).map(([key, value]) => html`<div>${key}: ${value}</div>`) },
     { title: "Attempts", number: true, spare: true, cell: (message) => message.attempt },

@@ -94,7 +94,7 @@ async def test_the_fullest_queues_come_first_and_others_are_found_on_a_phone_as_
     from playwright.async_api import expect
 
     for number in range(120):
-        some = [{"body": number}] * (101 if number == 77 else 1)
+        some = [{"body": "x" * 2000 + "the end"}] + [{"body": number}] * (100 * (number == 77))
         await ask(cluster, 0, "/produce", {"queue": f"tenant/{number:03}", "messages": some})
     page = await look(visitor, cluster, phone=True, dark=True)
     rows = page.get_by_role("table", name="queues").locator("tbody tr")
@@ -115,6 +115,9 @@ async def test_the_fullest_queues_come_first_and_others_are_found_on_a_phone_as_
     )
 
     await page.get_by_role("link", name="tenant/077").click()
+    await expect(page.locator("pre").first).to_have_text("x" * 2000 + "…")
+    await page.get_by_role("button", name="Show all of it").click()
+    await expect(page.locator("pre").first).to_contain_text("the end")
     await page.get_by_role("button", name="Show more").click()
     await expect(page.get_by_text("The first 100 of 101.")).to_have_text("The first 100 of 101.")
 
@@ -128,7 +131,18 @@ async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Clus
     drawn = page.locator("svg.ring")
     await expect(drawn.locator("g")).to_have_count(len((await ring(cluster, 1))["partitions"]))
     await expect(drawn.get_by_text("led by node3")).to_have_count(0)
+    # It is let in before it runs, so the change lasts until the page has shown it.
+    addr = cluster.url(FOUNDERS, "/").split("/")[2]
+    async with cluster.client(0) as client:
+        admitted = await client.post("/admin/join", {"addr": addr})
+    assert isinstance(admitted, Reply), admitted
+    assert admitted.status == 202, admitted
+    await expect(page.get_by_text(f"{addr} joins: ")).to_be_visible()
+    await expect(drawn.get_by_text("moved", exact=True)).to_be_visible()
+    await expect(nodes.filter(has_text=addr)).to_contain_text("Away")
+    await ask(cluster, 0, "/produce", {"queue": "meanwhile", "messages": [{"body": 1}] * 2})
+    await expect(page.get_by_role("link", name="meanwhile")).to_be_visible()
+    await expect(page.get_by_text("are missing")).to_have_count(0)  # it has no queues yet
     cluster.start(FOUNDERS)
-    await expect(page.get_by_text("node3 joins: ")).to_be_visible()
     await expect(nodes.filter(has_text="node3")).to_contain_text("Member")
     await expect(drawn.get_by_text("led by node3")).not_to_have_count(0)
