@@ -133,6 +133,12 @@ async def test_the_first_hundred_are_shown_and_others_are_found_on_a_phone_as_we
     await page.get_by_role("searchbox", name="Search locks").fill("SHELF/3/59")
     await expect(rows).to_have_count(1)
     await expect(rows).to_contain_text("clerk3")
+    await rows.get_by_role("button").click()
+    free = await page.get_by_role("button", name="Free…").bounding_box()
+    assert free is not None
+    assert free["x"] + free["width"] <= PHONE[0]
+    await expect(page.locator("body")).to_have_css("background-color", "rgb(19, 21, 24)")  # dark
+    await page.get_by_role("button", name="shelf/3/59").click()
     await page.get_by_role("searchbox", name="Search locks").fill("clerk2")
     await expect(rows).to_have_count(60)
 

@@ -106,6 +106,7 @@ function RingAndNodes() {
     return html`<span class="tag soft">${{ member: "Member", joining: "Joining", leaving: "Leaving" }[node.state]}</span>`;
   };
   const { change } = ring;
+  const copies = Math.min(ring.replication_factor, ring.nodes.length);
   const orphans = ring.partitions.filter((partition) => !partition.owner).length;
   return html`
     <section aria-labelledby="ring">
@@ -113,7 +114,7 @@ function RingAndNodes() {
         <span role="status" class=${orphans ? "bad" : "soft"}>
           ${change
             ? `${nameOf(change.addr)} ${change.kind === "join" ? "joins" : "leaves"}: ${change.moved} of ${change.partitions} partitions have moved`
-            : orphans ? `${orphans} partitions have no leader: their queues wait` : `${ring.replication_factor} copies of each partition`}
+            : orphans ? `${orphans} partitions have no leader: their queues wait` : `${copies} ${copies === 1 ? "copy" : "copies"} of each partition`}
         </span>
       </div>
       <div class="ring-and-nodes">

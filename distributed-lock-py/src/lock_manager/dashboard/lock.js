@@ -181,7 +181,7 @@ function Opened({ lock }) {
         <${Table} label="holders" rows=${holders} keyOf=${(hold) => hold.client_id} empty="Nobody holds it." columns=${[
           { title: "Client", cell: (hold) => hold.client_id, name: true },
           { title: "As", cell: (hold) => (hold.permits ? `${hold.permits} of ${lock.limit}` : hold.lock_type) },
-          { title: "Fencing token", cell: (hold) => hold.fencing_token, number: true },
+          { title: "Fencing token", cell: (hold) => hold.fencing_token, number: true, spare: true },
           { title: "Lease", cell: (hold) => html`<${Lease} hold=${hold} at=${at} />` },
           { title: "", cell: (hold) => html`<button class="small" onClick=${() => free(lock.lock_name, hold.client_id)}>Free…</button>` },
         ]} />
@@ -205,7 +205,7 @@ const Locks = () => html`
     </div>
     <${Table} label="locks" rows=${locks.locks} keyOf=${(lock) => lock.lock_name} total=${locks.matching} empty="No lock is in use."
       search=${(text) => { sought = text; locksNow.now(); }}
-      opened=${opened?.lock_name} detail=${() => html`<${Opened} lock=${opened} />`} columns=${[
+      opened=${opened?.lock_name} detail=${() => opened && html`<${Opened} lock=${opened} />`} columns=${[
         { title: "Lock", name: true, cell: ({ lock_name: name }) => html`
           <button class="plain" aria-expanded=${String(opened?.lock_name === name)} onClick=${() => open(name)}>${name}</button>` },
         { title: "Held by", name: true, cell: (lock) => html`<${People} first=${lock.holders.map((hold) => hold.client_id)} all=${lock.held_by} />` },
