@@ -144,10 +144,13 @@ async def test_a_lost_connection_says_so_and_comes_back(visitor: Visitor, cluste
     await expect(state).to_have_text("Live")
     # A key that can be written while this node is away.
     homes = {f"a{n}": await ask(cluster, 1, f"/directory?key=a{n}") for n in range(20)}
-    meanwhile = next(key for key, entry in homes.items() if entry["home"] != "nodeA")
+    meanwhile, before, *_ = (key for key, entry in homes.items() if entry["home"] != "nodeA")
+    await write(cluster, 0, before)
     cluster.kill(0)
     await expect(state).to_contain_text("Connection lost")
     await write(cluster, 1, meanwhile)
     await cluster.start_all()
     await expect(state).to_have_text("Live")
     await expect(cells(page, meanwhile)).to_have_text(["I", "M", "I"])
+    await ask(cluster, 0, f"/read?key={before}")  # the only copy went with the node
+    await expect(cells(page, before)).to_have_text(["E", "I", "I"])
