@@ -145,6 +145,7 @@ class Member:
                 await self.node.stop()
         except TimeoutError:
             log.warning("stopped before everything was stored: it is in the log")
+            await self.node.abandon()
         self._hub.close()
         await self._peers.links.stop()  # before the front, which waits for its handlers
         await self._front.stop(CLOSE_WITHIN_S)

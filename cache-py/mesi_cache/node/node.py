@@ -144,6 +144,8 @@ class Node:
 
     def _wait_for_leases(self) -> None:
         """Those that were granted before the restart. It ends early if nobody holds any."""
+        if self._stopping:  # it never grants again
+            return
         if now_ms() >= self.machine.directory.grants_from_ms:
             self._leases_over()
         else:
@@ -438,6 +440,8 @@ class Node:
 
     def _leases_over(self) -> None:
         log.info("leases from before the restart are over: this home grants again")
+        if self._timer is not None:  # else nobody could cancel it any more
+            self._timer.cancel()
         self._tick()
         task = asyncio.ensure_future(self._memory.forget_lease())
         task.add_done_callback(self._check_done)
@@ -598,6 +602,19 @@ class Node:
         step = self.step()
         self.machine.leave(step, HAND_OVER)
         self.carry_out(step)
+        await self._fall_silent()
+        earlier_leases_over = now_ms() >= self.machine.directory.grants_from_ms
+        self.machine.directory.hold()
+        if earlier_leases_over and not self.machine.directory.anything_out():
+            await self._memory.forget_lease(0)  # the next start need not wait for any
+        await self._memory.stop()
+
+    async def abandon(self) -> None:
+        """`stop` was cut short. The log is closed next, while a host program's loop goes on."""
+        await self._fall_silent()
+        await self._memory.end_tasks()
+
+    async def _fall_silent(self) -> None:
         stopping = Unavailable(False, "This node is stopping")
         self._answer([(token, stopping) for token in self._calls])
         for timer in (self._timer, self._hurry):
@@ -605,11 +622,6 @@ class Node:
                 timer.cancel()
         self._timer_at_ms = float("-inf")
         await self.membership.stop()
-        earlier_leases_over = now_ms() >= self.machine.directory.grants_from_ms
-        self.machine.directory.hold()
-        if earlier_leases_over and not self.machine.directory.anything_out():
-            await self._memory.forget_lease(0)  # the next start need not wait for any
-        await self._memory.stop()
 
     def _name(self, url: str) -> str:
         return self._ids.get(url, url)

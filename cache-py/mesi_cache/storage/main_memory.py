@@ -460,14 +460,18 @@ class MainMemory:
 
     async def stop(self) -> None:
         """Store what was logged, if the store takes it."""
-        for task in (*self._tasks, *self._loads):
-            task.cancel()
-        await asyncio.gather(*self._tasks, *self._loads, return_exceptions=True)
+        await self.end_tasks()
         try:
             if self._unsaved:
                 await self._checkpoint()
         finally:
             await self._store.stop()
+
+    async def end_tasks(self) -> None:
+        """No more loads, syncs or checkpoints."""
+        for task in (*self._tasks, *self._loads):
+            task.cancel()
+        await asyncio.gather(*self._tasks, *self._loads, return_exceptions=True)
 
     def close(self) -> None:
         """Wait for running work (it is short) and close the files."""

@@ -4,11 +4,13 @@ every step with crashes: tests/sim.)"""
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import aiohttp
 import msgspec
@@ -171,6 +173,30 @@ def test_a_lost_disk_is_noticed_and_its_versions_do_not_come_again(
         versions = {await a.do(a.cache.set(key, 0)) for key in KEYS}
         assert min(versions) == 2
         assert all(version == 2 or version > 1_000_000 for version in versions)
+
+    workers.run(main, seed=4)
+
+
+@pytest.mark.parametrize("leases_are_over", [False, True])
+def test_no_timer_of_a_restarted_node_outlives_it(
+    leases_are_over: bool, workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main(loop: StreamLoop) -> None:
+        _, b, c = await begin(workers, tmp_path)
+        if not leases_are_over:
+            workers.kill(c)  # nobody can say that it holds none
+        workers.kill(b)
+        b = await workers.start(node(tmp_path, "b", 2, 1, 3), "b")
+        stopped = b.cache._member.running()
+        if leases_are_over:
+            await until(lambda: not _not_ready(b), "its leases are over")
+            await b.do(b.cache.get_many(KEYS))
+        await b.do(b.cache.stop())
+        late = Mock()
+        monkeypatch.setattr(stopped.machine, "tick", late)
+        monkeypatch.setattr(stopped, "_wait_for_leases", late)
+        await asyncio.sleep(10)
+        late.assert_not_called()
 
     workers.run(main, seed=4)
 
