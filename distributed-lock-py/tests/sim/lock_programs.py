@@ -106,6 +106,7 @@ class World:
         self.stopped = False
         self.turns = 0
         self.inside: dict[str, tuple[list[Operation], Any]] = {}
+        self.sessions: list[session.Session] = []
 
     # --------------------------------------------------------------------------------- programs
 
@@ -113,6 +114,8 @@ class World:
         """Several tasks share one client, which is closed and opened again now and then."""
         while not self.stopped:
             async with client:
+                assert client._session is not None
+                self.sessions.append(client._session)
                 tasks = [asyncio.create_task(self.worker(client, leased)) for _ in range(3)]
                 if self.rng.random() < 0.5:
                     await asyncio.gather(*tasks)
@@ -268,6 +271,18 @@ class World:
         await asyncio.sleep(15)
         judge.check(self.history).require()
         left = {name: self.service.holders(name) for name in self.service.machine.table.locks}
+        # A client that is closed while no node answers gives up, and says so. Leases end anyway.
+        given_up = {
+            (name, claim.actor.client_id)
+            for each in self.sessions
+            for claim in each.unsettled
+            if claim.given_up and claim.ttl_ms is None
+            for name in claim.names
+        }
+        for name, holders in list(left.items()):
+            if holders and all((name, holder) in given_up for holder in holders):
+                assert not self.service.waiters(name)
+                del left[name]
         assert not left, f"still held, or waited for: {left}"
 
 
