@@ -1,5 +1,5 @@
 """The page at `/`: index.html of the service's folder `dashboard`, and what it loads from there and
-from `page/` here, which all services share (page/README.md).
+from `page/` here, which all services share.
 
 Pages load nothing from elsewhere and hold no script or style in their HTML, so that no text of a
 user can become one (Content Security Policy, level 3).

@@ -56,6 +56,16 @@ def save(folder: Path, name: str, made: Made) -> Path:
     return pem
 
 
+def test_an_encrypted_key_is_refused_instead_of_asked_about(tmp_path: Path) -> None:
+    made = make("node")
+    key = tmp_path / "locked.key"
+    locked = serialization.BestAvailableEncryption(b"secret")
+    pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    key.write_bytes(made[1].private_bytes(pem, pkcs8, locked))
+    with pytest.raises(ConfigError, match="--tls_key: it is encrypted"):
+        Tls(TlsFiles(save(tmp_path, "node", made), key, None))
+
+
 async def is_trusted(tls: Tls) -> bool:
     async with serving(Node().api(), tls.server) as (front, port):
         try:

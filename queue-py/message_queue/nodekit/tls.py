@@ -33,9 +33,14 @@ class Tls:
         for context in (self.server, self.client):
             context.minimum_version = ssl.TLSVersion.TLSv1_2  # Windows 10 has no newer one
             try:
-                load_certificate(context, files.cert, files.key)
+                load_certificate(context, files.cert, files.key, _no_pass_phrase)
             except OSError as e:
                 raise ConfigError(f"--tls_cert/--tls_key: {reason(e)}") from None
+
+
+def _no_pass_phrase() -> str:
+    """Else OpenSSL would ask for it on the terminal."""
+    raise ConfigError("--tls_key: it is encrypted; `openssl pkey -in KEY -out NEW` decrypts it")
 
 
 def trusting(path: Path) -> ssl.SSLContext:
