@@ -8,6 +8,9 @@ logs only), and killed. nodeO on 21303 went through the same alone, with `--stor
 
 `second_format.tar.xz` (commit 3590e58) has lists of members, and values that an origin did not
 take: before the stop nodeD joined on 21304 and nodeB left; the origin refused the key `refused`.
+
+`third_format.tar.xz` (commit 9e7351b) has the one file that changed: a home's, with marks, beside a
+store that may forget. `snapshot.json` is what that store had before the last two changes.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import json
 import sys
 import tarfile
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +36,8 @@ from mesi_cache.member import identity
 from mesi_cache.storage import main_memory
 from mesi_cache.storage.data_dir import open_directory
 from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.origin_store import OriginStore
+from mesi_cache.storage.sqlite_store import SqliteFile
 from mesi_cache.storage.store import Loaded
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -161,3 +167,17 @@ async def test_what_was_kept_beside_an_origin_is_all_there(
     for key, (version, value, lasting) in told["far"].items():
         _check(found[key], version, value, lasting=lasting)
     assert origin.values["stored"] == b'"in the log"'
+
+
+async def test_stored_marks_tell_that_a_store_has_gone_back(tmp_path: Path) -> None:
+    with tarfile.open(FIXTURES / "third_format.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    snapshot = json.loads((tmp_path / "snapshot.json").read_text("utf-8"))
+    origin = FakeOrigin({key: value.encode() for key, value in snapshot["values"].items()})
+    origin.marked, origin.keep_ms = snapshot["mark"], float("inf")
+    file = SqliteFile(tmp_path / "memory.db", "me", "fake")
+    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other:
+        kept = OriginStore(origin, file, one, other, careful=True)
+        found = await kept.load(["k", "gone", "same"])
+    kept.close()
+    assert found == [Record(b"2.50", 2), Record(None, 2), Record(b"1", 1)]
