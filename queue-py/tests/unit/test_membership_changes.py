@@ -26,7 +26,9 @@ class Around(SimpleNamespace):
 
     def __init__(self, ring: Membership) -> None:
         super().__init__(
-            config=SimpleNamespace(position=0, scheme="http", addr="a:1", public_addr="a:1", node_id=""),
+            config=SimpleNamespace(
+                position=0, scheme="http", addr="a:1", public_addr="a:1", node_id=""
+            ),
             addresses={0: "a:1", 1: "b:1", 2: "c:1"},
             ids={},
             replicator=SimpleNamespace(ring=ring),
