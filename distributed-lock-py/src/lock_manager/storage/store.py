@@ -51,7 +51,8 @@ PATIENCE_LEADING_S = 0.0007
 PATIENCE_FOLLOWING_S = 0.005
 THREAD_DOES = 100
 LOOK_S = 1.0  # for room on the disk
-_NOT_ITS_CONTENT = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
+# Not every I/O error: on Windows a file that was cut short gives one when it is read.
+_FAILED_WRITES = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE)
 _WEIGHT = 1 / 16  # of the last commit in the average
 
 
@@ -112,7 +113,7 @@ class Store:
             return cls._open(data_dir, owner)
         except (sqlite3.Error, TypeError, ValueError, OverflowError) as error:
             data_dir.close()  # the last three: a value in a row is not of its column's type
-            if getattr(error, "sqlite_errorcode", 0) & 0xFF in _NOT_ITS_CONTENT:
+            if getattr(error, "sqlite_errorcode", 0) in _FAILED_WRITES:
                 raise StoreError(f"{path / FILE_NAME}: {error}; is the disk full?") from error
             raise CorruptStore(f"{path / FILE_NAME} is corrupt: {error}") from error
         except OSError as error:
