@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import aiohttp
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from nodekit.api import Api
@@ -313,11 +313,12 @@ async def test_nor_does_a_crowd_that_aiohttp_has_answered() -> None:
 
 
 @settings(max_examples=60, deadline=None)
+@example(["post", "read"], [CORPUS["post"].index(b"\r\n\r\n") + 4])  # a body in its own packet
 @given(
     st.lists(st.sampled_from(("read", "escaped", "a name", "post", "empty post")), min_size=1),
-    st.data(),
+    st.lists(st.integers(0, 1 << 16), max_size=8),
 )
-def test_a_stream_of_requests_may_be_cut_anywhere(names: list[str], data: st.DataObject) -> None:
+def test_a_stream_of_requests_may_be_cut_anywhere(names: list[str], places: list[int]) -> None:
     async def answers(*pieces: bytes) -> bytes:
         front, transport = Front("node"), Transport()
         front.serve(Node().api())
@@ -328,7 +329,7 @@ def test_a_stream_of_requests_may_be_cut_anywhere(names: list[str], data: st.Dat
         return undated(transport.written)
 
     asked = b"".join(CORPUS[name] for name in names)
-    cuts = data.draw(st.lists(st.integers(0, len(asked)), max_size=8).map(sorted))
+    cuts = sorted(place % (len(asked) + 1) for place in places)
     pieces = [asked[a:b] for a, b in itertools.pairwise((0, *cuts, len(asked)))]
     one_by_one = asyncio.run(answers(*(CORPUS[name] for name in names)))
     assert one_by_one.count(b"HTTP/1.1 200 OK") == len(names)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from lock_manager.api.directory import Directory
+from lock_manager.config import parse
 from lock_manager.core.peer_book import PROTOCOL, Hello, PeerBook, PeerIdentity
 from lock_manager.core.raft import Configuration, Member
 
@@ -75,6 +77,16 @@ def test_the_leader_writes_down_where_a_node_moved_to() -> None:
     assert book.unrecorded() == moved
     book.follow(Configuration((named[0], moved)))
     assert book.unrecorded() is None
+
+
+def test_a_node_that_moved_is_dialled_there_before_any_leader_has_written_it_down() -> None:
+    flags = ["--id=node1", "--raft_addr=a:1", "--http_addr=a:2", "--insecure"]
+    config = parse([*flags, "--peers=a:1,b:1", "--peer_http_addrs=a:2,b:2"], {})
+    members = Configuration((Member(node_id=1), Member(node_id=2)))
+    book = PeerBook(hello(1), {}, lambda peer: None)
+    book.follow(members)
+    assert book.judge(hello(2, raft_addr="c:1", http_addr="c:2")) is None
+    assert Directory(config, book).dialled(members) == {2: ("c:1", "b:1")}
 
 
 def test_a_name_belongs_to_one_position() -> None:
