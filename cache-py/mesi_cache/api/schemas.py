@@ -131,10 +131,12 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
     not decode: text that is not UTF-8, an integer of more than MAX_DIGITS."""
     try:
         kept = records.compact(value)
-    except UnicodeError:
-        detail = "The text is not UTF-8: it comes from an older code page, use UTF-8"
-        raise ApiError(400, "Invalid field", field=field, detail=detail) from None
-    except msgspec.MsgspecError as e:
+    except (msgspec.MsgspecError, UnicodeError) as e:  # which, depends on msgspec's release
+        try:
+            bytes(value).decode()
+        except UnicodeError:
+            detail = "The text is not UTF-8: it comes from an older code page, use UTF-8"
+            raise ApiError(400, "Invalid field", field=field, detail=detail) from None
         raise ApiError(400, "Invalid JSON", field=field, detail=str(e)) from None
     if (
         len(kept) > MAX_DIGITS

@@ -31,13 +31,11 @@ def decode(raw: bytes, kind: type[T]) -> T:
         found = msgspec.json.decode(text, type=kind)
     except msgspec.ValidationError as e:
         raise ValueError(f"{e}{_choices(e, kind)}") from None
-    except msgspec.DecodeError as e:
+    except (msgspec.DecodeError, UnicodeDecodeError) as e:  # which, depends on msgspec's release
+        as_text(text)  # if it is not UTF-8, this names the line and the remedy
         at = _AT_BYTE.search(str(e))
         line = text.count(b"\n", 0, int(at[1]) if at else len(text)) + 1
         raise ValueError(f"{e}, line {line}") from None
-    except UnicodeDecodeError:
-        as_text(text)  # which names the line and the remedy
-        raise
     check_names(text)
     return found
 
