@@ -293,7 +293,14 @@ async def test_a_full_disk_stops_nothing_but_writing_until_there_is_room(
     full: list[bool] = []
     store.start(done.append, failed.append, full.append)
     pages = store._connection.execute("PRAGMA page_count").fetchone()[0]
-    store._connection.execute(f"PRAGMA max_page_count = {pages}")
+    more, commit = 0, store._commit
+
+    def limited(batch: list[Persist]) -> int:
+        """By whoever writes: a statement of another thread would make a checkpoint fail."""
+        store._connection.execute(f"PRAGMA max_page_count = {pages + more}").fetchall()
+        return commit(batch)
+
+    monkeypatch.setattr(store, "_commit", limited)
     writes = [
         Persist(seq=1, hard_state=HardState(1, 1), entries=(entry(1, 1, 50_000),)),
         Persist(seq=2, entries=(entry(2, 1),)),
@@ -309,10 +316,11 @@ async def test_a_full_disk_stops_nothing_but_writing_until_there_is_room(
             store.submit(one)
         await asyncio.sleep(0.05)
         assert (full, done, failed) == ([True], [], [])
-        for more in (60, 100_000):  # first the log has room, and the snapshot a little
-            store._connection.execute(f"PRAGMA max_page_count = {pages + more}")
-            await asyncio.sleep(0.1)
-        while full[-1] or done[-1:] != [4]:  # noqa: ASYNC110
+        more = 60  # first the log has room, and the snapshot a little
+        await asyncio.sleep(0.1)
+        more = 100_000
+        while full[-1] or done[-1:] != [4]:
+            assert not failed
             await asyncio.sleep(0.01)
     await store.close()
     image = DiskImage()
