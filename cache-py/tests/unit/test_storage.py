@@ -181,21 +181,16 @@ async def test_with_fsync_always_each_change_is_synced_in_whichever_segment_it_i
     memory, log = running.memory, running.memory._log
     assert log is not None
     durable: dict[object, int] = {}  # name of a segment -> how much of it a power cut leaves
-    written: dict[int, tuple[object, int]] = {}
-    real_fsync, real_sync = files.sync, log.sync
+    real_fsync = files.sync
 
     def fsync(fd: int) -> None:
+        # In this order, and only now: the loop appends and rotates meanwhile.
+        segments = [each for each in (log._file, *log._ended) if not each.closed]
+        covered = {each.name: os.fstat(fd).st_size for each in segments if each.fileno() == fd}
         real_fsync(fd)
-        durable.update((written[fd],) if fd in written else ())
-
-    def sync() -> None:
-        for file in (*log._ended, log._file):
-            written[file.fileno()] = (file.name, os.fstat(file.fileno()).st_size)
-        real_sync()
-        written.clear()
+        durable.update(covered)
 
     monkeypatch.setattr(files, "sync", fsync)
-    monkeypatch.setattr(log, "sync", sync)
     told: deque[tuple[int, object, int]] = deque()
     number = 0
     while len(durable) < 5 or told:
