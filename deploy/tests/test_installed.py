@@ -35,7 +35,10 @@ pytestmark = [
     pytest.mark.skipif(sys.platform == "win32", reason="it reads what dev says to POSIX shells"),
 ]
 NODES = {"lock-manager": 3, "message-queue": 1, "mesi-cache": 1, "secure-store": 1}
+# These programs take several ports in a row, which a Reservation does not hold. Below 32768 the
+# system gives none of them to somebody's outgoing connection.
 FIRST_PORT = 21_800
+WEB_PORT = 21_850
 
 
 @pytest.fixture(scope="module")
@@ -273,17 +276,16 @@ def test_what_fails_is_tried_again_and_ends_among_the_dead_letters(
 
 
 def test_no_worker_of_a_web_program_shows_an_old_value(installed: Installed) -> None:
-    ports = [Reservation() for _ in range(2)]
-    url = f"http://{ports[0].address}/users/7"
+    url = f"http://127.0.0.1:{WEB_PORT}/users/7"
 
     def ask(data: bytes | None = None) -> tuple[str, str]:
         with urllib.request.urlopen(url, data, timeout=30) as answer:
             shown, _, worker = answer.read().decode().partition(", shown by ")
         return shown, worker
 
-    recipe = (installed.python, RECIPES / "shared_cache.py", str(ports[0].port))
+    recipe = (installed.python, RECIPES / "shared_cache.py", str(WEB_PORT))
     with installed.start(
-        *recipe, env={"CACHE_PORT": str(ports[1].port)}, start_new_session=True
+        *recipe, env={"CACHE_PORT": str(WEB_PORT + 1)}, start_new_session=True
     ) as web:
         try:
             assert _line(web) == "ready"
@@ -297,7 +299,8 @@ def test_no_worker_of_a_web_program_shows_an_old_value(installed: Installed) -> 
                 assert "Siti" in shown
                 seen.add(worker)
         finally:
-            os.killpg(web.pid, signal.SIGINT)
+            os.killpg(web.pid, signal.SIGKILL)  # wsgiref swallows a Ctrl-C within a request
+            print(web.communicate()[0])  # shown if the test fails
 
 
 def test_one_machine_migrates_and_the_others_wait(
