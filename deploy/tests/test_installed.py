@@ -38,7 +38,7 @@ NODES = {"lock-manager": 3, "message-queue": 1, "mesi-cache": 1, "secure-store":
 # These programs take several ports in a row, which a Reservation does not hold. Below 32768 the
 # system gives none of them to somebody's outgoing connection.
 FIRST_PORT = 21_800
-WEB_PORT = 21_850
+WEB_PORT = 21_700
 
 
 @pytest.fixture(scope="module")
