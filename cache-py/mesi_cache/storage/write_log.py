@@ -104,7 +104,8 @@ class WriteLog:
             files.sync(each.fileno())
             each.close()
         del self._ended[: len(ended)]
-        files.sync(file.fileno())
+        if file not in ended:  # (the event loop may have rotated since `file` was read)
+            files.sync(file.fileno())
 
     def prepare(self) -> None:
         """Make the next segment, so that `rotate` need not wait for the disk."""

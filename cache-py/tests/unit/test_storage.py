@@ -275,6 +275,24 @@ async def test_a_named_change_is_remembered_whether_it_is_in_the_log_or_stored(
     await third.crash()
 
 
+def test_a_rotation_while_sync_looks_at_the_segments_is_no_error(tmp_path: Path) -> None:
+    log, _ = WriteLog.recover(tmp_path, strict=True)
+
+    class RotatesWhenRead(list):
+        def __getitem__(self, which):
+            log.rotate()
+            return super().__getitem__(which)
+
+    log.append([_line(1)])
+    log.prepare()
+    log._ended = RotatesWhenRead()
+    log.sync()
+    log.close()
+    again, lines = WriteLog.recover(tmp_path, strict=True)
+    again.close()
+    assert lines == [_line(1)]
+
+
 class Died(BaseException):
     """kill -9."""
 
