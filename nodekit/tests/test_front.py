@@ -226,6 +226,7 @@ async def test_until_it_serves_a_node_says_why_not() -> None:
     ("asked", "status"),
     [
         (b"GET /" + b"a" * 9000, b"414"),
+        (get(b"/read?key=" + b"a" * 9000), b"414"),
         (get(b"/read?key=a", b"X: " + b"a" * MAX_HEAD_BYTES)[:-2], b"431"),
         (get(b"/read?key=a", b"Cookie: " + b"a" * MAX_HEAD_BYTES), b"431"),
         (b"POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 100001\r\n\r\n", b"413"),
@@ -235,8 +236,8 @@ async def test_until_it_serves_a_node_says_why_not() -> None:
         (b"nonsense\r\n\r\n", b"400"),
         (b"GET / HTTP/1.1\r\nHost : a\r\n\r\n", b"400"),
     ],
-    ids=["url", "open head", "head", "length", "length, expecting", "gzip", "nonsense",
-         "blank"],
+    ids=["open url", "url", "open head", "head", "length", "length, expecting", "gzip",
+         "nonsense", "blank"],
 )  # fmt: skip
 async def test_what_is_too_much_or_no_http_is_refused_at_once(
     asked: bytes, status: bytes, caplog: pytest.LogCaptureFixture

@@ -260,4 +260,7 @@ async def _expected(request: web.BaseRequest) -> None:
 
 
 def _lines(headers: Headers) -> str:
-    return "".join(f"{name}: {value}\r\n" for name, value in headers)
+    lines = ""
+    for name, value in headers:  # (of one or two, a generator costs three times as much)
+        lines += f"{name}: {value}\r\n"
+    return lines

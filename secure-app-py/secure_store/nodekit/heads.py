@@ -2,16 +2,18 @@
 
 The header lines are parsed by llhttp, the parser that aiohttp has as well, once for all requests
 that bring the same lines: a client's are the same all day long, but for those that name, trace or
-sign each request: these few are cut out before. What is not certain to mean nothing (any header
-that is not named here, a target with characters beyond RFC 3986, broken HTTP) is None, and somebody
-else's.
+sign each request: these few are cut out before, and the body's length with them. What is not
+certain to mean nothing (any header that is not named here, a target with characters beyond RFC
+3986, broken HTTP) is None, and somebody else's.
 """
 
 from __future__ import annotations
 
 import re
+import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import pairwise
 from typing import Any
 
 import httptools
@@ -57,8 +59,10 @@ _PLAIN: dict[bytes, Callable[[str], object]] = {
 _CHANGING = re.compile(
     rb"\r\n(X-Amz-Date|x-amz-date|amz-sdk-invocation-id|amz-sdk-request|traceparent|"
     rb"Idempotency-Key|idempotency-key|X-Request-Id|X-Request-ID|x-request-id|"
-    rb"(?:A|a)uthorization(?=: AWS4-)): ([!-~][ -~]*)(?=\r\n[^ \t])"
+    rb"[Cc]ontent-[Ll]ength(?=: \d{1,9}\r)|[Aa]uthorization(?=: AWS4-)): "
+    rb"([!-~][ -~]*)(?=\r\n[^ \t])"
 )
+_AS_PRINTABLE = bytes(byte if 32 <= byte < 127 else 32 for byte in range(256))
 
 
 class Fields(msgspec.Struct, frozen=True, gc=False):
@@ -87,7 +91,7 @@ class Joined(Mapping[str, str]):
         place = self._places.get(name.lower())
         if place is None:
             return self._shared.get(name, default)
-        return self._parts[place].decode().rstrip()
+        return self._parts[place].decode().strip()
 
     def __getitem__(self, name: str) -> str:
         found: str | None = self.get(name)
@@ -144,39 +148,65 @@ def without_list(data: bytes) -> bytes:
     return b"GET %s%slist=true%s%s" % (target, b"&" if b"?" in target else b"?", space, rest)
 
 
+class _Layout(msgspec.Struct, frozen=True, gc=False):
+    """Lines that differ only in some values, which stand at the same places each time."""
+
+    cut: Callable[[bytes], tuple[bytes, ...]]  # into text, value, text, …
+    texts: tuple[bytes, ...]
+    places: Mapping[str, int]  # for `Joined`
+    shared: Fields
+
+
 _known: dict[bytes, Fields] = {}  # lines that will come again
+_layouts: dict[int, _Layout] = {}  # by the length of the lines
 
 
 def _read_new(lines: bytes) -> Fields | None:
-    """The fields of lines that are not known. (A signature is no token: its request has none.)"""
-    if len(lines) > MAX_LINES_BYTES:
+    """The fields of lines that are not known."""
+    layout = _layouts.get(len(lines))
+    if layout is None or (parts := layout.cut(lines))[::2] != layout.texts:
+        return _learn(lines)
+    values = b"".join(parts[1::2])
+    if values.translate(_AS_PRINTABLE) != values:
         return None
-    parts = _CHANGING.split(lines)  # text, name, value, text, …
-    fields, places = _read_shared(b"".join(parts[::3]), *parts[1::3])
-    if fields is None:
-        return None
-    if not places:
-        if len(_known) >= MAX_KNOWN:
-            _known.clear()
-        _known[lines] = fields
-        return fields
-    request_id = fields.request_id
-    if "x-request-id" in places:
-        request_id = parts[places["x-request-id"]].decode()
+    places, shared = layout.places, layout.shared
+    length, request_id, authorization = shared.length, shared.request_id, shared.authorization
+    if place := places.get("content-length"):
+        if not parts[place].isdigit():
+            return None
+        length = int(parts[place])
+    if place := places.get("x-request-id"):
+        request_id = parts[place].decode()
         if not REQUEST_ID.fullmatch(request_id):
             return None
-    headers = Joined(places, parts, fields.headers)
-    return Fields(fields.length, request_id, fields.authorization, headers)
+    if place := places.get("authorization"):
+        authorization = parts[place].decode().strip()
+    return Fields(length, request_id, authorization, Joined(places, parts, shared.headers))
 
 
-@lru_cache(maxsize=MAX_KNOWN)
-def _read_shared(lines: bytes, *cut_out: bytes) -> tuple[Fields | None, Mapping[str, int]]:
-    """The fields of `lines` (None also if a header comes twice), and the places for `Joined`."""
-    fields = _parse(lines)
-    places = {name.decode().lower(): 3 * nth + 2 for nth, name in enumerate(cut_out)}
-    if fields is None or len(places) < len(cut_out) or any(n in fields.headers for n in places):
-        return None, places
-    return fields, places
+def _learn(lines: bytes) -> Fields | None:
+    """Parse lines whose layout is new as well, and remember what will come again."""
+    if len(lines) > MAX_LINES_BYTES:
+        return None
+    changing = list(_CHANGING.finditer(lines))
+    places = {line[1].decode().lower(): 2 * nth + 1 for nth, line in enumerate(changing)}
+    if places.keys() <= {"content-length"}:
+        fields = _parse(lines)
+        if fields is not None:
+            if len(_known) >= MAX_KNOWN:
+                _known.clear()
+            _known[lines] = fields
+        return fields
+    shared = _parse_shared(_CHANGING.sub(b"", lines))
+    if shared is None or len(places) < len(changing) or any(n in shared.headers for n in places):
+        return None
+    ends = [0, *(end for line in changing for end in line.span(2)), len(lines)]
+    cut = struct.Struct("".join(f"{end - start}s" for start, end in pairwise(ends))).unpack
+    _layouts[len(lines)] = _Layout(cut, cut(lines)[::2], places, shared)
+    return _read_new(lines)
+
+
+_parse_shared = lru_cache(maxsize=MAX_KNOWN)(_parse)
 
 
 def read_head(data: bytes, end: int) -> tuple[str, str, Fields] | None:

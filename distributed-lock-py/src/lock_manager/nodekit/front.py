@@ -265,7 +265,7 @@ class Connection(asyncio.Protocol):
                 self._held += data
                 return
             end = data.find(b"\r\n\r\n") + 4
-            if end < 4 or end > MAX_HEAD_BYTES:
+            if end < 4 or (end > MAX_TARGET_BYTES and _is_too_long(data, end)):
                 self._wait_for_head(data)
                 return
             if data.startswith(b"LIST "):
@@ -408,6 +408,11 @@ class Connection(asyncio.Protocol):
         """Close at once, whatever is unsent."""
         if self.transport is not None:
             self.transport.abort()
+
+
+def _is_too_long(data: bytes, end: int) -> bool:
+    """The head that ends at `end`, or its first line."""
+    return end > MAX_HEAD_BYTES or data.find(b"\n") >= MAX_TARGET_BYTES
 
 
 class _Farewell(asyncio.Protocol):
