@@ -295,6 +295,7 @@ class Stored(Struct, gc=False):
     """A message as the queue delivers it."""
 
     id: str
+    queue: str
     body: msgspec.Raw
     headers: dict[str, Any]
     """Untyped, so that a fraction is read as a Decimal and keeps its digits."""

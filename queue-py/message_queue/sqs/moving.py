@@ -208,7 +208,7 @@ class Moving:
         if stored.status not in (200, 201):
             taken.undo()
             return 0, refused(stored).message
-        names = [read_handle(handle_of(each)) for each in found]
+        names = [read_handle(handle_of(each), each.queue) for each in found]
         ended = Settle(
             names[0].partition,
             tuple([name.lsn for name in names]),

@@ -1,7 +1,7 @@
 """ReceiveMessage, and what a consumer does with what it got: delete it, or keep it for longer.
 
-A receipt handle is the message's id and the queue's receipt: it names one delivery, and settles no
-other.
+A receipt handle is the message's id, the queue's receipt and a checksum of the queue's name: it
+names one delivery, settles no other, and counts at its own queue's URL only.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Mapping
 from functools import partial
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from message_queue.api.service import Delivered, Service
 from message_queue.core.ids import parse_id
@@ -49,11 +50,14 @@ class ReceiptHandle(NamedTuple):
 
 
 def handle_of(stored: Stored) -> str:
-    return f"{stored.id}/{stored.receipt}"
+    return f"{stored.id}/{stored.receipt}/{crc32(stored.queue.encode()):x}"
 
 
-def read_handle(text: str) -> ReceiptHandle:
-    """Raises SqsError for one that was never given."""
+def read_handle(text: str, queue: str) -> ReceiptHandle:
+    """Raises SqsError for one that `queue` never gave."""
+    text, _, checksum = text.rpartition("/")
+    if checksum != f"{crc32(queue.encode()):x}":
+        raise bad_receipt()
     message_id, _, receipt = text.partition("/")
     name = parse_id(message_id)
     if name is None or name.partition >= PARTITIONS or not receipt or len(receipt) > 64:
@@ -94,7 +98,7 @@ class Receiving:
             # Whoever only looks finds them again at once, not when the next lease is looked at.
             found = deliveries(delivered.answer.body).messages
             # (If this is refused the lease still ends, a moment later.)
-            ends = (Extend(*read_handle(handle_of(stored)), 0) for stored in found)
+            ends = (Extend(*read_handle(handle_of(stored), stored.queue), 0) for stored in found)
             await asyncio.gather(*map(self._service.ask, ends))
         _deliver(asked, delivered, wanted, traits)
 
@@ -104,22 +108,22 @@ class Receiving:
         queue = asked.queue(wanted.QueueUrl)
         if self._known.traits(queue) is None:
             return self._delete_later(asked, queue, wanted)
-        self._service.begin(_settle(wanted), partial(asked.tell, _deleted))
+        self._service.begin(_settle(queue, wanted), partial(asked.tell, _deleted))
         return None
 
     async def _delete_later(self, asked: Asked, queue: str, wanted: DeleteMessage) -> None:
         await self._known.ask(queue)
-        asked.tell(_deleted, await self._service.ask(_settle(wanted)))
+        asked.tell(_deleted, await self._service.ask(_settle(queue, wanted)))
 
     async def delete_batch(self, asked: Asked, wanted: DeleteMessageBatch) -> None:
-        await self._there(asked.queue(wanted.QueueUrl))
+        queue = await self._existing(asked.queue(wanted.QueueUrl))
         check_entries(wanted.Entries, "DeleteMessage")
         done: dict[str, Failed | None] = {}
         by_partition: dict[int, list[tuple[str, ReceiptHandle]]] = {}
         for entry in wanted.Entries:
             done[entry.Id] = None
             try:
-                handle = read_handle(entry.ReceiptHandle)
+                handle = read_handle(entry.ReceiptHandle, queue)
             except SqsError:
                 done[entry.Id] = _bad_handle(entry.Id, entry.ReceiptHandle)
             else:
@@ -147,15 +151,15 @@ class Receiving:
     # --- keep for longer --------------------------------------------------------------------------
 
     async def change(self, asked: Asked, wanted: ChangeMessageVisibility) -> None:
-        await self._there(asked.queue(wanted.QueueUrl))
-        await self._change(wanted.ReceiptHandle, wanted.VisibilityTimeout)
+        queue = await self._existing(asked.queue(wanted.QueueUrl))
+        await self._change(queue, wanted.ReceiptHandle, wanted.VisibilityTimeout)
         asked.give({})
 
     async def change_batch(self, asked: Asked, wanted: ChangeMessageVisibilityBatch) -> None:
-        await self._there(asked.queue(wanted.QueueUrl))
+        queue = await self._existing(asked.queue(wanted.QueueUrl))
         check_entries(wanted.Entries, "ChangeMessageVisibility")
         errors = await asyncio.gather(
-            *(self._change(e.ReceiptHandle, e.VisibilityTimeout) for e in wanted.Entries),
+            *(self._change(queue, e.ReceiptHandle, e.VisibilityTimeout) for e in wanted.Entries),
             return_exceptions=True,
         )
         done: dict[str, Failed | None] = {}
@@ -165,12 +169,12 @@ class Receiving:
             done[entry.Id] = failed(entry.Id, error) if error is not None else None
         asked.give(_fates(done))
 
-    async def _change(self, handle: str, seconds: int) -> None:
+    async def _change(self, queue: str, handle: str, seconds: int) -> None:
         """Raises SqsError."""
         if not 0 <= seconds <= MAX_VISIBILITY_S:
             reason = f"VisibilityTimeout must be an integer between 0 and {MAX_VISIBILITY_S}."
             raise invalid_value(seconds, "VisibilityTimeout", reason)
-        partition, lsn, receipt = read_handle(handle)
+        partition, lsn, receipt = read_handle(handle, queue)
         answer = await self._service.ask(Extend(partition, lsn, receipt, seconds * 1000))
         if answer.status == 409 and b"not leased" in answer.body:
             raise SqsError("MessageNotInflight", "The message referred to isn't in flight.")
@@ -186,10 +190,11 @@ class Receiving:
         if answer.status != 200:
             raise refused(answer)
 
-    async def _there(self, queue: str) -> None:
+    async def _existing(self, queue: str) -> str:
         """Raises SqsError when there is no such queue."""
         if self._known.traits(queue) is None:
             await self._known.ask(queue)
+        return queue
 
 
 def _consume(queue: str, wanted: ReceiveMessage, traits: Traits) -> Consume:
@@ -237,8 +242,8 @@ def _messages(
     }
 
 
-def _settle(wanted: DeleteMessage) -> Settle:
-    partition, lsn, receipt = read_handle(wanted.ReceiptHandle)
+def _settle(queue: str, wanted: DeleteMessage) -> Settle:
+    partition, lsn, receipt = read_handle(wanted.ReceiptHandle, queue)
     return Settle(partition, (lsn,), (receipt,))
 
 

@@ -127,6 +127,20 @@ def test_entries_of_a_batch_fail_by_themselves(sqs: Any) -> None:
         assert [(e["Id"], e["Code"]) for e in done["Failed"]] == [("2", "ReceiptHandleIsInvalid")]
 
 
+def test_a_receipt_handle_counts_at_its_own_queue_only(sqs: Any) -> None:
+    own, other = (sqs.create_queue(QueueName=name)["QueueUrl"] for name in ("own", "other"))
+    sqs.send_message(QueueUrl=own, MessageBody="a")
+    handle = sqs.receive_message(QueueUrl=own)["Messages"][0]["ReceiptHandle"]
+    with pytest.raises(sqs.exceptions.ReceiptHandleIsInvalid):
+        sqs.delete_message(QueueUrl=other, ReceiptHandle=handle)
+    with pytest.raises(sqs.exceptions.ReceiptHandleIsInvalid):
+        sqs.change_message_visibility(QueueUrl=other, ReceiptHandle=handle, VisibilityTimeout=0)
+    done = sqs.delete_message_batch(QueueUrl=other, Entries=[{"Id": "0", "ReceiptHandle": handle}])
+    assert [entry["Code"] for entry in done["Failed"]] == ["ReceiptHandleIsInvalid"]
+    sqs.change_message_visibility(QueueUrl=own, ReceiptHandle=handle, VisibilityTimeout=0)
+    assert sqs.receive_message(QueueUrl=own, WaitTimeSeconds=20)["Messages"][0]["Body"] == "a"
+
+
 def test_queues_are_found_described_changed_and_deleted(nodes: list[Any]) -> None:
     one, two, three = nodes
     urls = [

@@ -84,7 +84,7 @@ def test_a_value_that_sqs_does_not_have_is_refused(value: Value) -> None:
 def test_a_number_among_the_headers_keeps_its_digits() -> None:
     [stored] = deliveries(
         b'{"messages":[{"id":"i","body":1,"headers":{"n":12345678901234567.89},"attempt":1,'
-        b'"receipt":"1.1","enqueued_at":"2026-01-01T00:00:00Z"}]}'
+        b'"queue":"q","receipt":"1.1","enqueued_at":"2026-01-01T00:00:00Z"}]}'
     ).messages
     found = received(stored, "", Traits(), Wanted((), ["All"]), "").MessageAttributes
     assert found == {"n": {"StringValue": "12345678901234567.89", "DataType": "Number"}}
