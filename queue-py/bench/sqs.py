@@ -17,6 +17,7 @@ import sys
 import tempfile
 from collections.abc import Awaitable, Callable
 from contextlib import closing
+from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from itertools import count
@@ -33,24 +34,29 @@ CLIENTS = 32
 BODY = "x" * 256
 STOCK = 2000
 MOTO_STOCK = 50  # it looks through the whole queue at every request
-# As boto3 1.45 sends it; `%(n)x` changes from request to request, where it does.
+# As boto3 1.45 sends it; `%x` changes from request to request, where it does.
 HEAD = """\
 POST / HTTP/1.1\r
-Host: %(address)s\r
+Host: {address}\r
 Accept-Encoding: identity\r
-X-Amz-Target: AmazonSQS.%(action)s\r
+X-Amz-Target: AmazonSQS.{action}\r
 Content-Type: application/x-amz-json-1.0\r
 x-amzn-query-mode: true\r
 User-Agent: Boto3/1.45.3 md/Botocore#1.45.3 ua/2.1 os/linux#6.18 md/arch#x86_64 lang/python#3.11.7 \
 md/pyimpl#CPython m/E,g,b,Z,N cfg/retry-mode#standard Botocore/1.45.3\r
 X-Amz-Date: 20261219T002313Z\r
 Authorization: AWS4-HMAC-SHA256 Credential=test/20261219/us-east-1/sqs/aws4_request, \
-SignedHeaders=content-type;host;x-amz-date;x-amz-target;x-amzn-query-mode, Signature=%(n)064x\r
-amz-sdk-invocation-id: 088c3f38-12a3-4f4b-888c-%(n)012x\r
+SignedHeaders=content-type;host;x-amz-date;x-amz-target;x-amzn-query-mode, Signature=%064x\r
+amz-sdk-invocation-id: 088c3f38-12a3-4f4b-888c-%012x\r
 amz-sdk-request: attempt=1; max=3\r
-Content-Length: %(length)d\r
+Content-Length: %d\r
 \r
 """
+
+
+@cache
+def _request(address: str, action: str) -> bytes:
+    return (HEAD.format(address=address, action=action) + "%b").encode()
 
 
 class _Client(LeanClient):
@@ -70,21 +76,25 @@ class SqsSession(Session):
         self._closes = closes
 
     async def ask(self, action: str, fields: dict[str, object]) -> dict[str, object]:
-        body = json.dumps(fields)
-        n = next(self.numbers)
-        head = HEAD % {
-            "address": self._address, "action": action, "n": n, "length": len(body)
-        }  # fmt: skip
+        async with asyncio.timeout(60):
+            text = await self._ask(action, json.dumps(fields).encode())
+        return json.loads(text) if text else {}
+
+    async def _ask(self, action: str, body: bytes) -> bytes:
         if self._client is None or self._closes:
             self.close()
             self._client = cast("_Client", await _Client.connect(self._address))
-        async with asyncio.timeout(60):
-            status, text = await self._client.ask((head + body).encode())
+        n = next(self.numbers)
+        request = _request(self._address, action) % (n, n, len(body), body)
+        status, text = await self._client.ask(request)
         assert status == 200, (status, text)
-        return json.loads(text) if text else {}
+        return text
 
     async def produce(self, body: bytes) -> None:
-        await self.ask("SendMessage", {"QueueUrl": self._url, "MessageBody": body.decode()})
+        # As lean as the client of /produce: slower ones come in smaller batches, which cost a node
+        # more for each message, whatever the protocol.
+        fields = b'{"QueueUrl": "%b", "MessageBody": "%b"}' % (self._url.encode(), body)
+        await self._ask("SendMessage", fields)
 
     async def produce_many(self, bodies: list[bytes]) -> None:
         entries = [{"Id": str(n), "MessageBody": body.decode()} for n, body in enumerate(bodies)]
