@@ -15,11 +15,15 @@ runs. PYTEST_DONT_REWRITE: tests import this file before pytest does.)
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
+import json
 import os
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from ipaddress import ip_address
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 from urllib.parse import urlsplit
 
@@ -77,6 +81,28 @@ async def chromium() -> AsyncIterator[Browser]:
             await browser.close()
 
 
+async def comes_to_rest(page: Page, lists: str, beat: str) -> None:
+    """Return when the page has asked for `beat` three times, and for `lists` not in between."""
+    beats = 0
+    asked: asyncio.Queue[str] = asyncio.Queue()
+    page.on("request", lambda request: asked.put_nowait(urlsplit(request.url).path))
+    async with asyncio.timeout(3 * PATIENCE_MS / 1000):
+        while beats < 3:
+            path = await asked.get()
+            beats = 0 if path.startswith(lists) else beats + (path == beat)
+
+
+def tokens_file(folder: Path, **rights: str) -> str:
+    """The flag for a node that knows these tokens: `tokens_file(folder, secret="read")`."""
+    entries = [
+        {"name": right, "right": right, "sha256": hashlib.sha256(token.encode()).hexdigest()}
+        for token, right in rights.items()
+    ]
+    path = folder / "tokens.json"
+    path.write_text(json.dumps(entries))
+    return f"--tokens_file={path}"
+
+
 class Visitor:
     """Somebody with a browser of their own: no cookies, nothing stored, nothing cached."""
 
@@ -115,6 +141,12 @@ class Visitor:
         page = await context.new_page()
         await page.goto(url, wait_until="domcontentloaded")
         return page
+
+    async def show_token(self, page: Page, token: str) -> None:
+        """Give it to a page that asks for one."""
+        self.expect_error("401")  # which is how the page learns that a token is needed
+        await page.get_by_label("Token").fill(token)
+        await page.keyboard.press("Enter")
 
     def expect_error(self, part: str) -> None:
         """What has `part` in it is no fault: the browser itself logs each answer that is no 2xx,

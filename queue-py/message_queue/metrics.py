@@ -29,6 +29,8 @@ class Metrics:
     peer_messages_sent: int = 0
     peer_messages_dropped: int = 0
     peers_connected: int = 0
+    changes: int = 0
+    """Stands still while nothing happens to the queues that this node leads."""
     notes: dict[str, int] = field(default_factory=dict)
     """How often the replication said what (elections, losses, …)."""
     stored_ms: Latency = field(default_factory=Latency)

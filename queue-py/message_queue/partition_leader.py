@@ -168,7 +168,8 @@ class PartitionLeader:
             machine.purge(token, op, node.cluster_ms())
             answer = None
         elif isinstance(op, Show):
-            answer = self._show(op.queue)
+            done(self._show(op.queue))
+            return None
         else:
             node.spawn(reply_when_done(partial(self._perform, op), done))
             return None
@@ -333,6 +334,7 @@ class PartitionLeader:
     def after(self) -> None:
         """Pass on what the leader decided since the last call."""
         machine = self.machine
+        self.metrics.changes += 1
         if machine.queues.grants or machine.queues.endings:
             machine.collect()
         if machine.finished:

@@ -88,10 +88,9 @@ class NodeService:
         return answer
 
     def settings_here(self, queue: str) -> Settings | None:
-        leader = self._node.serving(partition_of(queue))
-        if leader is None or not leader.machine.queues.exists(queue):
-            return None
-        return leader.machine.queues.settings(queue)
+        leader = self._node.leaders.get(partition_of(queue))
+        found = leader.machine.queues.by_name.get(queue) if leader is not None else None
+        return found.settings if found is not None and (found.configured or found.used) else None
 
     async def show(self, queue: str) -> Answer:
         shown = await self.ask(Show(queue))
@@ -175,6 +174,7 @@ class NodeService:
             "owned_partitions": len(node.leaders),
             "peers_connected": node.metrics.peers_connected,
             "messages": sum(h.machine.queues.held for h in node.leaders.values()),
+            "changes": node.metrics.changes,
             "message_memory_bytes": node.memory.used,
             "disk": node.store.log.trouble.value if node.store.log.trouble else "ok",
             "storage": node.store.figures(),

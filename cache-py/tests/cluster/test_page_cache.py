@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
-from testkit.browser import PHONE, Visitor
+from testkit.browser import PHONE, Visitor, tokens_file
 from testkit.cluster import Cluster, Reply
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -154,3 +154,25 @@ async def test_a_lost_connection_says_so_and_comes_back(visitor: Visitor, cluste
     await expect(cells(page, meanwhile)).to_have_text(["I", "M", "I"])
     await ask(cluster, 0, f"/read?key={before}")  # the only copy went with the node
     await expect(cells(page, before)).to_have_text(["E", "I", "I"])
+
+
+async def test_a_token_is_asked_for_and_gives_no_more_than_its_right(
+    visitor: Visitor, tmp_path: Path
+) -> None:
+    flags = argv(tokens_file(tmp_path, looks="read", works="write"))
+    async with Cluster(flags, 2, root=tmp_path) as nodes:
+        page = await visitor.open(nodes.url(0))
+        await visitor.show_token(page, "a wrong one")
+        await expect(page.get_by_role("alert")).to_be_visible()
+        await visitor.show_token(page, "looks")
+        await expect(page.get_by_role("banner").get_by_role("status")).to_have_text("Live")
+        async with nodes.client(1, {"Authorization": "Bearer works"}) as client:
+            await client.post("/write", {"key": "guarded", "value": 1})
+        await expect(cells(page, "guarded")).to_have_text(["I", "M"])
+        visitor.expect_error("403")
+        await page.get_by_role("button", name="Write a key").click()
+        await page.get_by_label("Key", exact=True).fill("guarded")
+        await page.get_by_label("Value", exact=True).fill("2")
+        await page.get_by_role("button", name="Write", exact=True).click()
+        await expect(page.locator(".told.bad")).to_contain_text("Insufficient permissions")
+        await visitor.leave()  # before the nodes do

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import json
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import pytest_asyncio
 
-from testkit.browser import PHONE, Visitor
+from testkit.browser import PHONE, Visitor, comes_to_rest, tokens_file
 from testkit.cluster import Reply
 
 from .lock_cluster import LockCluster, make_cluster, until
@@ -31,10 +29,8 @@ NAMES_FIT = """clients => clients.every((client) =>
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LockCluster]:
     folder = tmp_path_factory.mktemp("locks")
-    hashed = hashlib.sha256(TOKEN.encode()).hexdigest()
-    tokens = folder / "tokens.json"
-    tokens.write_text(json.dumps([{"name": "ops", "right": "admin", "sha256": hashed}]))
-    async with make_cluster(folder, more=(f"--tokens_file={tokens}",), token=TOKEN) as started:
+    tokens = tokens_file(folder, **{TOKEN: "admin"})
+    async with make_cluster(folder, more=(tokens,), token=TOKEN) as started:
         yield started
 
 
@@ -43,10 +39,8 @@ async def look(visitor: Visitor, cluster: LockCluster, **how: Any) -> tuple[Page
     from playwright.async_api import expect
 
     leader = await cluster.leader()
-    visitor.expect_error("401")  # which is how the page learns that a token is needed
     page = await visitor.open(cluster.url((leader + 1) % cluster.size, "/"), **how)
-    await page.get_by_label("Token").fill(TOKEN)
-    await page.keyboard.press("Enter")
+    await visitor.show_token(page, TOKEN)
     await expect(page.get_by_text("Live", exact=True)).to_be_visible()
     return page, leader
 
@@ -188,3 +182,24 @@ async def test_an_election_is_seen_as_it_happens_and_a_lost_connection_comes_bac
     await cluster.start_all()
     await expect(page.get_by_text("Live", exact=True)).to_be_visible()  # with the token it had
     await until(lambda: cluster.nodes[shown].running)
+
+
+async def test_of_ten_thousand_locks_any_is_found_and_none_is_asked_for_while_nothing_happens(
+    visitor: Visitor, cluster: LockCluster
+) -> None:
+    from playwright.async_api import expect
+
+    leader = await cluster.leader()
+    for batch in range(200):
+        locks = [{"lock_name": f"many/{50 * batch + i:04}"} for i in range(50)]
+        asked = {"client_id": f"one-of-many{batch}", "locks": locks}
+        assert (await cluster.ask(leader, "/acquire", asked)).status == 200
+    page, _ = await look(visitor, cluster)
+    await expect(page.get_by_text("The first 100 of 10,")).to_be_visible()
+    await page.get_by_role("searchbox", name="Search locks").fill("many/9876")
+    rows = page.get_by_role("table", name="locks").locator("tbody tr")
+    await expect(rows).to_have_count(1)
+    await expect(rows).to_contain_text("one-of-many197")
+    await comes_to_rest(page, "/overview", beat="/nodes")
+    await cluster.ask(await cluster.leader(), "/release_all", {"client_id": "one-of-many197"})
+    await expect(page.get_by_text("Nothing here has")).to_be_visible()

@@ -11,12 +11,13 @@ const LOOK_ANEW = 20; // figures, until the ring is looked at though nothing was
 
 let nodes = []; // what each says of itself
 let ring = null;
-let queues = { queues: [], matching: 0, messages: 0 };
+let queues = { queues: [], matching: 0, messages: 0, at: 0 };
 let wanted = { search: "", by: "depth" };
 let depths = new Map(); // queue -> its last depths
 let lit = null; // the node that is pointed at
 let noted = "";
 let heard = 0;
+let changes = ""; // what the nodes had counted when the queues were last asked for
 
 let name = "";
 let one = null; // the opened queue's figures
@@ -29,23 +30,35 @@ let whole = null; // the id of the message whose body is not cut short
 const live = new Live({
   kinds: ["figures", "ring_change", "peer_up", "peer_down"],
   async begin() {
-    await Promise.all([ringNow.now(), (name ? oneNow : queuesNow).now()]);
+    changes = "";
+    await Promise.all([ringNow.now(), nodesNow.now()]);
   },
   event(kind, data) {
     const notes = JSON.stringify(data.replication);
     if (kind !== "figures" || notes !== noted || ++heard % LOOK_ANEW === 0) ringNow.soon();
-    if (kind === "figures") {
-      noted = notes;
-      (name ? oneNow : queuesNow).soon();
-    }
+    if (kind === "figures") noted = notes;
+    nodesNow.soon();
     redraw();
   },
   changed: redraw,
 });
 
 const ringNow = new Loader(async () => {
-  [ring, { nodes }] = await Promise.all([live.ask("ring"), live.ask("nodes")]);
+  ring = await live.ask("ring");
   return 450;
+});
+
+/** Queues are asked for only when some node says that something has happened to its own. */
+const nodesNow = new Loader(async () => {
+  ({ nodes } = await live.ask("nodes"));
+  const counted = nodes.map(({ status }) => [status?.incarnation, status?.owned_partitions, status?.changes]).join();
+  const shown = name ? oneNow : queuesNow;
+  if (!changes) await shown.now();
+  else if (counted !== changes) shown.soon();
+  changes = counted;
+  const rows = name ? (one ? [one] : []) : queues.queues;
+  depths = new Map(rows.map((queue) => [queue.queue, lately(queue).slice(-HISTORY)]));
+  return queues.cpu_ms > 10 && !name ? 2900 : 900;
 });
 
 const queuesNow = new Loader(async (isWanted) => {
@@ -53,10 +66,11 @@ const queuesNow = new Loader(async (isWanted) => {
   const found = await live.ask(`overview?${new URLSearchParams(wanted)}`);
   if (isWanted()) {
     for (const node of idle) delete found.missing?.[node]; // who leads nothing has no queues to miss
-    queues = found;
-    depths = new Map(found.queues.map((queue) => [queue.queue, [...(depths.get(queue.queue) ?? []), depth(queue)].slice(-HISTORY)]));
+    queues = { ...found, at: performance.now() };
+    // A rate falls, and a slow node answers, without any news.
+    if (found.queues.some((queue) => queue.stored_per_s) || Object.keys(found.missing).length) queuesNow.soon();
   }
-  return Math.max(900, 200 * found.cpu_ms); // half a hundredth of a core: the rest is for sending it
+  return Math.max(900, 300 * found.cpu_ms); // 0.3 % of a core: the rest is for sending it, and for the nodes
 });
 
 const oneNow = new Loader(async (isWanted) => {
@@ -66,11 +80,12 @@ const oneNow = new Loader(async (isWanted) => {
     const peek = state === "dead" ? path(found.settings.dead_letter, `/peek?max=${most}`) : path(name, `/peek?max=${most}&state=${state}`);
     const seen = await live.ask(peek, { verbatim: "body" });
     if (isWanted()) {
-      [one, messages] = [found, seen.messages.map((message) => ({ ...message, body: readable(message.body) }))];
-      depths.set(name, [...(depths.get(name) ?? []), depth(one)].slice(-HISTORY));
+      one = { ...found, at: performance.now() };
+      messages = seen.messages.map((message) => ({ ...message, body: readable(message.body) }));
     }
   } catch (error) {
     if (!error.status) throw error;
+    if (error.status === 503) oneNow.soon(); // its partition changes hands
     // (Browsers take "." and ".." out of a path, however they are written.)
     if (isWanted()) [one, messages, missing] = [null, [], /^\.\.?$/.test(name) ? "A browser cannot ask for a queue of this name" : error.message];
   }
@@ -79,6 +94,8 @@ const oneNow = new Loader(async (isWanted) => {
 
 const path = (queue, rest = "") => `queues/${encodeURIComponent(queue)}${rest}`;
 const depth = (queue) => queue.ready + queue.in_flight + queue.delayed;
+const lately = (queue) => [...(depths.get(queue.queue) ?? []), depth(queue)];
+const age = (queue, at) => (queue.oldest_age_ms === null ? "" : lasting(queue.oldest_age_ms + performance.now() - at));
 const nameOf = (addr) => ring?.nodes.find((node) => node.addr === addr)?.id ?? addr;
 
 function open() {
@@ -152,9 +169,9 @@ const Queues = () => html`
         { title: "Ready", number: true, spare: true, cell: (queue) => count(queue.ready) },
         { title: "In flight", number: true, spare: true, cell: (queue) => count(queue.in_flight) },
         { title: "Delayed", number: true, spare: true, cell: (queue) => count(queue.delayed) },
-        by("age", "Oldest", { number: true, cell: (queue) => (queue.oldest_age_ms === null ? "" : lasting(queue.oldest_age_ms)) }),
+        by("age", "Oldest", { number: true, cell: (queue) => age(queue, queues.at) }),
         by("rate", "Stored a second", { number: true, cell: (queue) => (queue.stored_per_s === null ? "" : count(queue.stored_per_s)) }),
-        { title: "Lately", spare: true, cell: ({ queue }) => html`<${Spark} values=${depths.get(queue) ?? []} what="Messages in ${queue}" />` },
+        { title: "Lately", spare: true, cell: (queue) => html`<${Spark} values=${lately(queue)} what="Messages in ${queue.queue}" />` },
       ]} />
   </section>`;
 
@@ -226,10 +243,10 @@ function One() {
   return html`
     <section>${head}
       <dl class="figures">
-        <${Figure} label="Oldest">${one.oldest_age_ms === null ? "none" : lasting(one.oldest_age_ms)}<//>
+        <${Figure} label="Oldest">${age(one, one.at) || "none"}<//>
         <${Figure} label="Size">${bytes(one.bytes)}<//>
         <${Figure} label="Consumers that wait">${count(one.waiting_consumers)}<//>
-        <div><dt>Messages lately</dt><dd><${Spark} values=${depths.get(name) ?? []} what="Messages in ${name}" /></dd></div>
+        <div><dt>Messages lately</dt><dd><${Spark} values=${lately(one)} what="Messages in ${name}" /></dd></div>
       </dl>
       <div class="states" role="group" aria-label="Messages by state">
         ${Object.entries(states).map(([each, [title, held]]) => html`

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+import sys
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import pytest_asyncio
 
-from testkit.browser import PHONE, Visitor
-from testkit.cluster import Cluster, Reply
+from testkit.browser import PHONE, Visitor, comes_to_rest, tokens_file
+from testkit.cluster import Cluster, NodeView, Reply
 
+from .nodes import MAIN
 from .ring_cluster import FOUNDERS, ask, founded, ring
 
 if TYPE_CHECKING:
@@ -120,6 +124,74 @@ async def test_the_fullest_queues_come_first_and_others_are_found_on_a_phone_as_
     await expect(page.locator("pre").first).to_contain_text("the end")
     await page.get_by_role("button", name="Show more").click()
     await expect(page.get_by_text("The first 100 of 101.")).to_have_text("The first 100 of 101.")
+
+
+async def test_queues_are_asked_for_only_when_something_has_happened_on_some_node(
+    visitor: Visitor, cluster: Cluster
+) -> None:
+    from playwright.async_api import expect
+
+    async def is_led_elsewhere(queue: str) -> bool:
+        async with cluster.client(1) as client:
+            reply = await client.get(f"/ring?queue={queue}")
+        assert isinstance(reply, Reply), reply
+        return bool(reply.json["partitions"][0]["owner"] != cluster.views[1].bind())
+
+    queue = await anext(f"far{n}" for n in range(100) if await is_led_elsewhere(f"far{n}"))
+    await ask(cluster, 0, "/produce", {"queue": queue, "body": 1})
+    page = await visitor.open(cluster.url(1, f"/#{queue}"))
+    await expect(page.get_by_role("button", name="Ready 1")).to_be_visible()
+    await comes_to_rest(page, "/queues", beat="/nodes")
+    # The end of a delay is nobody's request.
+    await ask(cluster, 0, "/produce", {"queue": queue, "body": 2, "delay_ms": 1500})
+    await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
+    await page.get_by_role("link", name="All queues").click()
+    await comes_to_rest(page, "/overview", beat="/nodes")
+
+
+async def test_a_token_ten_thousand_queues_and_a_lost_connection(
+    visitor: Visitor, tmp_path: Path
+) -> None:
+    from playwright.async_api import expect
+
+    def argv(view: NodeView) -> list[str]:
+        return [
+            sys.executable, str(MAIN), "--id=alone", f"--addr={view.bind()}",
+            f"--peers={view.bind()}", f"--dataDir={view.data_dir}",
+            tokens_file(tmp_path, looks="read", works="write"),
+        ]  # fmt: skip
+
+    async def fill(names: range) -> None:
+        async with alone.client(0, {"Authorization": "Bearer works"}) as client:
+            for n in names:
+                reply = await client.post("/produce", {"queue": f"many/{n:04}", "body": n})
+                assert isinstance(reply, Reply), reply
+                assert reply.status == 201, reply
+
+    async with Cluster(argv, 1, root=tmp_path) as alone:
+        await asyncio.gather(*(fill(range(first, 10_000, 100)) for first in range(100)))
+        page = await visitor.open(alone.url(0, "/"))
+        await visitor.show_token(page, "looks")
+        await expect(page.get_by_text("The first 100 of 10,000")).to_be_visible()
+        await page.get_by_role("searchbox", name="Search queues").fill("many/9876")
+        await page.get_by_role("link", name="many/9876").click()
+        await expect(page.locator("pre")).to_have_text("9876")
+
+        visitor.expect_error("403")
+        await page.get_by_role("button", name="Purge…").click()
+        await page.get_by_role("button", name="Purge it").click()
+        await expect(page.locator(".told.bad")).to_contain_text("Insufficient permissions")
+
+        visitor.expect_error("net::ERR_")
+        visitor.expect_error("503")  # while the node reads its log
+        state = page.get_by_role("banner").get_by_role("status")
+        alone.kill(0)
+        await expect(state).to_contain_text("Connection lost")
+        await alone.start_all()
+        await fill(range(9876, 9877))
+        await expect(state).to_have_text("Live")  # with the token it had
+        await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
+        await visitor.leave()  # before the node does
 
 
 async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Cluster) -> None:
