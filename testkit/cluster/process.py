@@ -44,7 +44,15 @@ def _leash() -> tuple[str, ...]:
 @atexit.register
 def _reap() -> None:
     for child in list(_alive):
-        child.kill()
+        _kill(child)
+
+
+def _kill(child: subprocess.Popen[bytes] | forked.Forked) -> None:
+    if child.poll() is None:
+        if sys.platform == "win32":
+            windows.kill(child.pid)
+        else:
+            child.kill()
 
 
 class ProcessFailure(AssertionError):
@@ -127,17 +135,14 @@ class NodeProcess:
 
     def kill(self) -> None:
         """SIGKILL (TerminateProcess on Windows); harmless if gone. Returns when it is dead."""
-        if sys.platform == "win32":
-            if self.running:
-                windows.kill(self.pid)
-        else:
-            self.kill_later()
+        self.kill_later()
         self._reaped()
 
     def kill_later(self) -> None:
-        """Send SIGKILL without waiting, so that several can be killed at one moment."""
-        if self._child is not None and self._child.poll() is None:
-            self._child.kill()
+        """Send SIGKILL without waiting, so that several can be killed at one moment. (On Windows
+        it does wait.)"""
+        if self._child is not None:
+            _kill(self._child)
 
     def _reaped(self) -> None:
         if self._child is not None:

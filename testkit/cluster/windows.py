@@ -43,6 +43,8 @@ if sys.platform == "win32":
 
     def kill(pid: int) -> None:
         """End all of it, and return when its ports and files are free."""
+        with contextlib.suppress(psutil.NoSuchProcess):
+            psutil.Process(pid).suspend()  # else it may start its child behind our back
         family = _family(pid)
         for process in family:
             with contextlib.suppress(psutil.NoSuchProcess):  # the first one takes the others along

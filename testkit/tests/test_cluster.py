@@ -127,6 +127,16 @@ async def test_links_to_addresses_that_a_node_was_never_told_can_be_cut(tmp_path
             assert reply.json["reached"] is not cut
 
 
+def test_nothing_is_left_of_a_node_that_is_killed_as_it_starts(tmp_path: Path) -> None:
+    psutil = pytest.importorskip("psutil", reason="only Windows starts a node in two steps")
+    idles = [sys.executable, "-c", "import time; time.sleep(60)", str(tmp_path)]
+    for after_ms in range(0, 120, 4):
+        with NodeProcess("node", idles, log=tmp_path / "log"):
+            time.sleep(after_ms / 1000)
+    commands = [each.info["cmdline"] or () for each in psutil.process_iter(["cmdline"])]
+    assert not [command for command in commands if str(tmp_path) in command]
+
+
 async def test_a_node_that_dies_early_is_reported_with_its_log(tmp_path: Path) -> None:
     node = NodeProcess("n", [sys.executable, str(NODE), "--nonsense"], log=tmp_path / "n.log")
     with node, pytest.raises(ProcessFailure, match=r"unrecognized arguments|required"):
