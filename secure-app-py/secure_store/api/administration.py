@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
+from heapq import nsmallest
+from operator import attrgetter
 
 import msgspec
 
@@ -20,6 +22,7 @@ from secure_store.api.schemas import (
     RevokeBody,
     RotateBody,
     TokenBody,
+    TokensQuery,
     checked,
     checked_key,
     read_json,
@@ -67,12 +70,26 @@ def whoami(asked: Asked) -> Answer:
 
 
 async def list_tokens(asked: Asked) -> Answer:
+    query = read_query(asked, TokensQuery)
     access.require(asked, "admin", "tokens")
     tokens, parts = asked.service.tokens(), []
+    if query.limit is not None:
+        return await _page_of(tokens, query.limit, query.after)
     for start in range(0, len(tokens), TOKENS_A_TURN):
         parts.append(_encode([_listed(t) for t in tokens[start : start + TOKENS_A_TURN]])[1:-1])
         await asyncio.sleep(0)
     return Answer(b'{"tokens":[%s]}' % b",".join(parts))
+
+
+async def _page_of(tokens: tuple[PutToken, ...], limit: int, after: str) -> Answer:
+    first: list[PutToken] = []
+    for start in range(0, len(tokens), TOKENS_A_TURN):
+        later = [t for t in tokens[start : start + TOKENS_A_TURN] if t.accessor > after]
+        first = nsmallest(limit + 1, first + later, key=attrgetter("accessor"))
+        await asyncio.sleep(0)
+    following = first[limit - 1].accessor if len(first) > limit else None
+    rows = [_listed(token) for token in first[:limit]]
+    return Answer(_encode({"tokens": rows, "total": len(tokens), "next": following}))
 
 
 def _listed(token: PutToken) -> dict[str, object]:

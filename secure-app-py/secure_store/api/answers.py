@@ -115,9 +115,11 @@ class TokenInfo(_Exact, frozen=True):
 
 
 class Tokens(_Exact, frozen=True):
-    """GET /tokens."""
+    """GET /tokens. With `limit`: how many there are in all, and the `after` of the next page."""
 
     tokens: tuple[TokenInfo, ...]
+    total: Count | None = None
+    next: str | None = None
 
 
 class TokenMade(_Exact, frozen=True):

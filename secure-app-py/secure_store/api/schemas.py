@@ -127,6 +127,13 @@ class ListQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     after: Annotated[str, Meta(max_length=512)] = ""
 
 
+class TokensQuery(msgspec.Struct, frozen=True):
+    """GET /tokens: all, oldest first; with `limit` so many, by accessor, from behind `after` on."""
+
+    limit: Annotated[int, Meta(ge=1, le=1000)] | None = None
+    after: Annotated[str, Meta(max_length=256)] = ""
+
+
 class CheckQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     verb: Verb
     key: Key

@@ -9,7 +9,8 @@ export class Rights {
   #live;
   #me = null;
   #roles = null; // role -> rules
-  #tokens = null;
+  #tokens = null; // the first of them
+  #total = 0;
 
   constructor(live) {
     this.#live = live;
@@ -20,10 +21,11 @@ export class Rights {
     const { policies, tokens } = me.may_see;
     const [found, holders] = await Promise.all([
       policies ? this.#live.ask("policies") : null,
-      tokens ? this.#live.ask("tokens") : null,
+      tokens ? this.#live.ask(`tokens?limit=${FIRST}`) : null,
     ]);
     this.#roles = found?.roles;
     this.#tokens = holders?.tokens;
+    this.#total = holders?.total ?? 0;
     redraw();
   }
 
@@ -49,11 +51,11 @@ export class Rights {
           <h3>Tokens</h3>
           <div class="scroll"><table aria-label="Tokens">
             <thead><tr><th scope="col">Name</th><th scope="col">Roles</th><th scope="col">Until</th></tr></thead>
-            <tbody>${this.#tokens.slice(0, FIRST).map((token) => html`
+            <tbody>${this.#tokens.map((token) => html`
               <tr key=${token.accessor}><td class="name">${token.name || token.accessor}</td><td>${token.roles.join(", ")}</td>
                 <td>${token.expires_ms ? moment(token.expires_ms) : "it is revoked"}${token.uses_left !== null && `, ${count(token.uses_left)} uses left`}</td></tr>`)}</tbody>
           </table></div>
-          ${this.#tokens.length > FIRST && html`<p class="more">The first ${FIRST} of ${count(this.#tokens.length)}.</p>`}`}
+          ${this.#total > FIRST && html`<p class="more">The first ${FIRST} of ${count(this.#total)}.</p>`}`}
       </section>`;
   }
 

@@ -298,6 +298,26 @@ async def test_a_list_shows_only_what_the_caller_may_list(cluster: Cluster, admi
     assert "l/secret/x" in (await kit.get(admin, "/list?prefix=l/")).json["keys"]
 
 
+async def test_pages_of_tokens_skip_none_though_some_are_revoked_meanwhile(
+    admin: HttpClient,
+) -> None:
+    for _ in range(5):
+        await call(admin, "POST", "/tokens", {"roles": ["user"], "name": "paged"})
+    every = (await kit.get(admin, "/tokens")).json["tokens"]
+    assert (await kit.get(admin, "/tokens?limit=1")).json["total"] == len(every)
+    seen, after = [], ""
+    while after is not None:
+        page = (await kit.get(admin, f"/tokens?limit=2&after={after}")).json
+        assert len(page["tokens"]) <= 2
+        seen += [token["accessor"] for token in page["tokens"]]
+        for token in page["tokens"]:
+            if token["name"] == "paged":
+                await call(admin, "DELETE", "/tokens", {"accessor": token["accessor"]})
+        after = page["next"]
+    assert seen == sorted(token["accessor"] for token in every)
+    assert (await kit.get(admin, "/tokens?limit=0")).json["field"] == "limit"
+
+
 async def test_tokens_expire_are_counted_and_are_revoked_with_their_children(
     cluster: Cluster, admin: HttpClient
 ) -> None:
