@@ -14,7 +14,8 @@ async def test_others_are_served_while_many_tokens_are_listed() -> None:
     names = [str(n) for n in range(2 * TOKENS_A_TURN + 1)]
     tokens = tuple(PutToken(name, b"", ("user",), "", 0, 0, -1, "", ()) for name in names)
     service = SimpleNamespace(tokens=lambda: tokens, allows=lambda *_: True)
-    listing = asyncio.create_task(list_tokens(SimpleNamespace(service=service, principal=None)))
+    asked = SimpleNamespace(service=service, principal=None, query=dict)
+    listing = asyncio.create_task(list_tokens(asked))
     for _ in range(2):
         await asyncio.sleep(0)
         assert not listing.done()
