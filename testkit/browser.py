@@ -33,7 +33,8 @@ import pytest_asyncio
 if TYPE_CHECKING:
     from playwright.async_api import Browser, BrowserContext, Page
 
-NAMES: Final = ("chromium", "chromium-browser", "google-chrome")
+# The first is the same engine without a window's toolbar, which costs as much as the pages do.
+NAMES: Final = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 DESKTOP: Final = (1280, 860)
 PHONE: Final = (390, 844)
 PATIENCE_MS: Final = 20_000.0
