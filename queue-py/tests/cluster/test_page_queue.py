@@ -161,12 +161,15 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
             tokens_file(tmp_path, looks="read", works="write"),
         ]  # fmt: skip
 
-    async def fill(names: range) -> None:
+    async def fill(names: range, dedupe_id: str = "first") -> None:
         async with alone.client(0, {"Authorization": "Bearer works"}) as client:
             for n in names:
-                reply = await client.post("/produce", {"queue": f"many/{n:04}", "body": n})
-                assert isinstance(reply, Reply), reply
-                assert reply.status == 201, reply
+                message = {"queue": f"many/{n:04}", "body": n, "dedupe_id": dedupe_id}
+                reply = await client.post("/produce", message)
+                while not isinstance(reply, Reply) or reply.status == 503:  # a slow disk
+                    assert alone.nodes[0].running
+                    reply = await client.post("/produce", message)
+                assert reply.status in (200, 201), reply
 
     async with Cluster(argv, 1, root=tmp_path) as alone:
         await asyncio.gather(*(fill(range(first, 10_000, 100)) for first in range(100)))
@@ -188,7 +191,7 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
         alone.kill(0)
         await expect(state).to_contain_text("Connection lost")
         await alone.start_all()
-        await fill(range(9876, 9877))
+        await fill(range(9876, 9877), "second")
         await expect(state).to_have_text("Live")  # with the token it had
         await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
         await visitor.leave()  # before the node does
