@@ -226,10 +226,11 @@ async function redrive() {
 const Figure = ({ label, children }) => html`<div><dt>${label}</dt><dd class="figure">${children}</dd></div>`;
 
 function One() {
+  const copies = one?.replicas.filter((addr) => addr !== one.owner).map(nameOf).join(", ");
   const head = html`
     <p><a href="#">All queues</a></p>
     <div class="head one"><h2 tabindex="-1" ref=${focus}>${name}</h2>
-      <span class="soft">${one && `partition ${one.partition}, led by ${nameOf(one.owner)}; copies at ${one.replicas.filter((addr) => addr !== one.owner).map(nameOf).join(", ")}`}</span>
+      <span class="soft">${one && `partition ${one.partition}, led by ${nameOf(one.owner)}; ${copies ? `copies at ${copies}` : "no other copy"}`}</span>
       <span class="right">
         <button onClick=${() => send(name)}>Send…</button>
         <button disabled=${!one?.dead && !isGrave()} onClick=${redrive}>Redrive…</button>

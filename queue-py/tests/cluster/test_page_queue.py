@@ -179,6 +179,7 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
         await page.get_by_role("searchbox", name="Search queues").fill("many/9876")
         await page.get_by_role("link", name="many/9876").click()
         await expect(page.locator("pre")).to_have_text("9876")
+        await expect(page.get_by_text("led by alone; no other copy")).to_be_visible()
 
         visitor.expect_error("403")
         await page.get_by_role("button", name="Purge…").click()
