@@ -89,8 +89,9 @@ class NodeService:
 
     def settings_here(self, queue: str) -> Settings | None:
         leader = self._node.leaders.get(partition_of(queue))
-        found = leader.machine.queues.by_name.get(queue) if leader is not None else None
-        return found.settings if found is not None and (found.configured or found.used) else None
+        if leader is None or not leader.machine.queues.exists(queue):
+            return None
+        return leader.machine.queues.settings(queue)
 
     async def show(self, queue: str) -> Answer:
         shown = await self.ask(Show(queue))
