@@ -27,6 +27,5 @@ async def test_an_election_in_class_is_told_step_by_step(tmp_path: Path) -> None
         await until(told)
         await cluster.nodes[second].wait_log("a (exclusive): klien-A has it, fencing token 1")
         lines = cluster.nodes[second].output()
-        survivors = "".join(cluster.nodes[index].output() for index in others)
-    assert f"no heartbeat from node{first + 1}: election in 1 s" in survivors
+    assert f"no heartbeat from node{first + 1}: election in 1 s" in lines
     assert "would vote for me: 2 of 3" in lines
