@@ -376,7 +376,7 @@ def test_keys_that_come_back_to_an_old_home_are_not_what_they_were_there(
         await settled(a, b, c)
         newer = {key: value + 100 for key, value in KEYS.items() if value % 2}
         await b.do(b.cache.set_many(newer))
-        for key in KEYS.keys() - newer.keys():
+        for key in sorted(KEYS.keys() - newer.keys()):
             assert await c.do(c.cache.delete(key))
         assert (await ask(a, 1, "/admin/leave", addr="c"))[0] == 202
         await settled(a, b)

@@ -156,7 +156,7 @@ class Run:
         net = self.loop.net
         net.break_chance, self.pair.rough = 0.0, 0.06
         net.refusing.clear()
-        for address in list(net.silent):
+        for address in sorted(net.silent):
             net.speak(address)
         for process in (*self.pair.nodes, *self.processes):
             process.resume()

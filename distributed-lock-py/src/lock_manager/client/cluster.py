@@ -148,7 +148,7 @@ class Cluster:
                 done, _ = await asyncio.wait(
                     attempts, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED
                 )
-                for ended in done:
+                for ended in [attempt for attempt in attempts if attempt in done]:
                     attempts.remove(ended)
                     if (reply := ended.result()) is not None:
                         return reply

@@ -168,7 +168,7 @@ class Session:
         self._persist_s = persist_s
         self._requests = count(1)
         self._id = secrets.token_hex(8)  # so that no other session's requests have the same ids
-        self._claims: set[Claim] = set()
+        self._claims: dict[Claim, None] = {}  # oldest first: a simulation replays from its seed
         self._keeper: asyncio.Task[None] | None = None
         self._keeps_at_s = math.inf  # when the keeper looks again
         self._new_lease = asyncio.Event()  # one is due before that
@@ -221,12 +221,12 @@ class Session:
             self.unsettled.discard(claim)
             claim.tell(claim.settled, None)
             return
-        self._claims.add(claim)
+        self._claims[claim] = None
         claim.job = asyncio.create_task(self._serve(claim), name=f"lock {claim.names}")
         claim.job.add_done_callback(lambda job: self._settled(claim, job))
 
     def _settled(self, claim: Claim, job: asyncio.Task[None]) -> None:
-        self._claims.discard(claim)
+        self._claims.pop(claim, None)
         if not claim.given_up:
             self.unsettled.discard(claim)
         error = None if job.cancelled() else job.exception()
@@ -484,7 +484,7 @@ class Session:
             )
             for claim in self._claims:
                 claim.given_up = claim.job in late
-            for job in late:
+            for job in [job for job in jobs if job in late]:
                 log.warning("gave up on %s; what has a lease ends with that", job.get_name())
                 job.cancel()
             await asyncio.wait(jobs)
