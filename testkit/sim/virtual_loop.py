@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import random
 import selectors
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Executor
@@ -217,6 +218,7 @@ def run_virtually(
     make: Callable[[Random], L] = VirtualLoop,  # type: ignore[assignment]  # L is VirtualLoop then
 ) -> T:
     """Run `main(loop)` to its end on a loop of its own; an error that nobody caught is raised."""
+    random.setstate(rng.getstate())  # clients draw their jitter from the module
     loop = make(rng)
     try:
         return loop.run_until_complete(main(loop))

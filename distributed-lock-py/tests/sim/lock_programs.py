@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import pickle
-import random
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -295,7 +294,6 @@ def play(seed: int) -> Coverage:
         worlds.append(World(loop, rng))
         await worlds[0].play()
 
-    random.seed(seed)  # the client's own jitter
     THREADS.clear()
     try:
         with threads_are_processes():

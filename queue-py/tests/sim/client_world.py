@@ -8,7 +8,6 @@ its event loop (`block`), hang as a whole (`hang`), or die at once (`die`).
 from __future__ import annotations
 
 import asyncio
-import random
 import socket
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
@@ -163,7 +162,6 @@ def play(seed: int, root: Path, what: Callable[[World], Awaitable[T]], *, founde
 
     async def main(loop: StreamLoop) -> T:
         world = World(loop, rng, root, founders)
-        random.seed(seed)  # the client's jitter
         with played(loop, world.disks, rng), pytest.MonkeyPatch.context() as patch:
             patch.setattr(Leases, "start", lambda leases: world.thread(leases))
             for module in (client_delivery, client_leases):

@@ -7,7 +7,6 @@ SIM_SEEDS=2000 runs more; a failure prints its seed.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -165,7 +164,6 @@ class Run:
 def test_what_a_client_says_has_an_order_whatever_happens_on_the_way() -> None:
     met: Counter[str] = Counter()
     for seed in seeds(20):
-        random.seed(seed)  # the client's jitter
         rng = Random(seed)
 
         async def main(loop: StreamLoop, rng: Random = rng) -> None:

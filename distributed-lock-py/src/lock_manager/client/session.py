@@ -349,7 +349,7 @@ class Session:
     ) -> None:
         """Of several locks granted together, one was lost before we heard of it: not the others."""
         if refusal.body.get("status") == "lost":
-            for name in set(names).difference(refusal.body.get("lost", ())):
+            for name in sorted(set(names).difference(refusal.body.get("lost", ()))):
                 await self._release(acquire["client_id"], name)
 
     async def _undo(self, names: tuple[str, ...], acquire: dict[str, Any]) -> None:
