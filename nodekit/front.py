@@ -31,6 +31,7 @@ from .calls import Call, read_query, unquoted
 from .errors import JSON, ApiError, Headers, internal_error, new_request_id
 from .heads import read_head, without_list
 from .logs import Sparing
+from .pieces import LARGE_BYTES
 from .probes import not_ready
 from .routes import CALL, Route
 from .untold import Untold
@@ -343,8 +344,12 @@ class Connection(asyncio.Protocol):
             return
         if self._front.is_stopping:  # else the client's next request would be sent in vain
             headers = (*headers, ("Connection", "close"))
-        answer = self._front.api.wire(call.request_id, status, headers, content_type, body)
-        self.transport.write(answer)
+        head = self._front.api.head(call.request_id, status, headers, content_type, len(body))
+        if len(body) < LARGE_BYTES:
+            self.transport.write(head if status == 204 else head + body)
+        else:  # a copy of it would hold the loop up
+            self.transport.write(head)
+            self.transport.write(body)
         if call.on_untold is not None:
             self._front.untold.answered(self.transport, call.on_untold)
         self.deadline_s = self._front.now_s + IDLE_S

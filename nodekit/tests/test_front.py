@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from nodekit.api import Api
 from nodekit.calls import Call
 from nodekit.front import DEAF_S, HEAD_S, IDLE_S, MAX_HEAD_BYTES, Connection, Front
+from nodekit.pieces import LARGE_BYTES
 from nodekit.routes import Route
 from nodekit.tests.nodes import Counts, Node, ask, serving, undated, until
 from nodekit.untold import Untold
@@ -153,6 +154,18 @@ async def test_answers_keep_the_order_of_their_requests() -> None:
             part.partition(b"\r\n\r\n")[2] for part in (await answer).split(b"HTTP/1.1 200 OK")
         ]
         assert order == [b"", b"1", b'"quick"', b"2", b'"last"']
+
+
+async def test_a_large_answer_is_whole_before_the_next_begins() -> None:
+    node, large = Node(), b'"%b"' % (b"x" * 3 * LARGE_BYTES)
+    async with serving(node.api()) as (_, port):
+        asking = asyncio.ensure_future(ask(port, get(b"/slow") + LAST))
+        await until(lambda: node.slow)
+        node.slow[0].answer(large)
+        head, _, rest = (await asking).partition(b"\r\n\r\n")
+    assert b"Content-Length: %d\r\n" % len(large) in head
+    assert rest.startswith(large + b"HTTP/1.1 200 OK")
+    assert rest.endswith(b'"last"')
 
 
 async def test_who_hangs_up_is_not_waited_for() -> None:

@@ -47,7 +47,7 @@ from mesi_cache.calls import (
 from mesi_cache.clock import seconds
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.cache.line import Line
-from mesi_cache.core.cache.slots import Slots
+from mesi_cache.core.cache.slots import Slots, next_use
 from mesi_cache.core.counts import Counts
 from mesi_cache.core.records import (
     KEEP_TTL,
@@ -193,6 +193,7 @@ class CacheNode:
                 and not differ
             ):
                 touch(key)
+                line.used = next_use()
                 counts.reads += 1
                 counts.hits += 1
                 if now_ms > self._timed_ms:

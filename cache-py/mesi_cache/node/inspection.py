@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import islice
 
 import msgspec
@@ -11,6 +11,7 @@ import msgspec
 from mesi_cache import __version__, metrics
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
+from mesi_cache.core.cache.slots import AT_ONCE
 from mesi_cache.core.cache.table import LETTER
 from mesi_cache.core.directory.entry import Entry
 from mesi_cache.core.machine import Machine
@@ -18,7 +19,8 @@ from mesi_cache.core.numbers import counter_of, epoch_of
 from mesi_cache.core.records import Record
 from mesi_cache.core.step import Unavailable
 from mesi_cache.metrics import Metrics
-from mesi_cache.node.queries import Replies, in_turns
+from mesi_cache.node.queries import Replies
+from mesi_cache.nodekit.pieces import in_steps
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailable
 from mesi_cache.transport.wire import AskEntry, TellEntry, Wire
@@ -47,24 +49,32 @@ class Inspection:
         self._answering: set[asyncio.Task[None]] = set()
 
     async def lines(self, most: int, after: int) -> bytes:
-        """The order is one moment's; a line that goes while the list is made is left out."""
-        slots = self._machine.cache.lines
-        rest = b',"next":%d' % (after + most) if len(slots) > after + most else b""
-        pieces: list[bytes] = []
-        async for lines in in_turns(list(islice(slots.in_order(), after, after + most))):
-            now = now_ms()
-            rows = [
-                {
-                    "key": line.key,
-                    "state": LETTER[line.state],
-                    "version": line.record.version,
-                    "lease_left_ms": int(line.lease_left_ms(now)),
-                }
-                for line in lines
-                if line.state in LETTER
-            ]
-            pieces.append(msgspec.json.encode(rows)[1:-1])
-        return b'{"lines":[%b]%b}' % (b",".join(filter(None, pieces)), rest)
+        """A line that goes while the list is made is left out."""
+        return await in_steps(self._lines(most, after))
+
+    def _lines(self, most: int, after: int) -> Iterator[bytes]:
+        slots, end = self._machine.cache.lines, after + most
+        rest = b',"next":%d' % end if len(slots) > end else b""
+        few = min(end, len(slots)) <= AT_ONCE
+        ranked = list(islice(slots.in_order(), end)) if few else slots.ranked()
+        yield b'{"lines":['
+        place, comma = 0, b""
+        for line in ranked:
+            place += line is not None
+            if place > end:
+                break
+            if line is None or place <= after or line.state not in LETTER:
+                yield b""
+                continue
+            row = {
+                "key": line.key,
+                "state": LETTER[line.state],
+                "version": line.record.version,
+                "lease_left_ms": int(line.lease_left_ms(now_ms())),
+            }
+            yield comma + msgspec.json.encode(row)
+            comma = b","
+        yield b"]%b}" % rest
 
     def metrics_json(self) -> dict[str, object]:
         lines, owned = self._machine.cache.lines, self._machine.cache.owned

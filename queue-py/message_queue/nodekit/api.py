@@ -78,6 +78,13 @@ class Api:
         self, request_id: str, status: int, headers: Headers, content_type: str, body: bytes
     ) -> bytes:
         """An answer as it stands on the connection: the bytes that aiohttp makes of `response`."""
+        head = self.head(request_id, status, headers, content_type, len(body))
+        return head if status == 204 else head + body
+
+    def head(
+        self, request_id: str, status: int, headers: Headers, content_type: str, length: int
+    ) -> bytes:
+        """What `wire` puts before a body of so many bytes."""
         self.counts.requests += 1
         if status >= 400:
             self.counts.errors += 1
@@ -90,9 +97,9 @@ class Api:
             return head.encode("latin-1")
         head = (
             f"{_STATUS[status]}{more}Content-Type: {content_type}\r\n"
-            f"Content-Length: {len(body)}\r\nX-Request-Id: {request_id}\r\n{self._dated[1]}"
+            f"Content-Length: {length}\r\nX-Request-Id: {request_id}\r\n{self._dated[1]}"
         )
-        return head.encode("latin-1") + body
+        return head.encode("latin-1")
 
     # --- aiohttp's way ----------------------------------------------------------------------------
 

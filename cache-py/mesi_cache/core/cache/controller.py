@@ -6,9 +6,12 @@ by its number (is it older than what we hold? is its data dead?) into an event, 
 what the event does. Nothing here waits: what must come later comes in as a message or a tick.
 """
 
+from itertools import islice
+
 from mesi_cache.core import records
 from mesi_cache.core.cache.line import NEVER, Call, Change, Line, Request, Session
 from mesi_cache.core.cache.requester import Requester, usable_ms
+from mesi_cache.core.cache.slots import next_use
 from mesi_cache.core.cache.table import LETTER, OWNING, PUTTING, READABLE, TABLE, Event, State
 from mesi_cache.core.messages import (
     BackupAck,
@@ -40,6 +43,7 @@ class Cache(Requester):
         if line is None or not line.alive(now_ms):
             return None
         self.lines.touch(key)
+        line.used = next_use()
         self._counts.reads += 1
         self._counts.hits += 1
         return line
@@ -77,6 +81,7 @@ class Cache(Requester):
         line.waiting.append(call)
         if line.state in READABLE:
             self.lines.touch(key)
+            line.used = next_use()
         self._pump(step, line)
         if not call.done:
             self._deadlines.append(call)
@@ -265,7 +270,7 @@ class Cache(Requester):
 
     def surrender(self, step: Step, most: int) -> None:
         """Put back the `most` least recently used lines."""
-        for line in list(self.lines.in_order())[:most]:
+        for line in list(islice(self.lines.in_order(), most)):
             self._fire(step, line, Event.EVICT, None)
 
     def tick(self, step: Step) -> None:

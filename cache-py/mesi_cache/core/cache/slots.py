@@ -2,19 +2,24 @@
 
 Both are dicts from key to line, so that a hit is one look-up; both cost O(1) an operation (S3-FIFO
 amortised: a line that is passed over pays with a use that it had). Only `touch`, which a client's
-call makes, changes what a line is worth: messages never do.
+call makes, changes what a line is worth: messages never do. Who touches a line also sets
+its `used`, by which `ranked` finds the order of use in steps: an OrderedDict gives it only in one,
+of 70 ms for 100,000 lines.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
-from itertools import chain
+from collections.abc import Iterable, Iterator
+from heapq import merge
+from itertools import chain, count
 from typing import Literal
 
 from mesi_cache.core.cache.line import Line
 
 Policy = Literal["lru", "s3fifo"]
+AT_ONCE = 1_000
+next_use = count().__next__
 
 
 class Lru(OrderedDict[str, Line]):
@@ -23,6 +28,7 @@ class Lru(OrderedDict[str, Line]):
     touch = OrderedDict.move_to_end  # no Python in between: this is part of every hit
 
     def add(self, line: Line) -> None:
+        line.used = next_use()
         self[line.key] = line
 
     def remove(self, line: Line) -> None:
@@ -35,6 +41,20 @@ class Lru(OrderedDict[str, Line]):
     def in_order(self) -> Iterable[Line]:
         """Those that go first, first."""
         return self.values()
+
+    def ranked(self) -> Iterator[Line | None]:
+        """`in_order` for who lets the lines change meanwhile: each that is here now, once. Every
+        item is quickly had; None is a step of the sorting."""
+        lines = list(dict.values(self))
+        by_use: dict[int, Line] = {}
+        runs: list[list[int]] = []
+        while lines:
+            some = {line.used: line for line in lines[-AT_ONCE:]}
+            del lines[-AT_ONCE:]
+            by_use |= some
+            runs.append(sorted(some))
+            yield None
+        yield from map(by_use.pop, merge(*runs))
 
 
 class S3Fifo(dict[str, Line]):
@@ -99,7 +119,12 @@ class S3Fifo(dict[str, Line]):
 
     def in_order(self) -> Iterable[Line]:
         """The small queue's, then the main one's, each oldest first."""
-        return chain(self.small.values(), self.main.values())
+        # Nothing is moved within them, so a plain dict's order is theirs, and quicker to go by.
+        return chain(dict.values(self.small), dict.values(self.main))
+
+    def ranked(self) -> Iterator[Line | None]:
+        """As `Lru.ranked`."""
+        return iter(list(self.in_order()))
 
     def _remember(self, key: str) -> None:
         self.ghost[key] = None

@@ -8,39 +8,19 @@ may be of two moments.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
-from time import perf_counter
 
 import msgspec
 
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import WHOLE, Lock, shown
 from lock_manager.core.locks.views import Edge, waiting
+from lock_manager.nodekit.pieces import in_steps as in_steps
 
-STEP_S = 0.002  # of a turn of the loop
-LARGE_BYTES = 1 << 20
 ROWS = 200  # in a piece
 NAMES = 5_000  # looked through at once
 _encode = msgspec.json.Encoder().encode
-
-
-async def in_steps(pieces: Iterable[bytes]) -> bytes:
-    """All pieces in one, with a turn of the loop for others in between."""
-    made: list[bytes] = []
-    size = 0
-    until_s = perf_counter() + STEP_S
-    for piece in pieces:
-        made.append(piece)
-        size += len(piece)
-        if perf_counter() > until_s:
-            await asyncio.sleep(0)
-            until_s = perf_counter() + STEP_S
-    if size < LARGE_BYTES:
-        return b"".join(made)
-    # This takes long, but is done without the interpreter's lock.
-    return await asyncio.get_running_loop().run_in_executor(None, b"".join, made)
 
 
 def locks(machine: LockMachine, now_ms: int, most: int, after: str) -> Iterator[bytes]:

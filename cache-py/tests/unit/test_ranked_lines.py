@@ -1,0 +1,69 @@
+"""Many lines are listed in steps, in their order, while they are used."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from mesi_cache import CacheNode
+from mesi_cache.core.cache import slots
+from mesi_cache.core.cache.line import Line, Session
+from mesi_cache.node import inspection
+from testkit.cluster import free_port
+
+
+@pytest.fixture(autouse=True)
+def few_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slots, "AT_ONCE", 7)
+    monkeypatch.setattr(inspection, "AT_ONCE", 7)
+
+
+@pytest.mark.parametrize("policy", ["lru", "s3fifo"])
+def test_each_line_is_listed_once_whatever_happens_between_the_steps(policy: slots.Policy) -> None:
+    held, session, rng = slots.slots(policy, 100), Session(1), Random(1)
+    for number in range(100):
+        held.add(Line(f"k{number}", "home", session))
+    before, untouched, listed = list(held), set(held), []
+    for number, line in enumerate(held.ranked()):
+        listed += [line.key] if line is not None else []
+        if number % 3 == 0:
+            key = rng.choice(list(held))
+            untouched.discard(key)
+            held.touch(key)
+            held[key].used = slots.next_use()
+            held.remove(held.victim())
+            held.add(Line(f"new{number}", "home", session))
+    assert sorted(listed) == sorted(before)
+    assert [key for key in listed if key in untouched] == [k for k in before if k in untouched]
+
+
+@pytest.mark.parametrize("policy", ["lru", "s3fifo"])
+async def test_pages_of_many_lines_are_in_the_order_in_which_they_would_go(
+    tmp_path: Path, policy: str
+) -> None:
+    rng = Random(2)
+    cache = CacheNode(
+        addr=f"127.0.0.1:{free_port()}", data_dir=tmp_path, capacity=40, policy=policy
+    )
+    async with cache:
+        node = cache._member.running()
+        for _ in range(300):
+            key = f"k{rng.randrange(50)}"
+            match rng.randrange(3):
+                case 0:
+                    await cache.set(key, 1)
+                case 1:
+                    await cache.get(key)
+                case _:
+                    await cache.entry(key)
+        expected = [line.key for line in cache._hit[0].in_order()]
+        listed, after = [], 0
+        while after is not None:
+            page = json.loads(await node.lines(6, after))
+            listed += [row["key"] for row in page["lines"]]
+            after = page.get("next")
+    assert listed == expected
+    assert len(listed) > 30
