@@ -107,6 +107,29 @@ async def test_what_is_said_in_one_turn_travels_together_and_in_order() -> None:
     assert len(one.down) == len(two.down) == 1
 
 
+async def test_what_may_linger_leaves_with_the_next_word_or_when_it_is_much_or_late(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(module, "LINGER_S", 3600.0)
+    one, two = Node("one"), Node("two")
+    async with pair(one, two):
+        await until(lambda: one.up)
+        for text in "ab":
+            assert one.links.send("two", Said(text), linger=True)
+            await asyncio.sleep(0)
+        one.links.flush()
+        assert one.links.frames_sent == 0
+        one.links.send("two", Said("c"))
+        await until(lambda: len(two.heard) == 3)
+        one.links.send("two", Said("d" * module.LINGER_BYTES), linger=True)
+        await until(lambda: len(two.heard) == 4)
+        monkeypatch.setattr(module, "LINGER_S", 0.001)
+        one.links.send("two", Said("e"), linger=True)
+        await until(lambda: len(two.heard) == 5)
+        assert [text[0] for _, text in two.heard] == list("abcde")
+        assert one.links.frames_sent == 3
+
+
 async def test_a_large_message_passes_in_pieces() -> None:
     one, two = Node("one"), Node("two")
     async with pair(one, two):

@@ -291,7 +291,7 @@ class Node:
             self._stirred = True
             self.store.persist(fx.batch, fx.persist)
         if fx.send:
-            self.links.send_all(fx.send)
+            self.links.send_all(fx.send, fx.spare)
         for read in fx.reads:
             self.spawn(self._read(read))
         if fx.lost or fx.gained or fx.ring is not None:
@@ -408,6 +408,7 @@ class Node:
         self._proposing.append(leader)
 
     def _flush(self) -> None:
+        self.turn.end()  # acks that streams have gathered
         leaders, self._proposing = self._proposing, []
         if len(leaders) == 1:
             self._propose(leaders[0])

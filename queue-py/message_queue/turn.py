@@ -33,7 +33,7 @@ class Turn:
         if not self._in_step and not self._calls:
             if self._loop is None:
                 self._loop = asyncio.get_running_loop()
-            self._loop.call_soon(self._end)
+            self._loop.call_soon(self.end)
         self._calls.append(call)
 
     def step(self, do: Callable[[*Ts], None], *args: *Ts) -> None:
@@ -47,9 +47,10 @@ class Turn:
         finally:
             self._in_step = False
             if self._calls:
-                self._end()
+                self.end()
 
-    def _end(self) -> None:
+    def end(self) -> None:
+        """Call now what was asked for."""
         while self._calls:
             calls, self._calls = self._calls, []
             for call in calls:

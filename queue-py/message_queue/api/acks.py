@@ -83,15 +83,19 @@ def settle(
         service.begin(operation, partial(_settled_one, ack, metrics), forward)
         return
     shares: dict[int, _Share] = {}
+    names = iter(parse_ids([text for ack in acks for text in ack.ids]))
     for ack in acks:
-        for place, name in enumerate(parse_ids(ack.ids)):
+        for place, receipt in enumerate(ack.receipts):
+            name = next(names)
             if name is None or name[0] >= PARTITIONS:
                 ack.settled(place, 404)
                 continue
             partition, lsn = name
-            lsns, receipts, places = shares.setdefault(partition, ([], [], []))
+            lsns, receipts, places = shares.get(partition) or shares.setdefault(
+                partition, ([], [], [])
+            )
             lsns.append(lsn)
-            receipts.append(ack.receipts[place])
+            receipts.append(receipt)
             places.append((ack, place))
     for partition, (lsns, receipts, places) in shares.items():
         while lsns:

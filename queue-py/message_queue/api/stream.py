@@ -88,6 +88,12 @@ class Streams:
         self._max_bytes = max_bytes
         self._open: set[_Stream] = set()
         self._closed = False
+        self._loop = asyncio.get_running_loop()
+        self.acks: list[PendingAck] = []
+        """Of all streams in this turn of the loop: they take the way to their leaders together."""
+        self.put_off: dict[_Stream, float] = {}
+        """Whose deliveries wait for the answer to an ack, and until when; the oldest first."""
+        self._timer: asyncio.TimerHandle | None = None
 
     async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
         """The handler of GET /stream."""
@@ -109,6 +115,27 @@ class Streams:
         self._closed = True
         await asyncio.gather(*(stream.stop() for stream in list(self._open)))
 
+    def settle(self) -> None:
+        """Send off the acks that have gathered."""
+        acks, self.acks = self.acks, []
+        if acks:
+            settle(acks, self.service, self.metrics)
+
+    def wait_for_acks(self, stream: _Stream) -> None:
+        """It is fed after `PUT_OFF_S`, unless it has left `put_off` by then."""
+        due_s = self.put_off[stream] = self._loop.time() + PUT_OFF_S
+        if self._timer is None:
+            self._timer = self._loop.call_at(due_s, self._feed_late, due_s)
+
+    def _feed_late(self, now_s: float) -> None:
+        """One timer serves many acks: what it was set for has mostly left long ago."""
+        self._timer = None
+        for stream, due_s in list(self.put_off.items()):
+            if due_s > now_s:
+                self._timer = self._loop.call_at(due_s, self._feed_late, due_s)
+                return
+            stream.feed_later()
+
 
 class _Stream:
     """One connection. Everything runs on the event loop."""
@@ -116,6 +143,7 @@ class _Stream:
     def __init__(self, streams: Streams) -> None:
         self._ws: WebSocket
         self._loop = asyncio.get_running_loop()
+        self._streams = streams
         self._turn = streams.turn
         self._service = streams.service
         self._metrics = streams.metrics
@@ -132,8 +160,6 @@ class _Stream:
         """Acks under way."""
         self._later: list[Subscriber] = []
         """Have credit, and wait for the answers to those; `PUT_OFF_S` at most."""
-        self._late_s = 0.0
-        self._later_timer: asyncio.TimerHandle | None = None
         self._closed = False
         self._stopping = False
         self._idle = asyncio.Event()
@@ -151,8 +177,7 @@ class _Stream:
                 delivered.undo()
             self._undelivered.clear()
             self._unsent.clear()
-            if self._later_timer is not None:
-                self._later_timer.cancel()
+            self._streams.put_off.pop(self, None)
             feeders = [subscription.task for subscription in self._subscriptions.values()]
             for task in feeders:
                 task.cancel()
@@ -188,20 +213,17 @@ class _Stream:
         if opcode != TEXT:
             self._ws.close(WSCloseCode.UNSUPPORTED_DATA, "frames are text")
             return
-        acks: list[PendingAck] = []
         for item in frames.parse(payload):
             self._metrics.requests += 1
             if type(item) is Bad:
                 self._fail(item.cid, item.error)
                 continue
             try:
-                self._do(item, acks)
+                self._do(item)
             except ApiError as error:
                 self._fail(item.cid, error)
-        if acks:
-            settle(acks, self._service, self._metrics)
 
-    def _do(self, item: Item, acks: list[PendingAck]) -> None:
+    def _do(self, item: Item) -> None:
         """Begin one item. Raises ApiError for what is refused at once."""
         if self._stopping:
             raise ApiError(503, "Node is stopping", definite=True)
@@ -209,18 +231,19 @@ class _Stream:
             raise ApiError(429, "Too many items under way", limit=MAX_UNDER_WAY, definite=True)
         if type(item) is ProduceItem:
             messages, batch = new_messages(item)
-            self._begin(item.cid, Produce(check_name(item.queue, "queue"), messages, batch))
+            produce = Produce(check_name(item.queue, "queue"), messages, batch)
+            self._begin(produce, partial(self._done, item.cid))
         elif type(item) is AckItem:
             if item.delivery is None:
-                acks.append(by_ids(item, partial(self._acked, item.cid)))
+                ack, acks = by_ids(item, partial(self._acked, item.cid)), self._streams.acks
+                if not acks:
+                    self._turn.at_end(self._streams.settle)
+                acks.append(ack)
                 self._under_way += 1
                 self._acking += 1
                 return
             operation = whole(item)
-            self._under_way += 1
-            self._service.begin(
-                operation, partial(self._acked_whole, item.cid, operation.partition)
-            )
+            self._begin(operation, partial(self._acked_whole, item.cid, operation.partition))
         elif type(item) is CreditItem:
             found = self._subscription(item.subscription)
             found.add(item.credit)
@@ -231,12 +254,15 @@ class _Stream:
             elif found.waits and found.credit:
                 self._feed_now(found)
         elif isinstance(item, NackItem):
-            self._begin(item.cid, Nack(*known_id(item.message_id), item.receipt, item.delay_ms))
+            nack = Nack(*known_id(item.message_id), item.receipt, item.delay_ms)
+            self._begin(nack, partial(self._done, item.cid))
         elif isinstance(item, ReleaseItem):
-            self._begin(item.cid, Nack(*known_id(item.message_id), item.receipt, unseen=True))
+            nack = Nack(*known_id(item.message_id), item.receipt, unseen=True)
+            self._begin(nack, partial(self._done, item.cid))
         elif isinstance(item, ExtendItem):
             name = known_id(item.message_id)
-            self._begin(item.cid, Extend(*name, item.receipt, item.visibility_ms, item.begun))
+            extend = Extend(*name, item.receipt, item.visibility_ms, item.begun)
+            self._begin(extend, partial(self._done, item.cid))
         elif isinstance(item, SubscribeItem):
             self._subscribe(item)
         elif isinstance(item, UnsubscribeItem):
@@ -246,9 +272,11 @@ class _Stream:
         else:
             assert_never(item)
 
-    def _begin(self, cid: Cid | None, operation: Direct) -> None:
+    def _begin(self, operation: Direct, done: Callable[[Answer], None]) -> None:
+        if self._acking:
+            self._streams.settle()  # what this client sent before goes before
         self._under_way += 1
-        self._service.begin(operation, partial(self._done, cid))
+        self._service.begin(operation, done)
 
     def _done(self, cid: Cid | None, reply: Answer) -> None:
         self._under_way -= 1
@@ -272,7 +300,7 @@ class _Stream:
         self._acking -= 1
         self._done(cid, answer)
         if self._later:
-            self._feed_later()
+            self.feed_later()
 
     # ── subscriptions ───────────────────────────────────────────────────────────────────────────
 
@@ -308,21 +336,13 @@ class _Stream:
         """What it has credit for leaves in one frame with the answers to the acks under way."""
         if subscription not in self._later:
             if not self._later:
-                self._late_s = self._loop.time() + PUT_OFF_S
+                self._streams.wait_for_acks(self)
             self._later.append(subscription)
-            if self._later_timer is None:
-                self._later_timer = self._loop.call_at(self._late_s, self._is_late, self._late_s)
 
-    def _is_late(self, due_s: float) -> None:
-        """One timer serves many acks: what it was set for has mostly left long ago."""
-        if self._later and self._late_s > due_s:
-            self._later_timer = self._loop.call_at(self._late_s, self._is_late, self._late_s)
-        else:
-            self._later_timer = None
-            self._feed_later()
-
-    def _feed_later(self) -> None:
+    def feed_later(self) -> None:
+        """What was put off waits no longer."""
         later, self._later = self._later, []
+        self._streams.put_off.pop(self, None)
         for subscription in later:
             current = self._subscriptions.get(subscription.cid) is subscription
             if current and subscription.waits and subscription.credit and not self._closed:

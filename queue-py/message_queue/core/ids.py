@@ -8,6 +8,7 @@ somebody made up or mistyped: the causal context also covers records that are no
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -54,6 +55,8 @@ _CHECKS: Final = int.from_bytes(
 _TAILS: Final = [b"", *[pair + b"-.... " for pair in _PAIRS]]
 RUN_AT_LEAST: Final = 8
 """So many ids in a row are made 256 at a time."""
+_STEM: Final = -len("ff-ffff")
+"""Up to here the ids of such 256 are alike."""
 
 
 @lru_cache(maxsize=64)
@@ -102,15 +105,17 @@ def _names_in(partition: int, epoch: int, number: int) -> dict[str, MessageName]
 
 def parse_ids(texts: Sequence[str]) -> list[MessageName | None]:
     """`parse_id` of many: mostly neighbours, of which only the first has to be taken apart."""
-    if len(texts) < 2 * RUN_AT_LEAST:
+    if len(texts) < RUN_AT_LEAST:
         return list(map(parse_id, texts))
     names: list[MessageName | None] = []
     known: dict[str, MessageName] = {}
+    # A table costs what a hundred ids do: ids that lie far apart get none.
+    neighbours = Counter([text[:_STEM] for text in texts])
     for text in texts:
         name = known.get(text)
         if name is None:
             name = parse_id(text)
-            if name is not None:
+            if name is not None and neighbours[text[:_STEM]] >= RUN_AT_LEAST:
                 epoch, seq = unpack_lsn(name.lsn)
                 known = _names_in(name.partition, epoch, seq >> 8)
         names.append(name)

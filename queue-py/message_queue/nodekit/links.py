@@ -15,7 +15,8 @@ of neighbouring releases work together. What keeps two apart is logged at warnin
 
 Datagram semantics: a message may be lost (link down, outbox full), never corrupted; within one link
 the order holds. Sending needs no timer: whatever one turn of the loop has to say to a peer leaves
-together as one frame, or earlier by `flush`; while the connection is full, more gathers.
+together as one frame, or earlier by `flush`; while the connection is full, more gathers. Only what
+is sent with `linger` waits, a few milliseconds at most, for whatever leaves next.
 """
 
 from __future__ import annotations
@@ -52,6 +53,8 @@ MAX_GREETING_BYTES = 64 << 10
 FRAME_TARGET_BYTES = 1 << 20
 OUTBOX_BYTES = 32 << 20
 MAX_FRAME_MESSAGES = 0xFFFF
+LINGER_S = 0.005
+LINGER_BYTES = 256 << 10  # a frame of this size gains nothing from more
 GREETING_S = 2.0
 CONNECT_S = 4.0 if sys.platform == "win32" else 2.0  # Windows refuses after two seconds only
 KEEPALIVE_S = 2.0  # a link that is silent for so long is asked, and dropped after as long again
@@ -109,9 +112,10 @@ class Link(Generic[K, H, M]):
         self._bytes = 0
         self._is_closing = False
         self._is_due = False  # will be flushed at the end of this turn
+        self._lingering: asyncio.TimerHandle | None = None
         self._room: asyncio.Future[None] | None = None  # for who waits in `drained`
 
-    def send(self, message: M) -> bool:
+    def send(self, message: M, linger: bool = False) -> bool:
         """Queue a message; False: there is no room (or never would be), it is dropped."""
         encoded = self._links.encode(message)
         is_full = self._bytes + len(encoded) > OUTBOX_BYTES and self._messages
@@ -120,14 +124,21 @@ class Link(Generic[K, H, M]):
             return False
         self._messages.append(encoded)
         self._bytes += len(encoded)
-        if not self._is_due:
+        if self._is_due:
+            return True
+        if not linger or self._bytes >= LINGER_BYTES:
             self._is_due = True
             self._links.will_flush(self)
+        elif self._lingering is None:
+            self._lingering = asyncio.get_running_loop().call_later(LINGER_S, self.flush)
         return True
 
     def flush(self) -> None:
         """Write what waits, as far as the connection has room; it calls again when it has."""
         self._is_due = False
+        if self._lingering is not None:
+            self._lingering.cancel()
+            self._lingering = None
         while self._messages and self.stream.writable:
             taken: list[bytes] = []
             size = 0
@@ -235,14 +246,14 @@ class Links(Generic[K, H, M]):
 
     # --- sending ----------------------------------------------------------------------------------
 
-    def send(self, key: K, message: M) -> bool:
+    def send(self, key: K, message: M, linger: bool = False) -> bool:
         """Queue `message` for the peer. False: dropped (and counted), its link is down or full.
         (What waited for a peer that is away would arrive stale: the core sends anew.)"""
         link = self.outgoing.get(key)
         if link is None:
             self.dropped += 1
             return False
-        return link.send(message)
+        return link.send(message, linger)
 
     def flush(self) -> None:
         """Write what was queued, now instead of at the end of this turn of the loop."""

@@ -62,11 +62,15 @@ SYNC_INTERVAL_S = 0.1
 SPACE_CHECK_S = 0.5
 OWN_WRITE_BYTES = 256 * 1024
 PATIENCE_S = 0.0007
+"""The loop writes and syncs by itself what is small: to wake a thread and be woken by it costs
+more (DESIGN.md). Unless most syncs take longer than this; their mean would only say that the
+processors are busy."""
+SLOW_SHARE = 0.75
+STALL_S = 0.02
+"""Or a single one takes this long."""
 THREAD_DOES = 100
-"""The loop writes and syncs by itself what is small while that takes no longer than this on
-average: to wake a thread and be woken by it costs more (DESIGN.md). A disk that is slower
-gets the thread for the next so many batches."""
-_WEIGHT = 1 / 16
+"""Then the thread writes so many batches, and the loop tries again."""
+_WEIGHT = 1 / 8
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 _RETRY_FIRST_S = 0.02
 _RETRY_MOST_S = 1.0
@@ -145,7 +149,8 @@ class SegmentLog(Generic[T]):
         self._monitor: asyncio.Task[None] | None = None
         self._slow_for = 0
         """Batches that the thread shall write, because the disk was slow."""
-        self._mean_s = 0.0
+        self._slow_share = 0.0
+        """Of the loop's recent syncs."""
         self._rotate = False
         self._closing = False
         self._halted = False
@@ -277,9 +282,11 @@ class SegmentLog(Generic[T]):
         except Exception as failure:  # noqa: BLE001 - `_failed` judges it
             self._failed(batch, failure)
             return
-        self._mean_s += (perf_counter() - began_s - self._mean_s) * _WEIGHT
-        if self._mean_s > PATIENCE_S:
-            self._slow_for, self._mean_s = THREAD_DOES, PATIENCE_S / 2
+        took_s = perf_counter() - began_s
+        self._slow_share += ((took_s > PATIENCE_S) - self._slow_share) * _WEIGHT
+        self._slow_share += took_s > STALL_S
+        if self._slow_share > SLOW_SHARE:
+            self._slow_for, self._slow_share = THREAD_DOES, SLOW_SHARE
         self._report(batch, crc)
 
     def _came_back(self, batch: list[tuple[bytes, T]], writing: Future[int]) -> None:

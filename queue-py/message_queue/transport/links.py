@@ -10,7 +10,7 @@ loop; messages of clients' operations, which come one by one, leave when the pre
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Generic, TypeVar
 
@@ -103,12 +103,13 @@ class Links(Generic[M]):
         leaves when the present step is over, with what else was said in it."""
         return self._links.send(position, message)
 
-    def send_all(self, messages: Sequence[tuple[int, M]]) -> None:
-        """Like `send` for each, but at once, behind what was said before."""
+    def send_all(self, messages: Sequence[tuple[int, M]], spare: Container[int] = ()) -> None:
+        """Like `send` for each, but at once, behind what was said before. What goes to a `spare`
+        peer may linger."""
         before, self._together = self._together, True
         try:
             for position, message in messages:
-                self._links.send(position, message)
+                self._links.send(position, message, position in spare)
         finally:
             self._together = before
         if not before:

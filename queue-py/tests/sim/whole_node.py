@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import contextmanager
 from dataclasses import replace
@@ -94,7 +94,10 @@ class Links:
         batched, self._batched = self._batched, None
         self.send_all(batched)
 
-    def send_all(self, messages: Sequence[tuple[int, AnyMessage]]) -> None:
+    def send_all(
+        self, messages: Sequence[tuple[int, AnyMessage]], spare: Container[int] = ()
+    ) -> None:
+        """To linger is one of the delays that any frame meets here."""
         if self._batched is not None:
             self._batched += messages
             return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -52,6 +53,13 @@ def test_ids_of_neighbours_are_the_same_as_one_by_one(
     for at in wrong:
         texts[at % count] += "0"
     assert parse_ids(texts) == [parse_id(text) for text in texts]
+
+
+def test_ids_that_lie_far_apart_get_no_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thousand tables would stop the node for 150 ms."""
+    monkeypatch.delattr("message_queue.core.ids._names_in")
+    names = [(1, pack_lsn(1, 256 * n + low)) for n in range(1, 501) for low in (1, 2)]
+    assert parse_ids([message_id(*name) for name in names]) == names
 
 
 @settings(deadline=None)

@@ -313,6 +313,34 @@ def test_records_are_committed_by_a_majority_of_durable_copies() -> None:
     assert [c.upto for c in bench.synced().committed] == [2]
 
 
+def test_under_load_the_follower_that_the_last_commit_did_without_is_spare() -> None:
+    bench = Bench(member())
+    bench.elected()
+    bench.hear(2, AppendReply(P, bench.epoch, 0, False))
+
+    def spare() -> list[int]:
+        accepted = bench.core.propose(P, (PutDraft(b"", b"x"),), bench.now_ms)
+        assert isinstance(accepted, Accepted)
+        assert [to for to, _ in accepted.effects.send] == [0, 2], "both get it all the same"
+        return list(accepted.effects.spare)
+
+    def committed_by(*peers: int, upto: int) -> None:
+        for peer in peers:
+            bench.hear(peer, AppendReply(P, bench.epoch, upto, False))
+        bench.synced()
+
+    assert spare() == []
+    committed_by(0, upto=1)
+    assert spare() == [2]
+    committed_by(2, upto=2)  # the other one has become slow
+    assert spare() == [0]
+    committed_by(0, 2, upto=3)  # and now this node's own disk
+    assert spare() == []
+    committed_by(0, upto=4)
+    bench.now_ms += 10
+    assert spare() == [], "a message now and then goes to both at once"
+
+
 def test_neighbours_that_share_a_meta_leave_as_one_entry_and_count_one_by_one() -> None:
     bench = Bench(member())
     bench.elected()

@@ -7,6 +7,7 @@ import errno
 import os
 import threading
 from collections.abc import Callable
+from itertools import cycle
 from pathlib import Path
 from zlib import crc32
 
@@ -52,7 +53,7 @@ class Bench:
         """As after syncs that took long: the thread writes (or else the loop, whatever the disk of
         this machine is like)."""
         self.log._slow_for = 1 << 30 if disk else 0
-        self.log._mean_s = -1.0
+        self.log._slow_share = -1e9
 
     async def written(self, count: int) -> None:
         await self.until(lambda: len(self.durable) >= count)
@@ -107,6 +108,27 @@ async def test_a_quick_disk_is_written_when_the_turn_is_over(tmp_path: Path) -> 
     assert len(bench.durable) == 1
     await asyncio.sleep(0)
     assert [d.token for d in bench.durable] == [0, 1, 2]
+    await bench.log.close()
+
+
+@pytest.mark.parametrize(
+    ("took_ms", "is_slow"),
+    [([0.2], False), ([0.2, 0.2, 9], False), ([1], True), ([0.2, 0.2, 50], True)],
+    ids=["quick", "busy processors", "slow", "stalls"],
+)
+async def test_the_thread_takes_over_from_the_loop_where_the_disk_is_slow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, took_ms: list[float], is_slow: bool
+) -> None:
+    bench = Bench(tmp_path)
+    await bench.log.start({}, {})
+    readings = cycle([reading for ms in took_ms for reading in (0, ms / 1000)])
+    monkeypatch.setattr("message_queue.storage.log.perf_counter", readings.__next__)
+    writers = []
+    monkeypatch.setattr(segments, "sync_data", lambda _: writers.append(threading.get_ident()))
+    for n in range(40):
+        bench.log.append(b"x", n)
+        await bench.written(n + 1)
+    assert (writers[-1] != threading.get_ident()) is is_slow
     await bench.log.close()
 
 

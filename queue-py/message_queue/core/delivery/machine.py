@@ -492,6 +492,7 @@ class PartitionMachine:
         if not ending:
             return answer
         self._end(token, ending, answer)
+        self.batched += len(ending) - 1  # acks of several clients may come as one
         return None
 
     def _settle(self, op: Settle) -> tuple[Answer, list[tuple[int, int]]]:

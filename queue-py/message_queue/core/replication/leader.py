@@ -49,6 +49,8 @@ from message_queue.core.replication.step import (
 IN_FLIGHT_MAX = 16_384
 """Records sent to a replica and not yet acknowledged by it; beyond that it has to catch up first.
 """
+BUSY_MS = 2
+"""A batch that follows a commit within this time will hardly be the last."""
 
 
 class Progress:
@@ -82,6 +84,9 @@ class Leadership:
         self.own = -1
         """Records 1..own are durable here; -1: not even the seal."""
         self.committed = 0
+        self._spare: Collection[int] = ()
+        """The followers without which the last commit was made."""
+        self._spare_until_ms = -1
         self.serving = False
         self.quorum = step.placement.quorum(state)
         self.followers: dict[int, Progress] = {}
@@ -201,6 +206,8 @@ class Leadership:
                     follower.sent = seq
                     step.send(peer, append)
             self._trim(stored)
+            if step.now_ms <= self._spare_until_ms:
+                step.fx.spare = self._spare
         return first
 
     def _trim(self, stored: int) -> None:
@@ -314,6 +321,8 @@ class Leadership:
                 self._leave_joint()
         if reached > self.committed:
             self.committed = reached
+            self._spare = [peer for peer in self.followers if marks[peer] < reached]
+            self._spare_until_ms = self._step.now_ms + BUSY_MS
             fx.committed.append(Committed(partition, self.epoch, reached))
 
     @property

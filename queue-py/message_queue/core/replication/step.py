@@ -199,6 +199,7 @@ class Effects(Struct):
     batch: int = 0  # > 0 when ``persist`` is not empty: the number to report to ``durable``
     persist: list[LogRecord] = []
     send: list[tuple[int, PeerMessage]] = []
+    spare: Collection[int] = ()  # a majority is there without these: theirs may wait a few ms
     reads: list[Read] = []
     committed: list[Committed] = []
     lost: list[Lost] = []
