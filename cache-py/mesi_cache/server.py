@@ -23,6 +23,7 @@ def main(argv: Sequence[str]) -> int:
 
 def run(argv: Sequence[str]) -> int:
     config = configuration.read(argv)
+    config.check_tokens("--addr", config.addr)
     logs.configure(config.node_id, config.log_format, config.log_level)
     configuration.warn(config)
     most_connections = process.room_for_clients()

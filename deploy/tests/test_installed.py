@@ -152,6 +152,7 @@ async def test_the_nodes_of_the_compose_file_form_a_cluster_at_the_published_por
             assert (serve, check) == ("serve", ["CMD", name, "status"])
             assert service["network_mode"] == "service:network"
             assert f"addr=0.0.0.0:{port} --advertise" in " ".join(flags)
+            assert "--insecure" in flags or any("--tokens_file" in flag for flag in flags)
             assert url.endswith(f"//127.0.0.1:{port}")
             node = NodeProcess(
                 host, [sys.executable, _main(name), *map(here, flags)], log=tmp_path / host,

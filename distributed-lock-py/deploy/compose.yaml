@@ -1,6 +1,6 @@
 # A cluster on one machine:  export CLUSTER_SECRET=$(openssl rand -hex 32); docker compose up --build
 # Its clients:  export LOCK_MANAGER_URL=http://127.0.0.1:8000,http://127.0.0.1:8001,http://127.0.0.1:8002
-# Only this machine reaches them, and they need no token: add --tokens_file before you publish more.
+# Only this machine reaches them, without a token. Before you publish more, replace --insecure by --tokens_file.
 # The nodes share one network, as in a pod, so 127.0.0.1:800x is the same node inside and on this
 # machine: redirects and every address in an answer work for clients, too.
 name: lock-manager
@@ -24,6 +24,7 @@ services:
     <<: *node
     command:
       - serve
+      - --insecure
       - --id=node1
       - --raft_addr=127.0.0.1:7000
       - --http_addr=0.0.0.0:8000
@@ -37,6 +38,7 @@ services:
     <<: *node
     command:
       - serve
+      - --insecure
       - --id=node2
       - --raft_addr=127.0.0.1:7001
       - --http_addr=0.0.0.0:8001
@@ -50,6 +52,7 @@ services:
     <<: *node
     command:
       - serve
+      - --insecure
       - --id=node3
       - --raft_addr=127.0.0.1:7002
       - --http_addr=0.0.0.0:8002

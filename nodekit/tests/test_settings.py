@@ -108,6 +108,18 @@ def test_beyond_loopback_a_node_wants_secrets_or_to_be_told(tmp_path: Path) -> N
     load(CLUSTER_SECRET="s").check_exposed("--addr", everywhere)
 
 
+def test_beyond_loopback_a_new_node_wants_tokens_or_to_be_told(tmp_path: Path) -> None:
+    everywhere, here = Address("0.0.0.0", 1), f"--data_dir={tmp_path}"
+    (tmp_path / "tokens").write_text("[]")
+    load(here).check_tokens("--addr", Address("127.0.0.1", 1))
+    load(here, "--insecure").check_tokens("--addr", everywhere)
+    load(here, f"--tokens_file={tmp_path / 'tokens'}").check_tokens("--addr", everywhere)
+    with pytest.raises(ConfigError, match="beyond loopback: give --tokens_file"):
+        load(here, CLUSTER_SECRET="s").check_tokens("--addr", everywhere)
+    (tmp_path / "identity.json").write_text("{}")
+    load(here, CLUSTER_SECRET="s").check_tokens("--addr", everywhere)
+
+
 def test_certificate_and_key_go_together(tmp_path: Path) -> None:
     pem = tmp_path / "pem"
     pem.touch()

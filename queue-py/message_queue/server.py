@@ -55,6 +55,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def run(config: Config) -> int:
+    config.check_tokens("--addr", config.addr)
     # Socket first, directory last: a taken port or a foreign directory leaves no trace.
     with (
         process.bind(config.addr, "--addr") as listening,

@@ -187,6 +187,12 @@ async def beyond_loopback_needs_a_secret(service: Service, root: Path) -> None:
             own = cluster.views[0].bind(channel)
             wide = "0.0.0.0:" + own.rpartition(":")[2]
             await _refuses(service, [text.replace(own, wide) for text in flags], root)
+        if service.scheme == "http":  # the secure store has other secrets
+            (root / "secret").write_text("x" * 32, "ascii")
+            own = cluster.views[0].bind("http")
+            flags = [text.replace(own, "0.0.0.0:" + own.rpartition(":")[2]) for text in flags]
+            flags.append(f"--cluster_secret_file={root / 'secret'}")
+            await _refuses(service, flags, root, "--tokens_file")
     finally:
         cluster.close()
 

@@ -49,6 +49,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def run(config: Config) -> int:
+    config.check_tokens("--http_addr", config.http_addr)
     logs.configure(config.node_id, config.log_format, config.log_level)
     # Sockets first, directory last: a taken port or a foreign directory leaves no trace.
     with (

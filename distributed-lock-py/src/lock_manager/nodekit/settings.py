@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import os
 import re
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
@@ -300,7 +301,7 @@ class Node:
         readable, "PEM file of the authorities (or certificates) to trust in peers", default=None
     )
     insecure: bool = setting(
-        yes_or_no, "listen beyond loopback without a cluster secret", default=False
+        yes_or_no, "listen beyond loopback without a cluster secret or tokens", default=False
     )
     max_body_bytes: int = setting(positive, "largest request body", default=1 << 20)
     log_format: str = setting(one_of("text", "json"), "lines on stderr", default="text")
@@ -323,10 +324,19 @@ class Node:
         return "https" if self.tls_cert else "http"
 
     def check_exposed(self, flag: str, listening: Address) -> None:
-        """Beyond loopback peers need a secret. Raises ConfigError. (Without tokens a node starts,
-        as those of 0.1.0 did, and warns.)"""
+        """Beyond loopback peers need a secret. Raises ConfigError."""
         if not (listening.is_loopback or self.insecure or self.cluster_secret):
             raise ConfigError(
                 f"{flag}: {listening} is beyond loopback: set CLUSTER_SECRET or "
                 "--cluster_secret_file (or --insecure)"
+            )
+
+    def check_tokens(self, flag: str, listening: Address) -> None:
+        """Beyond loopback clients need tokens. Raises ConfigError. A node that has run before is
+        only warned by its service: an upgrade must not keep a cluster down."""
+        if listening.is_loopback or self.insecure or self.tokens_file:
+            return
+        if not os.path.exists(self.data_dir / "identity.json"):
+            raise ConfigError(
+                f"{flag}: {listening} is beyond loopback: give --tokens_file (or --insecure)"
             )
