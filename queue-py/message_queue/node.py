@@ -287,11 +287,11 @@ class Node:
         if fx.jumped_ms:
             for each in self.leaders.values():
                 each.machine.postpone(fx.jumped_ms)
+        if fx.send:  # in parallel with the log: their way is the longer one
+            self.links.send_all(fx.send, fx.spare)
         if fx.batch:
             self._stirred = True
             self.store.persist(fx.batch, fx.persist)
-        if fx.send:
-            self.links.send_all(fx.send, fx.spare)
         for read in fx.reads:
             self.spawn(self._read(read))
         if fx.lost or fx.gained or fx.ring is not None:

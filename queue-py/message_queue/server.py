@@ -18,6 +18,7 @@ from message_queue import config as configuration
 from message_queue.api.routes import NAME, api
 from message_queue.api.stream import Streams
 from message_queue.config import Config
+from message_queue.memory import keep_freed_memory
 from message_queue.metrics import Metrics
 from message_queue.node import AnyMessage, Node
 from message_queue.nodekit import logs, process
@@ -145,6 +146,7 @@ async def serve(
     await front.listen(listening, tls.server if tls else None)
     stop = asyncio.ensure_future(process.stop_requested().wait())
     process.spare_collector()
+    keep_freed_memory()
     node.start()
     links.start()
     node.spawn(node.membership.seek(client_ssl))

@@ -2,6 +2,7 @@
 
 ```
 frame ─▶ items ─▶ service.begin(operation, done) ─┐ many under way, no task for any
+acks: those of all streams in a turn, together ───┤
 feeders: one a subscription, while it has credit ─┤
                                                   ▼
 flush: all that one turn of the loop had to say to a client leaves as one frame

@@ -16,7 +16,7 @@ of neighbouring releases work together. What keeps two apart is logged at warnin
 Datagram semantics: a message may be lost (link down, outbox full), never corrupted; within one link
 the order holds. Sending needs no timer: whatever one turn of the loop has to say to a peer leaves
 together as one frame, or earlier by `flush`; while the connection is full, more gathers. Only what
-is sent with `linger` waits, a few milliseconds at most, for whatever leaves next.
+is sent with `linger` waits, LINGER_S at most, for whatever leaves next.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ MAX_GREETING_BYTES = 64 << 10
 FRAME_TARGET_BYTES = 1 << 20
 OUTBOX_BYTES = 32 << 20
 MAX_FRAME_MESSAGES = 0xFFFF
-LINGER_S = 0.005
+LINGER_S = 0.01
 LINGER_BYTES = 256 << 10  # a frame of this size gains nothing from more
 GREETING_S = 2.0
 CONNECT_S = 4.0 if sys.platform == "win32" else 2.0  # Windows refuses after two seconds only

@@ -11,6 +11,9 @@ An epoch begins with its seal. The leader *serves* once a majority has installed
 failure simply leaves the partition to the next candidate. Replicas acknowledge prefixes, so the
 cost of an acknowledgement does not depend on how many records it covers.
 
+Under load, the followers that the last commit did without are *spare*: the node may gather what it
+sends them for some milliseconds, so that they sync once for many batches.
+
 *Learners* are followers that count in no majority: they copy the partition before they are named as
 replicas in the next seal, so that the change itself takes no longer than an election.
 """

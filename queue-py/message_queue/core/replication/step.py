@@ -6,7 +6,7 @@ order of the fields of `Effects` is the contract.
        ``Replicator.durable(batch)`` is called; one call may cover many batches (group commit).
     2. ``send`` may leave at once, in parallel with 1: no message in it speaks of anything that this
        step persists. Replies that do (a vote, "stored") are kept by the core and come out of
-       ``durable``.
+       ``durable``. What goes to a ``spare`` peer may be held back for some milliseconds.
     3. ``reads``: bodies to fetch from storage; they come back by ``Replicator.bodies_read``.
     4. ``committed`` before ``lost`` before ``gained``: first answer, then stop, then start.
     5. ``pausing``: these partitions are about to be handed over, and nothing is delivered any more:
@@ -199,7 +199,7 @@ class Effects(Struct):
     batch: int = 0  # > 0 when ``persist`` is not empty: the number to report to ``durable``
     persist: list[LogRecord] = []
     send: list[tuple[int, PeerMessage]] = []
-    spare: Collection[int] = ()  # a majority is there without these: theirs may wait a few ms
+    spare: Collection[int] = ()  # a majority is there without these
     reads: list[Read] = []
     committed: list[Committed] = []
     lost: list[Lost] = []
