@@ -57,6 +57,7 @@ RUN_AT_LEAST: Final = 8
 """So many ids in a row are made 256 at a time."""
 _STEM: Final = -len("ff-ffff")
 """Up to here the ids of such 256 are alike."""
+_MOST_TABLES: Final = 16
 
 
 @lru_cache(maxsize=64)
@@ -109,13 +110,14 @@ def parse_ids(texts: Sequence[str]) -> list[MessageName | None]:
         return list(map(parse_id, texts))
     names: list[MessageName | None] = []
     known: dict[str, MessageName] = {}
-    # A table costs what a hundred ids do: ids that lie far apart get none.
+    # A table costs what a hundred ids do: ids that lie far apart get none, and no call many.
+    worth = max(RUN_AT_LEAST, len(texts) // _MOST_TABLES)
     neighbours = Counter([text[:_STEM] for text in texts])
     for text in texts:
         name = known.get(text)
         if name is None:
             name = parse_id(text)
-            if name is not None and neighbours[text[:_STEM]] >= RUN_AT_LEAST:
+            if name is not None and neighbours[text[:_STEM]] >= worth:
                 epoch, seq = unpack_lsn(name.lsn)
                 known = _names_in(name.partition, epoch, seq >> 8)
         names.append(name)

@@ -55,10 +55,13 @@ def test_ids_of_neighbours_are_the_same_as_one_by_one(
     assert parse_ids(texts) == [parse_id(text) for text in texts]
 
 
-def test_ids_that_lie_far_apart_get_no_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("together", [1, 2, 8, 50])
+def test_ids_that_lie_far_apart_get_no_tables(
+    monkeypatch: pytest.MonkeyPatch, together: int
+) -> None:
     """A thousand tables would stop the node for 150 ms."""
     monkeypatch.delattr("message_queue.core.ids._names_in")
-    names = [(1, pack_lsn(1, 256 * n + low)) for n in range(1, 501) for low in (1, 2)]
+    names = [(1, pack_lsn(1, 256 * (1 + n // together) + n % together)) for n in range(1000)]
     assert parse_ids([message_id(*name) for name in names]) == names
 
 
