@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import platform
+import subprocess
+import sys
 import tracemalloc
 from array import array
+from pathlib import Path
 
 import pytest
 
@@ -142,3 +146,23 @@ def test_what_waits_in_memory_is_counted_with_all_that_hangs_on_it(
     for lsn in list(waiting_batches.lsns()):
         assert waiting_batches.draw("q", 0, lsn, lsn).bodies is not None
     assert waiting_batches.bytes == 0
+
+
+BUFFERS = """
+from resource import RUSAGE_SELF, getpagesize, getrusage
+from message_queue.memory import keep_freed_memory
+
+keep_freed_memory()
+before = getrusage(RUSAGE_SELF).ru_minflt
+for _ in range(50):
+    buffers = [b"x" * (1 << 20) for _ in range(8)]
+    del buffers
+print((getrusage(RUSAGE_SELF).ru_minflt - before) * getpagesize() >> 20)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is told")
+def test_the_buffers_of_one_batch_serve_the_next() -> None:
+    service = Path(__file__).parents[2]
+    fresh_mib = subprocess.check_output([sys.executable, "-c", BUFFERS], cwd=service, timeout=60)
+    assert int(fresh_mib) < 40  # of 400
