@@ -193,7 +193,7 @@ def read(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config
 
 def warn(config: Config) -> None:
     """Log what is allowed, but seldom meant."""
-    if not (config.addr.is_loopback or config.insecure or config.tokens_file):
+    if config.lacks_tokens(config.addr):
         log.warning("clients need no token (--tokens_file): whoever reaches %s can do everything",
                     config.addr)  # fmt: skip
     for url in (*config.peers, *config.join):

@@ -151,7 +151,7 @@ async def serve(
     links.start()
     node.spawn(node.membership.seek(client_ssl))
     log.info("listening on %s://%s", config.scheme, config.addr)
-    if not (config.addr.is_loopback or config.insecure or tokens):
+    if config.lacks_tokens(config.addr):
         log.warning("--addr: whoever reaches %s may use it: see --tokens_file", config.addr)
     if config.public_addr.is_wildcard and (config.join or len(config.peers) > 1):
         log.warning("others cannot dial %s: name this node by --advertise_addr", config.addr)

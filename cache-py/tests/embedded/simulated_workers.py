@@ -107,7 +107,6 @@ class Workers:
             self._loop = loop
             return await main(loop)
 
-        random.seed(seed)
         try:
             return run_streaming(play, random.Random(seed))
         finally:

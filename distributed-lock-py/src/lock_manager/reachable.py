@@ -11,7 +11,7 @@ from lock_manager.config import Config
 def doubts(config: Config, raft_host: str, http_host: str) -> Iterator[str]:
     """A sentence for each address that cannot be right for a cluster on several machines. `…_host`:
     the IP address on which the node listens, which may be another than the flag's."""
-    if not (config.http_addr.is_loopback or config.insecure or config.tokens_file):
+    if config.lacks_tokens(config.http_addr):
         yield f"--http_addr: whoever reaches {config.http_addr} may use it: see --tokens_file"
     if len(config.peers) == 1:
         return

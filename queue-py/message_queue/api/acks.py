@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
@@ -82,7 +83,7 @@ def settle(
         operation = Settle(name[0], (name[1],), (ack.receipts[0],))  # most are: nothing to sort
         service.begin(operation, partial(_settled_one, ack, metrics), forward)
         return
-    shares: dict[int, _Share] = {}
+    shares: dict[int, _Share] = defaultdict(lambda: ([], [], []))
     names = iter(parse_ids([text for ack in acks for text in ack.ids]))
     for ack in acks:
         for place, receipt in enumerate(ack.receipts):
@@ -91,9 +92,7 @@ def settle(
                 ack.settled(place, 404)
                 continue
             partition, lsn = name
-            lsns, receipts, places = shares.get(partition) or shares.setdefault(
-                partition, ([], [], [])
-            )
+            lsns, receipts, places = shares[partition]
             lsns.append(lsn)
             receipts.append(receipt)
             places.append((ack, place))

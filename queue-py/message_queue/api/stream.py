@@ -232,8 +232,7 @@ class _Stream:
             raise ApiError(429, "Too many items under way", limit=MAX_UNDER_WAY, definite=True)
         if type(item) is ProduceItem:
             messages, batch = new_messages(item)
-            produce = Produce(check_name(item.queue, "queue"), messages, batch)
-            self._begin(produce, partial(self._done, item.cid))
+            self._begin(item.cid, Produce(check_name(item.queue, "queue"), messages, batch))
         elif type(item) is AckItem:
             if item.delivery is None:
                 ack, acks = by_ids(item, partial(self._acked, item.cid)), self._streams.acks
@@ -244,7 +243,7 @@ class _Stream:
                 self._acking += 1
                 return
             operation = whole(item)
-            self._begin(operation, partial(self._acked_whole, item.cid, operation.partition))
+            self._begin(item.cid, operation, partial(self._acked_whole, operation.partition))
         elif type(item) is CreditItem:
             found = self._subscription(item.subscription)
             found.add(item.credit)
@@ -255,15 +254,12 @@ class _Stream:
             elif found.waits and found.credit:
                 self._feed_now(found)
         elif isinstance(item, NackItem):
-            nack = Nack(*known_id(item.message_id), item.receipt, item.delay_ms)
-            self._begin(nack, partial(self._done, item.cid))
+            self._begin(item.cid, Nack(*known_id(item.message_id), item.receipt, item.delay_ms))
         elif isinstance(item, ReleaseItem):
-            nack = Nack(*known_id(item.message_id), item.receipt, unseen=True)
-            self._begin(nack, partial(self._done, item.cid))
+            self._begin(item.cid, Nack(*known_id(item.message_id), item.receipt, unseen=True))
         elif isinstance(item, ExtendItem):
             name = known_id(item.message_id)
-            extend = Extend(*name, item.receipt, item.visibility_ms, item.begun)
-            self._begin(extend, partial(self._done, item.cid))
+            self._begin(item.cid, Extend(*name, item.receipt, item.visibility_ms, item.begun))
         elif isinstance(item, SubscribeItem):
             self._subscribe(item)
         elif isinstance(item, UnsubscribeItem):
@@ -273,11 +269,16 @@ class _Stream:
         else:
             assert_never(item)
 
-    def _begin(self, operation: Direct, done: Callable[[Answer], None]) -> None:
+    def _begin(
+        self,
+        cid: Cid | None,
+        operation: Direct,
+        done: Callable[[Cid | None, Answer], None] | None = None,
+    ) -> None:
         if self._acking:
             self._streams.settle()  # what this client sent before goes before
         self._under_way += 1
-        self._service.begin(operation, done)
+        self._service.begin(operation, partial(done or self._done, cid))
 
     def _done(self, cid: Cid | None, reply: Answer) -> None:
         self._under_way -= 1
@@ -292,7 +293,7 @@ class _Stream:
     def _fail(self, cid: Cid | None, error: ApiError) -> None:
         self._answer(cid, frames.failure(error))
 
-    def _acked_whole(self, cid: Cid | None, partition: int, reply: Answer) -> None:
+    def _acked_whole(self, partition: int, cid: Cid | None, reply: Answer) -> None:
         acknowledged, answer = whole_answer(partition, reply)
         self._metrics.acked += acknowledged
         self._done(cid, answer)

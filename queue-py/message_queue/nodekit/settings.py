@@ -331,12 +331,14 @@ class Node:
                 "--cluster_secret_file (or --insecure)"
             )
 
+    def lacks_tokens(self, listening: Address) -> bool:
+        """Whoever reaches this address from elsewhere may do everything, and nobody said so."""
+        return not (listening.is_loopback or self.insecure or self.tokens_file)
+
     def check_tokens(self, flag: str, listening: Address) -> None:
         """Beyond loopback clients need tokens. Raises ConfigError. A node that has run before is
         only warned by its service: an upgrade must not keep a cluster down."""
-        if listening.is_loopback or self.insecure or self.tokens_file:
-            return
-        if not os.path.exists(self.data_dir / "identity.json"):
+        if self.lacks_tokens(listening) and not os.path.exists(self.data_dir / "identity.json"):
             raise ConfigError(
                 f"{flag}: {listening} is beyond loopback: give --tokens_file (or --insecure)"
             )

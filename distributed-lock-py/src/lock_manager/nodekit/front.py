@@ -344,11 +344,11 @@ class Connection(asyncio.Protocol):
             return
         if self._front.is_stopping:  # else the client's next request would be sent in vain
             headers = (*headers, ("Connection", "close"))
-        head = self._front.api.head(call.request_id, status, headers, content_type, len(body))
+        api, request_id = self._front.api, call.request_id
         if len(body) < LARGE_BYTES:
-            self.transport.write(head if status == 204 else head + body)
+            self.transport.write(api.wire(request_id, status, headers, content_type, body))
         else:  # a copy of it would hold the loop up
-            self.transport.write(head)
+            self.transport.write(api.head(request_id, status, headers, content_type, len(body)))
             self.transport.write(body)
         if call.on_untold is not None:
             self._front.untold.answered(self.transport, call.on_untold)
