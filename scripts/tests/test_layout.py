@@ -16,7 +16,7 @@ SERVICES = {
     "secure-app-py": (".", "secure_store"),
 }
 ROOMS = (
-    "node.py|node/node.py", "config.py", "metrics.py", "server.py", "nodekit/front.py",
+    "node.py|node/node.py", "config.py", "metrics.py", "server.py", "nodekit/http/server.py",
     "core/__init__.py", "core/messages.py|core/*/messages.py",
     "core/invariants.py|core/*/invariants.py",
     "storage/__init__.py", "transport/__init__.py",
