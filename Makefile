@@ -7,8 +7,6 @@ SHELL := /bin/bash
 SERVICES := distributed-lock-py queue-py cache-py secure-app-py
 PACKAGES := nodekit lock_manager message_queue mesi_cache secure_store testkit
 MAINS := distributed-lock-py/src queue-py cache-py secure-app-py
-NODEKIT_COPIES := distributed-lock-py/src/lock_manager/nodekit queue-py/message_queue/nodekit \
-	cache-py/mesi_cache/nodekit secure-app-py/secure_store/nodekit
 REQUIREMENTS := $(SERVICES:%=%/requirements.txt) testkit/requirements.txt
 
 # A service by its short name or its folder; every folder when none is named.
@@ -39,7 +37,7 @@ environment:
 	@set -euo pipefail; . scripts/lib.sh; prepare .venv $(REQUIREMENTS)
 
 nodekit: ## copy nodekit/ into the four packages, byte for byte (nodekit/tests fail on a difference)
-	set -e; for copy in $(NODEKIT_COPIES); do rm -rf "$$copy"; mkdir "$$copy"; cp -r nodekit/*.py nodekit/page "$$copy"; done
+	@set -euo pipefail; . scripts/lib.sh; helper vendor_nodekit.py
 
 style: $(LINT_READY) ## ruff: rules and formatting
 	$(LINT) -m ruff check .

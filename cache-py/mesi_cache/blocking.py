@@ -36,7 +36,7 @@ from mesi_cache.calls import (
     VersionMismatch,
 )
 from mesi_cache.memoize import Memoized as AsyncMemoized
-from mesi_cache.nodekit.blocking import Blocking, like, method, plain, run, submit
+from mesi_cache.vendor.nodekit.client.blocking import Blocking, like, method, plain, run, submit
 
 ConfigError = config.ConfigError
 

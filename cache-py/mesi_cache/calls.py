@@ -9,7 +9,7 @@ import msgspec
 
 from mesi_cache.core.records import compact
 from mesi_cache.core.step import Unavailable
-from mesi_cache.nodekit.values import to_json
+from mesi_cache.vendor.nodekit.formats.json_codec import to_json
 
 MAX_KEY_BYTES = 256
 MAX_TTL_S = 10 * 365 * 86_400

@@ -34,8 +34,8 @@ from mesi_cache.calls import (
     milliseconds,
 )
 from mesi_cache.core.step import Unavailable
-from mesi_cache.nodekit import asking
-from mesi_cache.nodekit.addresses import unlinked
+from mesi_cache.vendor.nodekit.client import admin_client
+from mesi_cache.vendor.nodekit.config.addresses import unlinked
 
 MAX_BATCH = 1000
 BATCH_BYTES = 1 << 19  # half of what a node takes by default
@@ -77,7 +77,7 @@ class CacheClient:
         *,
         token: str | None = None,
         tls: ssl.SSLContext | None = None,
-        timeout_s: float = asking.PATIENCE_S,
+        timeout_s: float = admin_client.PATIENCE_S,
     ) -> None:
         named = unlinked(urls if isinstance(urls, str) else ",".join(urls)).replace(",", " ")
         self._urls = [(u if "://" in u else f"http://{u}").rstrip("/") for u in named.split()]
@@ -85,7 +85,9 @@ class CacheClient:
             raise ValueError(f"urls: expected http://host:port, got {urls!r}")
         self._headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         self._tls = tls
-        self._timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=asking.MAX_CONNECT_S)
+        self._timeout = aiohttp.ClientTimeout(
+            total=timeout_s, sock_connect=admin_client.MAX_CONNECT_S
+        )
         self._session: aiohttp.ClientSession | None = None
         self._opened_in: tuple[int, asyncio.AbstractEventLoop] | None = None
 

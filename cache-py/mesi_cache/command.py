@@ -14,21 +14,21 @@ import msgspec
 
 from mesi_cache.calls import CacheError, CacheUnavailable
 from mesi_cache.client import CacheClient, Row
-from mesi_cache.nodekit import command, dev, terminal
+from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, terminal
 
 T = TypeVar("T")
 
 
-def _plan(port: int, count: int, folder: Path) -> list[dev.Node]:
-    every = [f"http://{dev.HOST}:{port + place}" for place in range(count)]
+def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
+    every = [f"http://{dev_cluster.HOST}:{port + place}" for place in range(count)]
     names = [f"node{'ABCDEFG'[place]}" for place in range(count)]
     return [
-        dev.Node(
+        dev_cluster.Node(
             name,
             (port + place,),
             (
                 f"--id={name}",
-                f"--addr={dev.HOST}:{port + place}",
+                f"--addr={dev_cluster.HOST}:{port + place}",
                 f"--peers={','.join(url for url in every if url != every[place])}",
                 f"--data_dir={folder / name}",
             ),
@@ -37,8 +37,8 @@ def _plan(port: int, count: int, folder: Path) -> list[dev.Node]:
     ]
 
 
-main = command.program(
-    dev.Cluster(
+main = commands.program(
+    dev_cluster.Cluster(
         package="mesi_cache",
         plan=_plan,
         first_try="mesi-cache set city Balikpapan && mesi-cache get city",
@@ -48,24 +48,24 @@ main = command.program(
 
 
 @main.command(short_help="Print the value of a key.")
-@command.urls(main)
-@command.access(main)
-@command.as_json
+@commands.urls(main)
+@commands.access(main)
+@commands.as_json
 @click.argument("key")
 def get(url: tuple[str, ...], token: str | None, as_json: bool, key: str) -> None:
     """Print the value of KEY. Exit code 1 if there is none."""
     row = _ask(url, token, lambda cache: cache.rows((key,)))[key]
     if row.definite is not None:
-        command.stop(f"{key}: {row.reason}", command.AWAY)
+        commands.stop(f"{key}: {row.reason}", commands.AWAY)
     if not row.value:
         sys.exit(1)
     terminal.put(_as_json(row) if as_json else _as_text(row))
 
 
 @main.command("set", short_help="Write a key.")
-@command.urls(main)
-@command.access(main)
-@command.as_json
+@commands.urls(main)
+@commands.access(main)
+@commands.as_json
 @click.option("--ttl", "ttl_s", type=click.FloatRange(0.001), help="Seconds until it is forgotten.")
 @click.argument("key")
 @click.argument("value", required=False)
@@ -82,7 +82,7 @@ def set_(
     \b
     mesi-cache set city Balikpapan
     mesi-cache set limits --json '{"requests": 100}' --ttl 60"""
-    given = command.value(command.given(value, "VALUE"), as_json)
+    given = commands.value(commands.given(value, "VALUE"), as_json)
     once = secrets.token_hex(16)
     version = _ask(url, token, lambda cache: cache.set(key, given, ttl=ttl_s, once=once))
     if as_json:
@@ -90,9 +90,9 @@ def set_(
 
 
 @main.command(short_help="Print the values of keys whenever they change.")
-@command.urls(main)
-@command.access(main)
-@command.as_json
+@commands.urls(main)
+@commands.access(main)
+@commands.as_json
 @click.option("--every", "every_s", type=click.FloatRange(0.05), default=0.5, show_default=True,
               help="Seconds between two looks.")  # fmt: skip
 @click.argument("keys", nargs=-1, required=True)
@@ -124,15 +124,15 @@ def _ask(
     urls: tuple[str, ...], token: str | None, work: Callable[[CacheClient], Awaitable[T]]
 ) -> T:
     async def ask() -> T:
-        async with CacheClient(urls, token=token, tls=command.trusted()) as cache:
+        async with CacheClient(urls, token=token, tls=commands.trusted()) as cache:
             return await work(cache)
 
     try:
         return asyncio.run(ask())
     except CacheUnavailable as e:
-        command.stop(f"no node answers: {e}", command.AWAY)
+        commands.stop(f"no node answers: {e}", commands.AWAY)
     except (CacheError, ValueError) as e:
-        command.stop(f"refused: {e}", 1)
+        commands.stop(f"refused: {e}", 1)
 
 
 def _as_json(row: Row) -> str:

@@ -1,4 +1,4 @@
-"""What a cache node is told when it starts, on top of what every node is (nodekit/settings.py).
+"""What a cache node is told when it starts, on top of what every node is (nodekit/config/settings.py).
 
 A start-up mistake is a `ConfigError`: one line on stderr and exit code 2, before anything was
 written.
@@ -16,8 +16,8 @@ from typing import get_args
 from urllib.parse import parse_qsl, urlsplit
 
 from mesi_cache.core.cache.slots import Policy
-from mesi_cache.nodekit import settings
-from mesi_cache.nodekit.addresses import (
+from mesi_cache.vendor.nodekit.config import settings
+from mesi_cache.vendor.nodekit.config.addresses import (
     Address,
     read_address,
     read_reachable,
@@ -25,7 +25,7 @@ from mesi_cache.nodekit.addresses import (
     read_urls,
     unlinked,
 )
-from mesi_cache.nodekit.settings import (
+from mesi_cache.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     ConfigError,
     TlsFiles,

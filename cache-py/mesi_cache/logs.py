@@ -9,7 +9,7 @@ from collections.abc import Callable
 from mesi_cache import words
 from mesi_cache.core.messages import Message
 from mesi_cache.core.step import Transition
-from mesi_cache.nodekit.lecture import Lecture
+from mesi_cache.vendor.nodekit.observability.explain import Lecture
 
 TRANSITIONS_PER_S = 50
 

@@ -17,18 +17,19 @@ from mesi_cache.api.routes import Handlers
 from mesi_cache.config import Address, Config, ConfigError
 from mesi_cache.metrics import Metrics
 from mesi_cache.node import Node
-from mesi_cache.nodekit import probes, process
-from mesi_cache.nodekit.api import Api
-from mesi_cache.nodekit.events import EventHub
-from mesi_cache.nodekit.front import Front
-from mesi_cache.nodekit.guards import Origins, Tokens
-from mesi_cache.nodekit.pages import Pages
-from mesi_cache.nodekit.routes import Route
-from mesi_cache.nodekit.tls import Tls
 from mesi_cache.storage.data_dir import DataDir, DirectoryInUse, Identity, open_directory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.roster import fingerprint
 from mesi_cache.transport.peers import LINK_PATH, Hello, Peers
+from mesi_cache.vendor.nodekit.config.tls import Tls
+from mesi_cache.vendor.nodekit.http import health
+from mesi_cache.vendor.nodekit.http.application import Api
+from mesi_cache.vendor.nodekit.http.auth import Origins, Tokens
+from mesi_cache.vendor.nodekit.http.events import EventHub
+from mesi_cache.vendor.nodekit.http.routes import Route
+from mesi_cache.vendor.nodekit.http.server import Front
+from mesi_cache.vendor.nodekit.http.static import Pages
+from mesi_cache.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +120,7 @@ class Member:
         own = (*handlers.routes(), *routes)
         front.serve(Api(
             NAME,
-            (*probes.routes(node, hub, _PAGES, own, "Coherent cache", __version__),
+            (*health.routes(node, hub, _PAGES, own, "Coherent cache", __version__),
              *handlers.peer_routes(),
              Route("GET", "/readyz", handlers.readyz, "The node can serve", None),
              Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True)),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from mesi_cache.core.counts import Counts
-from mesi_cache.nodekit.metrics import Latency, prometheus
+from mesi_cache.vendor.nodekit.observability.metrics import Latency, prometheus
 
 _GAUGES = frozenset(
     {"hit_ratio", "lines", "bytes", "capacity", "peers_connected", "states", "latency_ms"}

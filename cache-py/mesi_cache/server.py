@@ -11,7 +11,8 @@ from collections.abc import Sequence
 
 from mesi_cache import config as configuration
 from mesi_cache.member import Member, Opened, open_member
-from mesi_cache.nodekit import logs, process
+from mesi_cache.vendor.nodekit.observability import logs
+from mesi_cache.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
 

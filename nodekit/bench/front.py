@@ -47,11 +47,11 @@ _write, _encode = msgspec.json.Decoder(Write), msgspec.json.Encoder().encode
 
 
 async def serve_front(listening: socket.socket) -> None:
-    from nodekit.api import Api
-    from nodekit.bodies import decode
-    from nodekit.calls import Call
-    from nodekit.front import Front
-    from nodekit.routes import Route
+    from nodekit.http.application import Api
+    from nodekit.http.json_body import decode
+    from nodekit.http.request import Call
+    from nodekit.http.routes import Route
+    from nodekit.http.server import Front
 
     def read(call: Call) -> None:
         call.answer(_encode({"key": call.query()["key"], "value": "Bandung", "hit": True}))

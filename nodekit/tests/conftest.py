@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from nodekit.process import loop_factory
+from nodekit.system.process import loop_factory
 
 ON_BOTH = ("test_tls", "test_links")
 

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 
 from aiohttp import web
 
-from nodekit.api import Api, response
-from nodekit.calls import Call
-from nodekit.errors import ApiError
-from nodekit.front import Front
-from nodekit.guards import Tokens
-from nodekit.routes import Route
+from nodekit.http.application import Api, response
+from nodekit.http.auth import Tokens
+from nodekit.http.errors import ApiError
+from nodekit.http.request import Call
+from nodekit.http.routes import Route
+from nodekit.http.server import Front
 
 
 @dataclass

@@ -15,20 +15,23 @@ from dataclasses import dataclass
 
 import msgspec
 
-from nodekit import bodies, logs, probes, process, settings
-from nodekit.addresses import Address, read_address, read_urls
-from nodekit.api import Api
-from nodekit.calls import Call
-from nodekit.data_dir import DataDir
-from nodekit.events import EventHub
-from nodekit.front import Front
-from nodekit.guards import Origins, Tokens
-from nodekit.links import Link, Links
-from nodekit.metrics import prometheus
-from nodekit.pages import Pages
-from nodekit.routes import Route
-from nodekit.settings import setting
-from nodekit.tls import Tls
+from nodekit.config import settings
+from nodekit.config.addresses import Address, read_address, read_urls
+from nodekit.config.settings import setting
+from nodekit.config.tls import Tls
+from nodekit.http import health, json_body
+from nodekit.http.application import Api
+from nodekit.http.auth import Origins, Tokens
+from nodekit.http.events import EventHub
+from nodekit.http.request import Call
+from nodekit.http.routes import Route
+from nodekit.http.server import Front
+from nodekit.http.static import Pages
+from nodekit.observability import logs
+from nodekit.observability.metrics import prometheus
+from nodekit.peers.connections import Link, Links
+from nodekit.system import process
+from nodekit.system.data_dir import DataDir
 
 NAME = "small-node"
 log = logging.getLogger(__name__)
@@ -95,7 +98,7 @@ class Node:
 
 def own_routes(node: Node) -> Sequence[Route]:
     def say(call: Call) -> None:
-        word = bodies.decode(call.body, _say).word
+        word = json_body.decode(call.body, _say).word
         reached = sum(node.links.send(url, Said(word)) for url in node.config.peers)
         call.answer(msgspec.json.encode({"reached": reached}))
 
@@ -133,7 +136,7 @@ async def serve(config: Config, listening: socket.socket, tls: Tls | None) -> in
     node = Node(config, hub, tls)
     peer = Route("GET", "/peer/link", node.links.accept, "", None, streams=True)
     pages = Pages("nodekit.tests.page")
-    routes = (*probes.routes(node, hub, pages, own_routes(node), NAME, "1"), peer)
+    routes = (*health.routes(node, hub, pages, own_routes(node), NAME, "1"), peer)
     tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
     origins = Origins(config.scheme, config.addr)
     front.serve(Api(NAME, routes, node, origins=origins, tokens=tokens))  # … until now

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodekit.addresses import (
+from nodekit.config.addresses import (
     Address,
     read_address,
     read_addresses,

@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from nodekit import probes
-from nodekit.addresses import Address
-from nodekit.api import Api
-from nodekit.calls import Call, read_query
-from nodekit.errors import ApiError
-from nodekit.events import EventHub
-from nodekit.guards import Origins, Tokens
-from nodekit.pages import Pages
-from nodekit.routes import Route, Table, document
-from nodekit.settings import ConfigError
+from nodekit.config.addresses import Address
+from nodekit.config.settings import ConfigError
+from nodekit.http import health
+from nodekit.http.application import Api
+from nodekit.http.auth import Origins, Tokens
+from nodekit.http.errors import ApiError
+from nodekit.http.events import EventHub
+from nodekit.http.request import Call, read_query
+from nodekit.http.routes import Route, Table, document
+from nodekit.http.static import Pages
 from nodekit.tests.nodes import Counts, Node, ask, serving, until
 
 PAGES = Pages("nodekit.tests.page")
@@ -63,7 +63,7 @@ def tokens(folder: Path) -> Tokens:
 
 async def test_every_node_can_be_watched() -> None:
     node, hub = Inspected(), EventHub()
-    routes = probes.routes(node, hub, PAGES, (), "A node", "1.2")
+    routes = health.routes(node, hub, PAGES, (), "A node", "1.2")
     async with serving(Api("node", routes, Counts())) as (_, port):
         assert (await get(port, "/status"))[::2] == (200, '{"id":"n1"}')
         assert (await get(port, "/healthz"))[2] == '{"status":"alive"}'
@@ -100,8 +100,8 @@ async def test_every_node_can_be_watched() -> None:
     ],
 )  # fmt: skip
 async def test_metrics_are_text_for_who_prefers_text(accept: str, is_text: bool) -> None:
-    assert probes.prefers_text(accept) == is_text
-    routes = probes.routes(Inspected(), EventHub(), PAGES, (), "A node", "1")
+    assert health.prefers_text(accept) == is_text
+    routes = health.routes(Inspected(), EventHub(), PAGES, (), "A node", "1")
     async with serving(Api("node", routes, Counts())) as (_, port):
         for target, expected in (("/metrics", is_text), ("/metrics?format=prometheus", True)):
             body = (await get(port, target, f"Accept: {accept}"))[2]
@@ -226,7 +226,7 @@ async def test_events_are_for_who_wants_them() -> None:
 
     hub.every(0.001, "regular", figures)
     hub.publish("rare", n=0)
-    routes = probes.routes(Inspected(), hub, PAGES, (), "A node", "1")
+    routes = health.routes(Inspected(), hub, PAGES, (), "A node", "1")
     async with serving(Api("node", routes, Counts())) as (_, port):
         everything = asyncio.create_task(get(port, "/events"))
         await until(lambda: hub.listened_to)
@@ -249,7 +249,7 @@ async def test_events_are_for_who_wants_them() -> None:
 
 async def test_events_reach_who_listens_until_the_node_stops() -> None:
     hub = EventHub()
-    routes = probes.routes(Inspected(), hub, PAGES, (), "A node", "1")
+    routes = health.routes(Inspected(), hub, PAGES, (), "A node", "1")
     async with serving(Api("node", routes, Counts())) as (_, port):
         hub.publish("before", n=0)
         stream = asyncio.create_task(get(port, "/events"))

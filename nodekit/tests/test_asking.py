@@ -6,9 +6,10 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from nodekit import asking, command, dev, terminal
-from nodekit.api import Api
-from nodekit.routes import Route
+from nodekit.cli import commands, dev_cluster, terminal
+from nodekit.client import admin_client
+from nodekit.http.application import Api
+from nodekit.http.routes import Route
 from nodekit.tests.nodes import Counts, serving
 
 
@@ -32,24 +33,29 @@ async def test_a_list_comes_whole_from_the_leader_which_is_shown_the_token():
         node(lead) as (_, leader),
         node(lambda call: redirect(call, f"127.0.0.1:{leader}")) as (_, follower),
     ):
-        assert await asking.listed([f"http://127.0.0.1:{follower}"], "locks", "t") == ["a&b", "c"]
+        assert await admin_client.listed([f"http://127.0.0.1:{follower}"], "locks", "t") == [
+            "a&b",
+            "c",
+        ]
     assert shown == ["Bearer t"] * 2
 
 
 async def test_redirects_in_a_circle_end():
     async with node(lambda call: redirect(call, call.headers["Host"])) as (_, port):
-        with pytest.raises(asking.NoAnswer, match="not the leader"):
-            await asking.ask([f"http://127.0.0.1:{port}"], "GET", "/locks")
+        with pytest.raises(admin_client.NoAnswer, match="not the leader"):
+            await admin_client.ask([f"http://127.0.0.1:{port}"], "GET", "/locks")
 
 
-program = command.Program(dev.Cluster(package="small", plan=lambda *_: (), first_try=""), "")
+program = commands.Program(
+    dev_cluster.Cluster(package="small", plan=lambda *_: (), first_try=""), ""
+)
 
 
 @program.command()
-@command.as_json
+@commands.as_json
 @click.option("--dedupe-id")
 def echo(as_json, dedupe_id):
-    terminal.put(command.value(command.given(dedupe_id, "VALUE"), as_json), always_json=True)
+    terminal.put(commands.value(commands.given(dedupe_id, "VALUE"), as_json), always_json=True)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

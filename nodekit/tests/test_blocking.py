@@ -18,7 +18,7 @@ from typing import Any, Self
 
 import pytest
 
-from nodekit.blocking import Blocking, block, iterator, like, method, run, same
+from nodekit.client.blocking import Blocking, block, iterator, like, method, run, same
 
 _around: ContextVar[tuple[str, ...]] = ContextVar("around", default=())
 
@@ -220,7 +220,7 @@ def test_the_loop_runs_in_a_thread_that_keeps_no_process_alive(client: BlockingC
 def test_a_process_that_leaves_a_client_open_ends_without_a_word() -> None:
     program = """
 import asyncio, contextlib
-from nodekit.blocking import Blocking
+from nodekit.client.blocking import Blocking
 
 @contextlib.asynccontextmanager
 async def serving():

@@ -9,8 +9,8 @@ from typing import Annotated, Literal
 import msgspec
 import pytest
 
-from nodekit import bodies
-from nodekit.errors import ApiError
+from nodekit.http import json_body
+from nodekit.http.errors import ApiError
 
 
 class Write(msgspec.Struct, forbid_unknown_fields=True):
@@ -24,23 +24,23 @@ BODY = '{"key":"café"}'
 
 def refusal(body: bytes) -> dict[str, object]:
     with pytest.raises(ApiError) as caught:
-        bodies.decode(body, decoder)
+        json_body.decode(body, decoder)
     assert caught.value.status == 400
     return {"error": caught.value.error, **caught.value.details}
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 def test_a_body_is_read_however_it_was_saved(encoding: str) -> None:
-    assert bodies.decode(f"{BODY}\r\n".encode(encoding), decoder).key == "café"
+    assert json_body.decode(f"{BODY}\r\n".encode(encoding), decoder).key == "café"
 
 
 def test_a_charset_is_believed() -> None:
     for charset in ("latin-1", "windows-1252", "UTF-16", "utf-16le", "utf-8", None):
-        body = bodies.in_charset(BODY.encode(charset or "utf-8"), charset)
-        assert bodies.decode(body, decoder).key == "café"
+        body = json_body.in_charset(BODY.encode(charset or "utf-8"), charset)
+        assert json_body.decode(body, decoder).key == "café"
     for charset in ("klingon", "ascii", "rot13"):
         with pytest.raises(ApiError, match="Invalid JSON"):
-            bodies.in_charset(BODY.encode(), charset)
+            json_body.in_charset(BODY.encode(), charset)
 
 
 @pytest.mark.parametrize(
@@ -120,6 +120,6 @@ class Steps(msgspec.Struct):
 )
 def test_who_chooses_wrongly_is_told_the_choice(body: bytes, field: str) -> None:
     with pytest.raises(ApiError) as caught:
-        bodies.decode(body, msgspec.json.Decoder(Steps))
+        json_body.decode(body, msgspec.json.Decoder(Steps))
     detail = "Invalid enum value 'put' (one of delete, set)"
     assert caught.value.details == {"field": field, "detail": detail}

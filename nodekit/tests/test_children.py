@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from nodekit import children
+from nodekit.cli import subprocesses
 
 posix = pytest.mark.skipif(sys.platform == "win32", reason="it needs sh and signals")
 # Starts a process that ignores SIGTERM and stays connected to the port in argv[1] while it lives.
@@ -46,20 +46,20 @@ def _line(path: Path) -> str:
     [("exit 3", 3), ("kill -9 $$", 137), ('read x; test "$x$A" = hellob', 0)],
 )
 def test_its_exit_code_is_what_a_shell_would_say(command: str, code: int) -> None:
-    async def main(commands: children.Children) -> int:
+    async def main(commands: subprocesses.Children) -> int:
         return await commands.run(["sh", "-c", command], {"A": "b"}, b"hello\n")
 
-    assert children.run(main) == code
+    assert subprocesses.run(main) == code
 
 
 @posix
 def test_what_cannot_be_run_has_the_codes_of_shells(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    async def main(commands: children.Children) -> int:
+    async def main(commands: subprocesses.Children) -> int:
         return await commands.run([str(tmp_path)], {}) * 1000 + await commands.run(["no-such"], {})
 
-    assert children.run(main) == 126_127
+    assert subprocesses.run(main) == 126_127
     assert capfd.readouterr().err.splitlines()[-1] == "no-such: No such file or directory"
 
 
@@ -68,7 +68,7 @@ def test_a_signal_reaches_the_command_and_all_that_it_started(tmp_path: Path) ->
     inner = f"trap 'echo got > {tmp_path}/inner; exit' TERM; echo up > {tmp_path}/up"
     script = f"({inner}; for i in $(seq 500); do sleep 0.01; done) & wait"
 
-    async def main(commands: children.Children) -> int:
+    async def main(commands: subprocesses.Children) -> int:
         running = asyncio.create_task(commands.run(["sh", "-c", script], {}, b""))
         await _wrote(tmp_path / "up")
         os.kill(os.getpid(), signal.SIGTERM)
@@ -77,26 +77,26 @@ def test_a_signal_reaches_the_command_and_all_that_it_started(tmp_path: Path) ->
         assert commands.told.is_set()
         return code
 
-    assert children.run(main) == 128 + signal.SIGTERM
+    assert subprocesses.run(main) == 128 + signal.SIGTERM
 
 
 @posix
 def test_a_signal_while_nothing_runs_ends_the_wait() -> None:
-    async def main(_: children.Children) -> int:
+    async def main(_: subprocesses.Children) -> int:
         os.kill(os.getpid(), signal.SIGINT)
         await asyncio.Event().wait()
         return 0
 
-    assert children.run(main) == 128 + signal.SIGINT
+    assert subprocesses.run(main) == 128 + signal.SIGINT
 
 
 @pytest.mark.parametrize("on_terminal", [False, True])
 def test_a_cancelled_command_leaves_no_process_behind(
     on_terminal: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(children, "_owns_terminal", lambda: on_terminal)
+    monkeypatch.setattr(subprocesses, "_owns_terminal", lambda: on_terminal)
 
-    async def main(commands: children.Children) -> int:
+    async def main(commands: subprocesses.Children) -> int:
         came: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
         server = await asyncio.start_server(lambda *both: came.put_nowait(both), "127.0.0.1", 0)
         command = [sys.executable, "-c", FAMILY, str(server.sockets[0].getsockname()[1])]
@@ -109,28 +109,28 @@ def test_a_cancelled_command_leaves_no_process_behind(
             await asyncio.wait_for(reader.read(), 30)
         return running.cancelled()
 
-    assert children.run(main)
+    assert subprocesses.run(main)
 
 
 def test_ctrl_c_on_a_terminal_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(children, "_owns_terminal", lambda: True)
+    monkeypatch.setattr(subprocesses, "_owns_terminal", lambda: True)
 
-    async def main(commands: children.Children) -> int:
+    async def main(commands: subprocesses.Children) -> int:
         commands.signalled(signal.SIGINT)
         await asyncio.Event().wait()
         return 0
 
-    assert children.run(main) == 128 + signal.SIGINT
+    assert subprocesses.run(main) == 128 + signal.SIGINT
 
 
 @pytest.mark.skipif(sys.platform != "win32", reason="only there names have hidden endings")
 def test_a_batch_file_is_found_by_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "nightly.cmd").write_text("@exit 7\n")
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    assert children.run(lambda commands: commands.run(["nightly"], {}, b"")) == 7
+    assert subprocesses.run(lambda commands: commands.run(["nightly"], {}, b"")) == 7
 
 
-@pytest.mark.skipif(not children.leash(), reason="a system that cannot do it")
+@pytest.mark.skipif(not subprocesses.leash(), reason="a system that cannot do it")
 def test_a_command_ends_when_this_process_is_killed(tmp_path: Path) -> None:
     program = (
         "import sys; from nodekit import children; children.run(lambda c: c.run(sys.argv[1:], {}))"

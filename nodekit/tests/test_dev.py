@@ -7,25 +7,25 @@ from pathlib import Path
 
 import pytest
 
-from nodekit import dev
+from nodekit.cli import dev_cluster
 
 
-def _plan(port: int, count: int, _: Path) -> list[dev.Node]:
-    return [dev.Node(f"n{place}", (port + place,), ()) for place in range(count)]
+def _plan(port: int, count: int, _: Path) -> list[dev_cluster.Node]:
+    return [dev_cluster.Node(f"n{place}", (port + place,), ()) for place in range(count)]
 
 
 def test_nodes_move_on_together_when_one_of_their_ports_is_taken() -> None:
-    cluster = dev.Cluster(package="some_service", plan=_plan, first_try="")
-    with socket.create_server((dev.HOST, 0)) as taken:
+    cluster = dev_cluster.Cluster(package="some_service", plan=_plan, first_try="")
+    with socket.create_server((dev_cluster.HOST, 0)) as taken:
         port = taken.getsockname()[1]
-        first = dev.free_port(cluster, port - 1, 3)
+        first = dev_cluster.free_port(cluster, port - 1, 3)
         assert first is not None
         assert first > port
         assert (first - (port - 1)) % 100 == 0
 
 
 def test_a_nodes_lines_say_when_who_and_what(capsys: pytest.CaptureFixture[str]) -> None:
-    voice = dev.Voice("node1", 6, "cyan")
+    voice = dev_cluster.Voice("node1", 6, "cyan")
     voice.tell("2026-01-02T03:04:05.678+00:00 WARNING [node1] disk\\x1b is full \x1b[2J")
     voice.tell("Traceback (most recent call last):")
     first, second = capsys.readouterr().out.splitlines()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from nodekit import files
+from nodekit.system import files
 
 
 class Held(PermissionError):

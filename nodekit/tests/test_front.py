@@ -13,13 +13,13 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from nodekit.api import Api
-from nodekit.calls import Call
-from nodekit.front import DEAF_S, HEAD_S, IDLE_S, MAX_HEAD_BYTES, Connection, Front
-from nodekit.pieces import LARGE_BYTES
-from nodekit.routes import Route
+from nodekit.http.application import Api
+from nodekit.http.chunking import LARGE_BYTES
+from nodekit.http.request import Call
+from nodekit.http.routes import Route
+from nodekit.http.server import DEAF_S, HEAD_S, IDLE_S, MAX_HEAD_BYTES, Connection, Front
+from nodekit.http.unconfirmed_responses import Untold
 from nodekit.tests.nodes import Counts, Node, ask, serving, undated, until
-from nodekit.untold import Untold
 
 HOST = b"Host: a\r\n"
 LAST = b"GET /read?key=last HTTP/1.1\r\n" + HOST + b"Connection: close\r\n\r\n"
@@ -105,7 +105,7 @@ async def test_both_ways_give_the_same_bytes_wherever_the_request_is_cut(
             *(ask(port, asked[:at], asked[at:]) for at in range(1, len(request_)))
         )
         assert {undated(answer) for answer in cut} == {whole}
-        monkeypatch.setattr("nodekit.front.read_head", lambda *_: None)  # all is aiohttp's
+        monkeypatch.setattr("nodekit.http.server.read_head", lambda *_: None)  # all is aiohttp's
         assert undated(await ask(port, asked)) == whole
 
 

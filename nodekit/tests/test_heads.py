@@ -5,7 +5,7 @@ from __future__ import annotations
 import httptools
 import pytest
 
-from nodekit.heads import read_head
+from nodekit.http.parser import read_head
 
 SIGNED = (
     b"POST / HTTP/1.1\r\nHost: h\r\nX-Amz-Date: 20261219T002313Z\r\nX-Request-Id: mine\r\n"

@@ -7,8 +7,8 @@ import logging
 
 import pytest
 
-from nodekit.lecture import Lecture, SlowMotion
-from nodekit.logs import LECTURE
+from nodekit.observability.explain import Lecture, SlowMotion
+from nodekit.observability.logs import LECTURE
 
 log = logging.getLogger("lecture")
 

@@ -11,15 +11,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from nodekit import links as module
-from nodekit.api import Api
-from nodekit.frames import FrameStream
-from nodekit.links import Link, Links
-from nodekit.routes import Route
-from nodekit.settings import TlsFiles
+from nodekit.config.settings import TlsFiles
+from nodekit.config.tls import Tls
+from nodekit.http.application import Api
+from nodekit.http.routes import Route
+from nodekit.peers import connections as module
+from nodekit.peers.connections import Link, Links
+from nodekit.peers.frames import FrameStream
 from nodekit.tests.nodes import Counts, ask, serving, until
 from nodekit.tests.test_tls import make, save
-from nodekit.tls import Tls
 from testkit.cluster import Reservation
 
 

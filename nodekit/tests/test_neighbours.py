@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 
-from nodekit.api import Api
-from nodekit.calls import Call
-from nodekit.neighbours import Neighbours
-from nodekit.routes import Route
+from nodekit.http.application import Api
+from nodekit.http.request import Call
+from nodekit.http.routes import Route
+from nodekit.peers.proxy import Neighbours
 from nodekit.tests.nodes import Counts, ask, serving
 from testkit.cluster import free_port
 

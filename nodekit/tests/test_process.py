@@ -11,11 +11,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from nodekit import logs, process
-from nodekit.addresses import Address
-from nodekit.data_dir import DataDir
-from nodekit.metrics import Latency, prometheus
-from nodekit.settings import ConfigError
+from nodekit.config.addresses import Address
+from nodekit.config.settings import ConfigError
+from nodekit.observability import logs
+from nodekit.observability.metrics import Latency, prometheus
+from nodekit.system import process
+from nodekit.system.data_dir import DataDir
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from nodekit import settings
-from nodekit.addresses import Address, read_address
-from nodekit.settings import ConfigError, HelpAsked, setting
+from nodekit.config import settings
+from nodekit.config.addresses import Address, read_address
+from nodekit.config.settings import ConfigError, HelpAsked, setting
 
 
 @dataclass(frozen=True, kw_only=True)

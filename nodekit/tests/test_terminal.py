@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from nodekit import progress, terminal
+from nodekit.cli import progress, terminal
 
 EVIL = "a\x1b[2Jb\u202ec\nd"
 

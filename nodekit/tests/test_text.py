@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodekit import text
+from nodekit.formats import encoding as text
 
 SECRET = "rahasia-klaster-é"
 SAVED = {

@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from nodekit.settings import ConfigError, TlsFiles
+from nodekit.config.settings import ConfigError, TlsFiles
+from nodekit.config.tls import Tls, load_certificate
 from nodekit.tests.nodes import Node, serving
-from nodekit.tls import Tls, load_certificate
 
 Made = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
 

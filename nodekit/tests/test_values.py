@@ -7,7 +7,7 @@ from decimal import Decimal
 import msgspec
 import pytest
 
-from nodekit.values import decode_exactly, to_json
+from nodekit.formats.json_codec import decode_exactly, to_json
 
 
 class Colour(enum.StrEnum):

@@ -27,14 +27,14 @@ from message_queue.core.messages import Membership, Position
 from message_queue.core.operations import Answer
 from message_queue.core.placement.membership import departed, founding
 from message_queue.core.replication import plausible_ring
-from message_queue.nodekit.calls import Call
-from message_queue.nodekit.data_dir import stored_identity
-from message_queue.nodekit.errors import ApiError
-from message_queue.nodekit.files import write_durably
-from message_queue.nodekit.routes import Route
-from message_queue.nodekit.settings import ConfigError
 from message_queue.storage.data_dir import Identity
 from message_queue.transport.links import SECRET_HEADER
+from message_queue.vendor.nodekit.config.settings import ConfigError
+from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.routes import Route
+from message_queue.vendor.nodekit.system.data_dir import stored_identity
+from message_queue.vendor.nodekit.system.files import write_durably
 
 log = logging.getLogger(__name__)
 

@@ -29,7 +29,15 @@ from message_queue.client import (
     Unavailable,
 )
 from message_queue.client_leases import mind_sigterm
-from message_queue.nodekit.blocking import Blocking, Wrapped, iterator, like, method, run, submit
+from message_queue.vendor.nodekit.client.blocking import (
+    Blocking,
+    Wrapped,
+    iterator,
+    like,
+    method,
+    run,
+    submit,
+)
 
 __all__ = [
     "LeaseLost",

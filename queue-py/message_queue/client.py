@@ -38,7 +38,7 @@ from message_queue.client_delivery import (
 )
 from message_queue.client_leases import Leases
 from message_queue.client_link import Incoming, Link, NotDone, Reply, forks
-from message_queue.nodekit.values import to_json
+from message_queue.vendor.nodekit.formats.json_codec import to_json
 
 __all__ = [
     "LeaseLost",

@@ -13,7 +13,7 @@ import msgspec
 
 from message_queue.client_link import Reply
 from message_queue.clocks import monotonic_ms
-from message_queue.nodekit.values import decode_exactly, encode
+from message_queue.vendor.nodekit.formats.json_codec import decode_exactly, encode
 
 log = logging.getLogger(__name__)
 

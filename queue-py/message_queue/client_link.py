@@ -22,7 +22,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from message_queue.nodekit.values import encode
+from message_queue.vendor.nodekit.formats.json_codec import encode
 
 LINGER_S = 0.002
 """How long an item waits for company while others are under way."""

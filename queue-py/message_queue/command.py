@@ -23,8 +23,10 @@ from message_queue.client import (
     Refused,
     Unavailable,
 )
-from message_queue.nodekit import asking, children, command, dev, progress, terminal
-from message_queue.nodekit.values import to_json
+from message_queue.vendor.nodekit.cli import commands as command
+from message_queue.vendor.nodekit.cli import dev_cluster, progress, subprocesses, terminal
+from message_queue.vendor.nodekit.client import admin_client
+from message_queue.vendor.nodekit.formats.json_codec import to_json
 
 MOST_AT_ONCE = 100
 BYTES_AT_ONCE = 256 * 1024
@@ -33,11 +35,11 @@ POLL_S = 0.2
 STILL_S = 5.0
 
 
-def _plan(port: int, count: int, folder: Path) -> list[dev.Node]:
-    every = [f"{dev.HOST}:{port + place}" for place in range(count)]
+def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
+    every = [f"{dev_cluster.HOST}:{port + place}" for place in range(count)]
     names = [f"node{'ABCDEFG'[place]}" for place in range(count)]
     return [
-        dev.Node(
+        dev_cluster.Node(
             name,
             (port + place,),
             (
@@ -52,7 +54,7 @@ def _plan(port: int, count: int, folder: Path) -> list[dev.Node]:
 
 
 main = command.program(
-    dev.Cluster(
+    dev_cluster.Cluster(
         package="message_queue",
         plan=_plan,
         first_try="message-queue send jobs hello && message-queue receive jobs",
@@ -248,7 +250,7 @@ def work(
     MESSAGE_ATTEMPT and MESSAGE_HEADERS (JSON) in its environment. When this is told to stop, what
     runs gets the signal as well; what it does not finish goes back."""
 
-    async def serve(commands: children.Children) -> int:
+    async def serve(commands: subprocesses.Children) -> int:
         worker = _Worker(commands, words, retry_s)
         async with QueueClient(url, token=token, tls=command.trusted()) as q:
             try:
@@ -263,7 +265,7 @@ def work(
     troubles: list[BaseException] = []
     code = 1
     try:
-        code = children.run(serve)
+        code = subprocesses.run(serve)
     except* QueueError as group:
         troubles += group.exceptions
     for trouble in troubles:
@@ -278,7 +280,9 @@ def _first(error: BaseException) -> BaseException:
 class _Worker:
     """Runs `words` for messages, several at once."""
 
-    def __init__(self, commands: children.Children, words: tuple[str, ...], retry_s: float) -> None:
+    def __init__(
+        self, commands: subprocesses.Children, words: tuple[str, ...], retry_s: float
+    ) -> None:
         self._commands = commands
         self._words = words
         self._retry_s = retry_s
@@ -324,7 +328,7 @@ class _Worker:
 @command.as_json
 def queues(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """What each queue holds."""
-    found = command.answer(asking.listed(url, "queues", token, command.trusted()))
+    found = command.answer(admin_client.listed(url, "queues", token, command.trusted()))
     terminal.table(
         ("queue", "ready", "in_flight", "delayed", "dead", "owner"), found, always_json=as_json
     )
@@ -343,7 +347,9 @@ def redrive(url: tuple[str, ...], token: str | None, as_json: bool, queue: str) 
 
     def ask(method: str, name: str, rest: str = "") -> Any:
         path = f"/queues/{quote(name, safe='')}{rest}"
-        return command.answer(asking.ask(url, method, path, token=token, tls=command.trusted()))
+        return command.answer(
+            admin_client.ask(url, method, path, token=token, tls=command.trusted())
+        )
 
     begun = ask("POST", queue, "/redrive")
     remaining, total = begun["remaining"], begun["remaining"] + begun["messages"]
@@ -369,7 +375,7 @@ def _add_ring_change(name: str, help: str) -> None:
     @command.as_json
     @click.argument("addr")
     def change(url: tuple[str, ...], token: str | None, as_json: bool, addr: str) -> None:
-        ask = partial(asking.ask, url, token=token, tls=command.trusted())
+        ask = partial(admin_client.ask, url, token=token, tls=command.trusted())
         begun = command.answer(ask("POST", f"/admin/{name}", body={"addr": addr}))
         with progress.bar("Moving partitions") as reach:
             while True:

@@ -1,4 +1,4 @@
-"""What a node of the queue is told when it starts; see `nodekit/settings.py`."""
+"""What a node of the queue is told when it starts; see `nodekit/config/settings.py`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from message_queue.core.messages import MAX_MEMBERS
-from message_queue.nodekit.addresses import Address, read_address, read_addresses, read_reachable
-from message_queue.nodekit.settings import (
+from message_queue.vendor.nodekit.config.addresses import (
+    Address,
+    read_address,
+    read_addresses,
+    read_reachable,
+)
+from message_queue.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     ConfigError,
     Node,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from msgspec.structs import replace
 
 from message_queue.core.replication import Committed, Note, ReplicationConfig
-from message_queue.nodekit.lecture import Lecture
+from message_queue.vendor.nodekit.observability.explain import Lecture
 
 IN_CLASS = {
     "heartbeat_ms": 2_000,

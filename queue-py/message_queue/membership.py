@@ -39,9 +39,9 @@ from message_queue.core.replication import (
     NotLeader,
     Replicator,
 )
-from message_queue.nodekit.addresses import read_address
-from message_queue.nodekit.events import EventHub
 from message_queue.transport.links import Hello, Links
+from message_queue.vendor.nodekit.config.addresses import read_address
+from message_queue.vendor.nodekit.http.events import EventHub
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from message_queue.nodekit.metrics import Latency, prometheus
+from message_queue.vendor.nodekit.observability.metrics import Latency, prometheus
 
 PREFIX = "queue"
 

@@ -57,9 +57,6 @@ from message_queue.lecture import Commentary, in_slow_motion
 from message_queue.membership import ClusterMembership
 from message_queue.memory import MessageMemory
 from message_queue.metrics import Metrics
-from message_queue.nodekit.data_dir import DataDir
-from message_queue.nodekit.events import EventHub
-from message_queue.nodekit.lecture import Lecture
 from message_queue.notes import Notes
 from message_queue.partition_leader import PartitionLeader, reply_when_done
 from message_queue.reading import read_page
@@ -69,6 +66,9 @@ from message_queue.storage.log import Fsync, Trouble
 from message_queue.storage.store import Store
 from message_queue.transport.links import Hello, Links
 from message_queue.turn import Turn
+from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.observability.explain import Lecture
+from message_queue.vendor.nodekit.system.data_dir import DataDir
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ import logging
 
 from message_queue.core.replication import Note
 from message_queue.metrics import Metrics
-from message_queue.nodekit.events import EventHub
+from message_queue.vendor.nodekit.http.events import EventHub
 
 log = logging.getLogger(__name__)
 

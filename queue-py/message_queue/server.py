@@ -21,19 +21,20 @@ from message_queue.config import Config
 from message_queue.memory import keep_freed_memory
 from message_queue.metrics import Metrics
 from message_queue.node import AnyMessage, Node
-from message_queue.nodekit import logs, process
-from message_queue.nodekit.events import EventHub
-from message_queue.nodekit.front import Front
-from message_queue.nodekit.guards import Tokens
-from message_queue.nodekit.neighbours import Neighbours
-from message_queue.nodekit.routes import Route
-from message_queue.nodekit.settings import ConfigError
-from message_queue.nodekit.tls import Tls
 from message_queue.service import NodeService
 from message_queue.sqs import front as sqs
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.storage.log import make_room_to_start
 from message_queue.transport.links import LINK_PATH, Hello, Links
+from message_queue.vendor.nodekit.config.settings import ConfigError
+from message_queue.vendor.nodekit.config.tls import Tls
+from message_queue.vendor.nodekit.http.auth import Tokens
+from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.http.routes import Route
+from message_queue.vendor.nodekit.http.server import Front
+from message_queue.vendor.nodekit.observability import logs
+from message_queue.vendor.nodekit.peers.proxy import Neighbours
+from message_queue.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
 

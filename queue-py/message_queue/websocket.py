@@ -21,7 +21,7 @@ from typing import Final, Protocol
 
 from aiohttp import WSCloseCode, web
 
-from message_queue.nodekit.routes import SIGNATURE
+from message_queue.vendor.nodekit.http.routes import SIGNATURE
 
 CONTINUATION: Final = 0
 TEXT: Final = 1

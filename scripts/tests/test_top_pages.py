@@ -65,4 +65,4 @@ def test_make_lists_its_verbs_and_checks_with_linters_and_tests(checkout):
 def test_an_edit_of_nodekit_reaches_the_four_packages(checkout):
     (checkout.root / "nodekit/edited.py").touch()
     checkout.follow("nodekit/README.md", "nodekit")
-    assert len(list(checkout.root.glob("*-py/**/nodekit/edited.py"))) == 4
+    assert len(list(checkout.root.glob("*-py/**/vendor/nodekit/edited.py"))) == 4

@@ -15,13 +15,13 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from secure_store import server
 from secure_store.node import Node
-from secure_store.nodekit import front
-from secure_store.nodekit.batching import Batching
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.connection import Connection
 from secure_store.storage.keyring import OVERHEAD_BYTES, Keyring
 from secure_store.storage.view import View
 from secure_store.storage.writer import Writer
+from secure_store.vendor.nodekit.http import server as front
+from secure_store.vendor.nodekit.system.batching import Batching
 
 
 def nothing(*_: Any, **__: Any) -> None:

@@ -22,9 +22,9 @@ from secure_store.client import (
     SecureError,
     Unauthenticated,
 )
-from secure_store.nodekit.blocking import Blocking, iterator, like, method, same
 from secure_store.outcomes import Change, Entry, NewToken, Unavailable, Untrusted, Written
 from secure_store.trust import Trust
+from secure_store.vendor.nodekit.client.blocking import Blocking, iterator, like, method, same
 
 __all__ = [
     "Change",

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from secure_store.nodekit import process
+from secure_store.vendor.nodekit.system import process
 
 if TYPE_CHECKING:
     from secure_store.commands.terminal import Parser

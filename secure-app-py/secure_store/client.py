@@ -32,7 +32,6 @@ from urllib.parse import quote, urlsplit
 import aiohttp
 import msgspec
 
-from secure_store.nodekit.values import decode_exactly, to_json
 from secure_store.outcomes import (
     NOT_NOW,
     Answer,
@@ -53,6 +52,7 @@ from secure_store.outcomes import SecureError as SecureError
 from secure_store.outcomes import Unauthenticated as Unauthenticated
 from secure_store.primary_search import Search
 from secure_store.trust import NodeContext, Trust
+from secure_store.vendor.nodekit.formats.json_codec import decode_exactly, to_json
 
 BACKOFF_S = (0.02, 0.5)
 CONNECT_TIMEOUT_S = 2.0

@@ -22,8 +22,9 @@ from secure_store.client import NotFound, Refused, SecureClient, SecureError
 from secure_store.commands import remote
 from secure_store.commands.terminal import TOKEN_VARIABLE
 from secure_store.config import DEFAULT_CERT, ConfigError
-from secure_store.nodekit import children, command, dev, process, terminal
 from secure_store.outcomes import Unavailable
+from secure_store.vendor.nodekit.cli import commands, dev_cluster, subprocesses, terminal
+from secure_store.vendor.nodekit.system import process
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -31,14 +32,14 @@ F = TypeVar("F", bound=Callable[..., Any])
 DEMO_TOKEN = "token-admin-123"  # noqa: S105 - public; taken on loopback only
 
 
-def _plan(port: int, count: int, folder: Path) -> list[dev.Node]:
+def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
     nodes = []
     for place, name in enumerate(("nodeA", "nodeB")[:count]):
-        flags = [f"--id={name}", f"--addr={dev.HOST}:{port + place}",
+        flags = [f"--id={name}", f"--addr={dev_cluster.HOST}:{port + place}",
                  f"--data_dir={folder / name}"]  # fmt: skip
         if place == 0 and count == 2:
-            flags.append(f"--replica=https://{dev.HOST}:{port + 1}")
-        nodes.append(dev.Node(name, (port + place,), tuple(flags)))
+            flags.append(f"--replica=https://{dev_cluster.HOST}:{port + 1}")
+        nodes.append(dev_cluster.Node(name, (port + place,), tuple(flags)))
     return nodes
 
 
@@ -46,8 +47,8 @@ def _variables(folder: Path) -> dict[str, str]:
     return {remote.CERT_VARIABLE: str(folder / DEFAULT_CERT), TOKEN_VARIABLE: DEMO_TOKEN}
 
 
-main = command.program(
-    dev.Cluster(
+main = commands.program(
+    dev_cluster.Cluster(
         package="secure_store",
         plan=_plan,
         first_try="secure-store set a/password 's3cret' && secure-store get a/password",
@@ -66,7 +67,7 @@ main = command.program(
 def _connection(function: F) -> F:
     """The options by which a node is reached and trusted, as `connection`."""
     options = (
-        command.urls(main),
+        commands.urls(main),
         click.option("--cert", multiple=True, type=click.Path(),
                      help="The nodes' certificate (PEM), pinned; many times.  "
                      f"[default: the variable {remote.CERT_VARIABLE}, else {DEFAULT_CERT}]"),
@@ -88,11 +89,11 @@ def _ask(connection: dict[str, Any], work: Callable[[SecureClient], Awaitable[T]
     try:
         return remote.connected(argparse.Namespace(**connection), work)
     except (ConfigError, ValueError) as e:  # the second: an argument that is not UTF-8
-        command.stop(str(e), 2)
+        commands.stop(str(e), 2)
     except Unavailable as e:
-        command.stop(str(e), command.AWAY)
+        commands.stop(str(e), commands.AWAY)
     except SecureError as e:
-        command.stop(remote.explained(e), 1)
+        commands.stop(remote.explained(e), 1)
 
 
 def _text(value: msgspec.Raw) -> str:
@@ -102,7 +103,7 @@ def _text(value: msgspec.Raw) -> str:
 
 
 @main.command(short_help="Print a secret.")
-@command.as_json
+@commands.as_json
 @click.argument("key")
 @_connection
 def get(as_json: bool, key: str, **connection: Any) -> None:
@@ -113,7 +114,7 @@ def get(as_json: bool, key: str, **connection: Any) -> None:
 
 
 @main.command("set", short_help="Write a secret.")
-@command.as_json
+@commands.as_json
 @click.option("--ttl", "ttl_s", type=click.FloatRange(0.001), help="Seconds until it is destroyed.")
 @click.argument("key")
 @click.argument("value", required=False)
@@ -129,8 +130,8 @@ def set_(
     if value is None and sys.stdin.isatty():
         text = click.prompt("Value", hide_input=True)
     else:
-        text = command.given(value, "VALUE")
-    wanted = command.value(text, as_json)
+        text = commands.given(value, "VALUE")
+    wanted = commands.value(text, as_json)
     if ttl_s is not None and not math.isfinite(ttl_s):
         raise click.UsageError("--ttl: expected a number of seconds")
     ttl_ms = None if ttl_s is None else round(ttl_s * 1000)
@@ -190,9 +191,9 @@ def run(
             signal.signal(ignored, signal.SIG_DFL)
         os.execvpe(words[0], words, environment)  # noqa: S606 - the same
     except FileNotFoundError:
-        command.stop(f"{words[0]}: not found", children.NOT_FOUND)
+        commands.stop(f"{words[0]}: not found", subprocesses.NOT_FOUND)
     except (OSError, ValueError) as e:
-        command.stop(f"{words[0]}: {e}", children.CANNOT_RUN)
+        commands.stop(f"{words[0]}: {e}", subprocesses.CANNOT_RUN)
 
 
 def _variable(key: str) -> str:
@@ -218,7 +219,7 @@ _OPERATORS = (
 
 
 def _add_operator(name: str, help: str) -> None:
-    @main.command(name, cls=command.AsGiven, add_help_option=False, short_help=help)
+    @main.command(name, cls=commands.AsGiven, add_help_option=False, short_help=help)
     @click.pass_context
     def operate(context: click.Context) -> None:
         process.program = context.find_root().command_path

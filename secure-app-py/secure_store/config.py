@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from secure_store.core.messages import Mode
-from secure_store.nodekit import addresses, process, settings
-from secure_store.nodekit.addresses import Address as Address
-from secure_store.nodekit.settings import (
+from secure_store.vendor.nodekit.config import addresses, settings
+from secure_store.vendor.nodekit.config.addresses import Address as Address
+from secure_store.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     LOG_LEVEL,
     LOG_LEVEL_HELP,
@@ -25,7 +25,8 @@ from secure_store.nodekit.settings import (
     setting,
     yes_or_no,
 )
-from secure_store.nodekit.settings import ConfigError as ConfigError
+from secure_store.vendor.nodekit.config.settings import ConfigError as ConfigError
+from secure_store.vendor.nodekit.system import process
 
 PREFIX = "SECURE_STORE_NODE"  # (SECURE_STORE_CERT is a client's)
 MAX_NAME_BYTES = 64

@@ -49,14 +49,14 @@ from secure_store.core.messages import (
 )
 from secure_store.core.pair import BATCH_BYTES, BATCH_RECORDS, PairState, Phase
 from secure_store.core.records import Position, Record
-from secure_store.nodekit.batching import Batching
-from secure_store.nodekit.lecture import Lecture, SlowMotion
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.database import Database
 from secure_store.storage.fold import Decided
 from secure_store.storage.view import View
 from secure_store.storage.writer import Writer
 from secure_store.transport.link import AuditCheckpoint, Links
+from secure_store.vendor.nodekit.observability.explain import Lecture, SlowMotion
+from secure_store.vendor.nodekit.system.batching import Batching
 from secure_store.waiting import Waiting
 
 log = logging.getLogger(__name__)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from secure_store.nodekit.metrics import Latency, prometheus
+from secure_store.vendor.nodekit.observability.metrics import Latency, prometheus
 
 PREFIX = "secure_store"
 _LABELS = {"latency_ms": ("of", "quantile")}

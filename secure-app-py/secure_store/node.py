@@ -38,7 +38,6 @@ from secure_store.core.tokens import Principal, plain_hash, token_hash
 from secure_store.cursor import open_cursor, seal_cursor
 from secure_store.engine import Engine, clock_ms, wall_ms
 from secure_store.metrics import Metrics
-from secure_store.nodekit.lecture import Lecture
 from secure_store.showing import Showing
 from secure_store.storage.audit_files import read_entries, search_entries
 from secure_store.storage.audit_log import AuditLog, AuditUnavailable
@@ -50,6 +49,7 @@ from secure_store.storage.view import View
 from secure_store.sweeping import Sweeper
 from secure_store.transport.other_node import OtherNode
 from secure_store.transport.tls import Tls
+from secure_store.vendor.nodekit.observability.explain import Lecture
 
 log = logging.getLogger(__name__)
 

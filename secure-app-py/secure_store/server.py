@@ -31,8 +31,6 @@ from secure_store.core.records import Record
 from secure_store.core.tokens import Principal
 from secure_store.engine import clock_ms, wall_ms
 from secure_store.node import Node
-from secure_store.nodekit import logs, process
-from secure_store.nodekit.front import Front
 from secure_store.storage.audit_files import segments
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.backup import restored_from
@@ -51,6 +49,9 @@ from secure_store.transport.link import PEER_PATH, Links
 from secure_store.transport.listener import MAX_STRANGERS, Listener
 from secure_store.transport.tls import Tls, certificate_problems, ensure_certificate
 from secure_store.vault import routes as vault
+from secure_store.vendor.nodekit.http.server import Front
+from secure_store.vendor.nodekit.observability import logs
+from secure_store.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
 

@@ -16,8 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from secure_store.nodekit.text import TextError, read
-from secure_store.nodekit.tls import load_trusted
+from secure_store.vendor.nodekit.config.tls import load_trusted
+from secure_store.vendor.nodekit.formats.encoding import TextError, read
 
 _PEM = re.compile(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", re.DOTALL)
 

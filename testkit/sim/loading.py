@@ -30,7 +30,7 @@ def load(what: str) -> ModuleType:
 
     A file is loaded once per process. FileNotFoundError or ImportError if there is none.
     """
-    for source in SOURCES:
+    for source in (*SOURCES, *(f"{service}/tests" for service in SERVICES.values())):
         if str(ROOT / source) not in sys.path:
             sys.path.append(str(ROOT / source))
     if what in SERVICES:

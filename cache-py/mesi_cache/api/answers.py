@@ -9,7 +9,7 @@ import msgspec
 
 from mesi_cache.core.records import Cas, Claim, Delete, Incr, Operation, Write
 from mesi_cache.core.step import Answer, Changed, Found, Missing, Unavailable
-from mesi_cache.nodekit.errors import ApiError
+from mesi_cache.vendor.nodekit.http.errors import ApiError
 
 
 class Shown(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -21,11 +21,11 @@ from mesi_cache.clock import now_ms
 from mesi_cache.core.records import Operation
 from mesi_cache.core.step import Answer, Found, Unavailable
 from mesi_cache.metrics import Metrics
-from mesi_cache.nodekit.calls import Call
-from mesi_cache.nodekit.errors import ApiError
-from mesi_cache.nodekit.offload import has_many_parts, offloaded
-from mesi_cache.nodekit.probes import not_ready
-from mesi_cache.nodekit.routes import Handler, Route
+from mesi_cache.vendor.nodekit.http.errors import ApiError
+from mesi_cache.vendor.nodekit.http.health import not_ready
+from mesi_cache.vendor.nodekit.http.request import Call
+from mesi_cache.vendor.nodekit.http.routes import Handler, Route
+from mesi_cache.vendor.nodekit.system.offload import has_many_parts, offloaded
 
 CLUSTER_SECRET = "X-Cluster-Secret"  # noqa: S105 - the header's name
 MOST_READ_BYTES = 4 << 20  # of values in one answer to /mread; the last of them may go beyond

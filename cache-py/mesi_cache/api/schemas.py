@@ -11,8 +11,9 @@ from msgspec import Meta
 from multidict import MultiMapping
 
 from mesi_cache.core import records
-from mesi_cache.nodekit import bodies, text
-from mesi_cache.nodekit.errors import ApiError
+from mesi_cache.vendor.nodekit.formats import encoding
+from mesi_cache.vendor.nodekit.http import json_body
+from mesi_cache.vendor.nodekit.http.errors import ApiError
 
 MAX_KEY_BYTES = 256
 MAX_BATCH = 1000
@@ -117,11 +118,11 @@ class CopiesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     """`body` as the decoder's type. Raises ApiError 400."""
-    value = bodies.decode(body, decoder)
-    body = text.to_utf8(body)
-    if bodies.is_too_deep(body):  # what is empty is no level
+    value = json_body.decode(body, decoder)
+    body = encoding.to_utf8(body)
+    if json_body.is_too_deep(body):  # what is empty is no level
         filled = body.translate(None, b" \t\r\n").replace(b"[]", b"0").replace(b"{}", b"0")
-        if bodies.is_too_deep(filled):
+        if json_body.is_too_deep(filled):
             raise ApiError(400, "JSON nested too deeply")
     return value
 
@@ -141,7 +142,7 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
     if (
         len(kept) > MAX_DIGITS
         and _LONG_RUN in kept.translate(_DIGITS)
-        and _LONG_INTEGER.search(bodies.outside_strings(kept))
+        and _LONG_INTEGER.search(json_body.outside_strings(kept))
     ):
         detail = f"An integer of more than {MAX_DIGITS} digits"
         raise ApiError(400, "Invalid JSON", field=field, detail=detail)
@@ -188,7 +189,7 @@ def convert(query: Mapping[str, str], struct: type[T]) -> T:
     try:
         return msgspec.convert(query, struct, strict=False)
     except msgspec.ValidationError as e:
-        raise bodies.bad_field(e) from None
+        raise json_body.bad_field(e) from None
 
 
 def idempotency_key(headers: Mapping[str, str]) -> str | None:

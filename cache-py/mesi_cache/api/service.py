@@ -7,7 +7,7 @@ from typing import Literal, Protocol
 
 from mesi_cache.core.records import Operation
 from mesi_cache.core.step import Answer, Changed, Found, Missing, Unavailable
-from mesi_cache.nodekit.probes import Inspected
+from mesi_cache.vendor.nodekit.http.health import Inspected
 
 
 class Listener(Protocol):

@@ -14,8 +14,8 @@ from dataclasses import replace
 import msgspec
 
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.nodekit import files
 from mesi_cache.storage.roster import FILE, Kept
+from mesi_cache.vendor.nodekit.system import files
 
 
 def as_they_begin(places: Sequence[Config]) -> list[Config]:

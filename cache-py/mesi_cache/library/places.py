@@ -23,9 +23,9 @@ from mesi_cache.api.routes import CLUSTER_SECRET, check_secret
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.library.address_list import as_they_begin, put_away, was_here
 from mesi_cache.member import Member, Opened, PlaceTaken, bind, open_member
-from mesi_cache.nodekit.calls import Call
-from mesi_cache.nodekit.routes import Route
-from mesi_cache.nodekit.tls import Tls
+from mesi_cache.vendor.nodekit.config.tls import Tls
+from mesi_cache.vendor.nodekit.http.request import Call
+from mesi_cache.vendor.nodekit.http.routes import Route
 
 log = logging.getLogger(__name__)
 

@@ -17,8 +17,6 @@ from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Transition
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.queries import Replies, in_turns
-from mesi_cache.nodekit.events import EventHub
-from mesi_cache.nodekit.metrics import Latency
 from mesi_cache.storage.store import RESERVED
 from mesi_cache.transport.peers import Peers
 from mesi_cache.transport.wire import (
@@ -30,6 +28,8 @@ from mesi_cache.transport.wire import (
     TellLines,
     Watch,
 )
+from mesi_cache.vendor.nodekit.http.events import EventHub
+from mesi_cache.vendor.nodekit.observability.metrics import Latency
 
 TELL_S = 0.25
 FIGURES_S = 1.0

@@ -20,10 +20,10 @@ from mesi_cache.core.records import Record
 from mesi_cache.core.step import Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.queries import Replies
-from mesi_cache.nodekit.pieces import in_steps
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailable
 from mesi_cache.transport.wire import AskEntry, TellEntry, Wire
+from mesi_cache.vendor.nodekit.http.chunking import in_steps
 
 ASK_S = 2.0
 MOST_ANSWERING = 1_000

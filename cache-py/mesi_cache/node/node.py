@@ -32,7 +32,6 @@ from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.commit_queue import PATIENCE_MS, CommitQueue, instead, tellable
 from mesi_cache.node.inspection import Inspection
 from mesi_cache.node.membership import MembershipChanges
-from mesi_cache.nodekit.events import EventHub
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED, Loaded, StoreUnavailable
 from mesi_cache.transport.peers import Hello, Peers
@@ -48,6 +47,7 @@ from mesi_cache.transport.wire import (
     Watch,
     Wire,
 )
+from mesi_cache.vendor.nodekit.http.events import EventHub
 
 log = logging.getLogger(__name__)
 

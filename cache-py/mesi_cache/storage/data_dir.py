@@ -6,8 +6,8 @@ from pathlib import Path
 
 import msgspec
 
-from mesi_cache.nodekit import data_dir
-from mesi_cache.nodekit.settings import ConfigError
+from mesi_cache.vendor.nodekit.config.settings import ConfigError
+from mesi_cache.vendor.nodekit.system import data_dir
 
 
 class DirectoryInUse(ConfigError):

@@ -25,8 +25,6 @@ from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.directory.retries import RetryRow
 from mesi_cache.core.records import Record
 from mesi_cache.core.step import Logged
-from mesi_cache.nodekit.files import write_durably
-from mesi_cache.nodekit.logs import Sparing
 from mesi_cache.storage.origin_store import OriginStore
 from mesi_cache.storage.origins import HttpOrigin, Origin
 from mesi_cache.storage.recent import Recent
@@ -44,6 +42,8 @@ from mesi_cache.storage.store import (
     StoreUnavailable,
 )
 from mesi_cache.storage.write_log import WriteLog
+from mesi_cache.vendor.nodekit.observability.logs import Sparing
+from mesi_cache.vendor.nodekit.system.files import write_durably
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -17,9 +17,9 @@ import msgspec
 
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.membership.members import Members, founding
-from mesi_cache.nodekit.data_dir import stored_identity
-from mesi_cache.nodekit.files import write_durably
 from mesi_cache.storage.data_dir import Identity
+from mesi_cache.vendor.nodekit.system.data_dir import stored_identity
+from mesi_cache.vendor.nodekit.system.files import write_durably
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ import errno
 import shutil
 from pathlib import Path
 
-from mesi_cache.nodekit.files import unlink
+from mesi_cache.vendor.nodekit.system.files import unlink
 
 FULL = "the disk is full"
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})

@@ -13,8 +13,8 @@ from typing import Protocol
 
 import msgspec
 
-from mesi_cache.nodekit.links import Link, Links
 from mesi_cache.transport.wire import Anew, Wire
+from mesi_cache.vendor.nodekit.peers.connections import Link, Links
 
 LINK_PATH = "/peer/link"
 OTHER_MEMBERS = "was started with other --peers than this node"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from mesi_cache.node.cluster_view import MOST_CHANGES, Digest
-from mesi_cache.nodekit.metrics import Latency
 from mesi_cache.transport.wire import Changed, Seen
+from mesi_cache.vendor.nodekit.observability.metrics import Latency
 
 
 def test_of_each_line_the_first_and_the_last_state_are_told_and_who_took_it() -> None:

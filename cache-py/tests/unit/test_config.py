@@ -9,7 +9,7 @@ import pytest
 
 from mesi_cache import config, server
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.nodekit.settings import manual
+from mesi_cache.vendor.nodekit.config.settings import manual
 
 SEED = [
     "--addr=127.0.0.1:8000",

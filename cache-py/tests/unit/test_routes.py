@@ -17,10 +17,10 @@ from mesi_cache.api.service import Listener, Service
 from mesi_cache.core.records import Incr, Operation, Outcome
 from mesi_cache.core.step import Answer, Changed, Found, Missing, Unavailable
 from mesi_cache.metrics import Metrics
-from mesi_cache.nodekit.api import Api
-from mesi_cache.nodekit.calls import Call
-from mesi_cache.nodekit.errors import ApiError
-from mesi_cache.nodekit.front import Front
+from mesi_cache.vendor.nodekit.http.application import Api
+from mesi_cache.vendor.nodekit.http.errors import ApiError
+from mesi_cache.vendor.nodekit.http.request import Call
+from mesi_cache.vendor.nodekit.http.server import Front
 
 
 class FakeNode:

@@ -18,12 +18,12 @@ from mesi_cache import config
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.records import Incr, Once, Outcome, Record
 from mesi_cache.core.step import Logged
-from mesi_cache.nodekit import files
 from mesi_cache.storage import main_memory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.sqlite_store import SqliteFile
 from mesi_cache.storage.store import Loaded
 from mesi_cache.storage.write_log import WriteLog
+from mesi_cache.vendor.nodekit.system import files
 
 
 def _line(number: int, key: str = "k") -> Logged:

@@ -12,7 +12,7 @@ from mesi_cache import words
 from mesi_cache.core.records import Write
 from mesi_cache.core.step import Transition
 from mesi_cache.logs import Narrator
-from mesi_cache.nodekit.logs import LECTURE
+from mesi_cache.vendor.nodekit.observability.logs import LECTURE
 
 sys.path.insert(0, str(Path(__file__).parent))
 

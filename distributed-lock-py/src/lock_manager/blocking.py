@@ -25,7 +25,7 @@ from lock_manager.client import (
     Refused,
     Unavailable,
 )
-from lock_manager.nodekit.blocking import Blocking, Wrapped, block, like, method
+from lock_manager.vendor.nodekit.client.blocking import Blocking, Wrapped, block, like, method
 
 __all__ = [
     "DeadlockDetected",

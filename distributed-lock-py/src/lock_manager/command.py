@@ -22,17 +22,19 @@ from lock_manager.client import (
     Refused,
     Unavailable,
 )
-from lock_manager.nodekit import asking, children, command, dev, terminal
+from lock_manager.vendor.nodekit.cli import commands as command
+from lock_manager.vendor.nodekit.cli import dev_cluster, subprocesses, terminal
+from lock_manager.vendor.nodekit.client import admin_client
 
 LOST = 70
 A_DAY_S = 86_400
 
 
-def _plan(port: int, count: int, folder: Path) -> list[dev.Node]:
-    http = [f"{dev.HOST}:{port + place}" for place in range(count)]
-    raft = [f"{dev.HOST}:{port + 50 + place}" for place in range(count)]
+def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
+    http = [f"{dev_cluster.HOST}:{port + place}" for place in range(count)]
+    raft = [f"{dev_cluster.HOST}:{port + 50 + place}" for place in range(count)]
     return [
-        dev.Node(
+        dev_cluster.Node(
             f"node{place + 1}",
             (port + place, port + 50 + place),
             (
@@ -49,7 +51,7 @@ def _plan(port: int, count: int, folder: Path) -> list[dev.Node]:
 
 
 main = command.program(
-    dev.Cluster(
+    dev_cluster.Cluster(
         package="lock_manager",
         plan=_plan,
         first_try='lock-manager run hello -- echo "nobody else runs this now"',
@@ -107,7 +109,7 @@ def run(
     Exit codes of ours: 75 somebody else has the lock, 70 it was lost, 69 no node answers, 126 and
     127 as in shells."""
 
-    async def hold(commands: children.Children) -> int:
+    async def hold(commands: subprocesses.Children) -> int:
         kind = "shared" if shared else "exclusive"
         me = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
         client = LockClient(url, client_id=me, token=token, ssl=command.trusted())
@@ -123,7 +125,7 @@ def run(
             return await commands.run(words, {"LOCK_NAME": name, "LOCK_FENCING_TOKEN": fence})
 
     try:
-        code = children.run(hold)
+        code = subprocesses.run(hold)
     except LockHeld as e:
         holders = ", ".join(str(holder.get("client_id")) for holder in e.holders)
         command.stop(f"{name} is held by {holders}", command.NOT_NOW)
@@ -147,7 +149,7 @@ def run(
 @command.as_json
 def locks(url: tuple[str, ...], token: str | None, as_json: bool) -> None:
     """Who holds which lock, and who waits."""
-    found = command.answer(asking.listed(url, "locks", token, command.trusted()))
+    found = command.answer(admin_client.listed(url, "locks", token, command.trusted()))
     if not as_json:
         for lock in found:
             lock["holders"] = ", ".join(each["client_id"] for each in lock["holders"])

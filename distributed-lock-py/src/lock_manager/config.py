@@ -10,9 +10,14 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from lock_manager.nodekit import settings
-from lock_manager.nodekit.addresses import Address, read_address, read_addresses, read_reachable
-from lock_manager.nodekit.settings import (
+from lock_manager.vendor.nodekit.config import settings
+from lock_manager.vendor.nodekit.config.addresses import (
+    Address,
+    read_address,
+    read_addresses,
+    read_reachable,
+)
+from lock_manager.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     ConfigError,
     positive,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from lock_manager.nodekit.metrics import Latency, prometheus
+from lock_manager.vendor.nodekit.observability.metrics import Latency, prometheus
 
 
 @dataclass(slots=True)

@@ -58,13 +58,13 @@ from lock_manager.core.raft import (
 )
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.metrics import Metrics
-from lock_manager.nodekit.batching import Batching
-from lock_manager.nodekit.errors import ApiError
-from lock_manager.nodekit.events import EventHub
-from lock_manager.nodekit.logs import LECTURE, Sparing
 from lock_manager.storage import Store, StoreFailed
 from lock_manager.storage.snapshots import Snapshots
 from lock_manager.transport.peers import Peers
+from lock_manager.vendor.nodekit.http.errors import ApiError
+from lock_manager.vendor.nodekit.http.events import EventHub
+from lock_manager.vendor.nodekit.observability.logs import LECTURE, Sparing
+from lock_manager.vendor.nodekit.system.batching import Batching
 
 log = logging.getLogger(__name__)
 

@@ -18,19 +18,21 @@ from lock_manager.api.routes import routes
 from lock_manager.config import Config
 from lock_manager.metrics import Metrics
 from lock_manager.node import Node
-from lock_manager.nodekit import logs, probes, process
-from lock_manager.nodekit.api import Api
-from lock_manager.nodekit.events import EventHub
-from lock_manager.nodekit.front import Front
-from lock_manager.nodekit.guards import Origins, Tokens
-from lock_manager.nodekit.neighbours import Neighbours
-from lock_manager.nodekit.pages import Pages
-from lock_manager.nodekit.routes import Route
-from lock_manager.nodekit.settings import ConfigError
-from lock_manager.nodekit.tls import Tls
 from lock_manager.reachable import doubts
 from lock_manager.storage import Owner, Store, StoreError
 from lock_manager.transport.peers import LINK_PATH, Peers
+from lock_manager.vendor.nodekit.config.settings import ConfigError
+from lock_manager.vendor.nodekit.config.tls import Tls
+from lock_manager.vendor.nodekit.http import health
+from lock_manager.vendor.nodekit.http.application import Api
+from lock_manager.vendor.nodekit.http.auth import Origins, Tokens
+from lock_manager.vendor.nodekit.http.events import EventHub
+from lock_manager.vendor.nodekit.http.routes import Route
+from lock_manager.vendor.nodekit.http.server import Front
+from lock_manager.vendor.nodekit.http.static import Pages
+from lock_manager.vendor.nodekit.observability import logs
+from lock_manager.vendor.nodekit.peers.proxy import Neighbours
+from lock_manager.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
 
@@ -108,7 +110,7 @@ async def serve(
     clients.serve(
         Api(
             NAME,
-            probes.routes(node, events, pages, own, "Lock manager", __version__),
+            health.routes(node, events, pages, own, "Lock manager", __version__),
             metrics,
             origins=Origins(config.scheme, config.http_addr, config.public_http_addr),
             tokens=tokens,

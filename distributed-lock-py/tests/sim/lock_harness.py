@@ -55,7 +55,7 @@ from lock_manager.core.raft import (
     SteppedDown,
     WonElection,
 )
-from lock_manager.nodekit.untold import UNTOLD_S
+from lock_manager.vendor.nodekit.http.unconfirmed_responses import UNTOLD_S
 from testkit.checkers import locks
 from testkit.sim import TIMED_OUT, Faults, Harness, Host, World
 

@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 
 from lock_manager import command
 from lock_manager.client import LockClient, LockError, LockHeld, LockTimeout, Refused, Unavailable
-from lock_manager.nodekit import children
+from lock_manager.vendor.nodekit.cli import subprocesses
 
 
 def run(
@@ -24,7 +24,7 @@ def run(
         raise errors[len(waits_ms) - 1]
 
     monkeypatch.setattr(LockClient, "lock", lock)
-    monkeypatch.setattr(children, "run", lambda hold: asyncio.run(hold(None)))
+    monkeypatch.setattr(subprocesses, "run", lambda hold: asyncio.run(hold(None)))
     return CliRunner().invoke(command.main, ["run", *words, "--", "true"]), waits_ms
 
 

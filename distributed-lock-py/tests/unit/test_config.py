@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lock_manager.config import Address, Config, ConfigError, parse
-from lock_manager.nodekit.settings import manual
+from lock_manager.vendor.nodekit.config.settings import manual
 
 SEED = {
     "--id": "node1",

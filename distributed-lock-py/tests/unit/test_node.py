@@ -40,8 +40,8 @@ from lock_manager.core.raft import (
 )
 from lock_manager.metrics import Metrics
 from lock_manager.node import Node
-from lock_manager.nodekit.events import EventHub
 from lock_manager.storage import Owner, Store, StoreFailed
+from lock_manager.vendor.nodekit.http.events import EventHub
 
 OWNER = Owner("node1", 1, "127.0.0.1:7000", "127.0.0.1:8000")
 

@@ -27,7 +27,7 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.metrics import Metrics
-from message_queue.nodekit.errors import ApiError
+from message_queue.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)
 

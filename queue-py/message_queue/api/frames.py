@@ -24,7 +24,7 @@ from message_queue.api.schemas import (
     may_be_deep,
 )
 from message_queue.core.operations import MAX_BATCH, Answer, Name
-from message_queue.nodekit.errors import ApiError
+from message_queue.vendor.nodekit.http.errors import ApiError
 
 MAX_ITEMS: Final = 1000
 """In one frame."""

@@ -19,9 +19,9 @@ from msgspec import Meta, Struct
 
 from message_queue.api.documented import Size
 from message_queue.api.schemas import read_query
-from message_queue.nodekit.calls import Call
-from message_queue.nodekit.neighbours import Neighbours, NoAnswer
-from message_queue.nodekit.routes import Route
+from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.routes import Route
+from message_queue.vendor.nodekit.peers.proxy import Neighbours, NoAnswer
 
 AT_ONCE = 100  # queues in a turn of the loop
 COUNTED_AFTER_S = 1.0  # messages a second are counted over this time at least

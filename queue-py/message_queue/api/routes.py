@@ -67,16 +67,16 @@ from message_queue.api.stream import Streams
 from message_queue.config import Config
 from message_queue.core.operations import Answer, Consume, Operation, Peek, Purge
 from message_queue.metrics import Metrics
-from message_queue.nodekit import probes
-from message_queue.nodekit.addresses import read_address
-from message_queue.nodekit.api import Api, run
-from message_queue.nodekit.calls import Call
-from message_queue.nodekit.errors import ApiError
-from message_queue.nodekit.events import EventHub
-from message_queue.nodekit.guards import Origins, Tokens
-from message_queue.nodekit.neighbours import Neighbours
-from message_queue.nodekit.pages import Pages
-from message_queue.nodekit.routes import Route
+from message_queue.vendor.nodekit.config.addresses import read_address
+from message_queue.vendor.nodekit.http import health
+from message_queue.vendor.nodekit.http.application import Api, run
+from message_queue.vendor.nodekit.http.auth import Origins, Tokens
+from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.routes import Route
+from message_queue.vendor.nodekit.http.static import Pages
+from message_queue.vendor.nodekit.peers.proxy import Neighbours
 
 _settings = msgspec.json.Decoder(SettingsBody)
 _redrive: msgspec.json.Decoder[RedriveBody | None] = msgspec.json.Decoder(RedriveBody | None)
@@ -254,7 +254,7 @@ def api(
             neighbours.route(config.node_id, url, service.status),
         )
     pages = Pages("message_queue.dashboard")
-    common = probes.routes(service, events, pages, own, "Message queue", __version__)
+    common = health.routes(service, events, pages, own, "Message queue", __version__)
     origins = Origins(config.scheme, config.addr, config.public_addr)
     return Api(
         NAME, (*common, *peer_routes), metrics, origins=origins, tokens=tokens,

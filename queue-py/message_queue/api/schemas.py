@@ -27,15 +27,16 @@ from message_queue.core.operations import (
     NewMessage,
     Produce,
 )
-from message_queue.nodekit import bodies, calls, text
-from message_queue.nodekit.bodies import bad_field
-from message_queue.nodekit.calls import Call
-from message_queue.nodekit.errors import ApiError
+from message_queue.vendor.nodekit.formats import encoding as text
+from message_queue.vendor.nodekit.http import json_body, request
+from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.json_body import bad_field
+from message_queue.vendor.nodekit.http.request import Call
 
-MAX_JSON_DEPTH = bodies.MAX_DEPTH
+MAX_JSON_DEPTH = json_body.MAX_DEPTH
 
 T = TypeVar("T")
-may_be_deep = bodies.is_too_deep
+may_be_deep = json_body.is_too_deep
 
 
 Visibility = Annotated[int, Meta(ge=0, le=MAX_VISIBILITY_MS)]
@@ -237,7 +238,7 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
                 body = text.decode(body).encode()
             except text.TextError as e:
                 raise ApiError(400, "Invalid JSON", detail=f"The body is {e}") from None
-    value = bodies.decode(body, decoder)
+    value = json_body.decode(body, decoder)
     batch = getattr(value, "messages", None)
     if may_be_deep(body, len(batch) - 1 if type(batch) is list else 0):
         raise ApiError(400, "JSON nested too deeply")
@@ -247,9 +248,9 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
 def read_query(target: str, struct: type[T]) -> T:
     """What stands behind the `?` as `struct` (numbers are read from text); raises ApiError 400."""
     try:
-        return msgspec.convert(calls.read_query(target), struct, strict=False)
+        return msgspec.convert(request.read_query(target), struct, strict=False)
     except msgspec.ValidationError as e:
-        raise bodies.bad_field(e, struct) from None
+        raise json_body.bad_field(e, struct) from None
 
 
 def check_name(value: str, field: str) -> str:

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from message_queue.core.delivery.message import Settings
 from message_queue.core.operations import Answer, Consume, Direct, Operation
 from message_queue.core.operations import Delivered as Delivered
-from message_queue.nodekit.probes import Inspected
+from message_queue.vendor.nodekit.http.health import Inspected
 
 
 class Service(Inspected, Protocol):

@@ -53,8 +53,8 @@ from message_queue.core.operations import (
     Produce,
 )
 from message_queue.metrics import Metrics
-from message_queue.nodekit.errors import ApiError
 from message_queue.turn import Turn
+from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.websocket import TEXT, WebSocket
 
 log = logging.getLogger(__name__)

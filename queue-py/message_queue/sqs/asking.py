@@ -11,10 +11,10 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from message_queue.core.operations import Answer
-from message_queue.nodekit.calls import Call
-from message_queue.nodekit.routes import Right
 from message_queue.sqs.errors import SqsError, missing, refused
 from message_queue.sqs.messages import ACCOUNT
+from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.routes import Right
 
 log = logging.getLogger(__name__)
 

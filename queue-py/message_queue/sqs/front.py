@@ -9,10 +9,6 @@ from typing import Final
 import msgspec
 
 from message_queue.api.service import Service
-from message_queue.nodekit.calls import Call
-from message_queue.nodekit.errors import ApiError
-from message_queue.nodekit.guards import Tokens
-from message_queue.nodekit.routes import Route
 from message_queue.sqs import forms, requests, signatures
 from message_queue.sqs.asking import Action, Asked, Later
 from message_queue.sqs.errors import SqsError, invalid, missing
@@ -22,6 +18,10 @@ from message_queue.sqs.moving import Moving
 from message_queue.sqs.queues import Queues
 from message_queue.sqs.receiving import Receiving
 from message_queue.sqs.sending import Sending
+from message_queue.vendor.nodekit.http.auth import Tokens
+from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.routes import Route
 
 _TARGET: Final = "AmazonSQS."
 _ACTION: Final = re.compile(rb"(?:^|&)Action=([A-Za-z]+)(?:&|$)", re.ASCII)

@@ -20,7 +20,6 @@ from msgspec import UNSET, Struct, UnsetType
 
 from message_queue.api.service import Service
 from message_queue.core.operations import Answer, Consume, NewMessage, Produce, Redrive, Settle
-from message_queue.nodekit.values import encode
 from message_queue.sqs import attributes
 from message_queue.sqs.asking import Asked
 from message_queue.sqs.errors import SqsError, invalid, invalid_value, refused
@@ -32,6 +31,7 @@ from message_queue.sqs.requests import (
     ListMessageMoveTasks,
     StartMessageMoveTask,
 )
+from message_queue.vendor.nodekit.formats.json_codec import encode
 
 log = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ from time import time
 from typing import Final
 from urllib.parse import quote
 
-from message_queue.nodekit.calls import Call
-from message_queue.nodekit.guards import Tokens
-from message_queue.nodekit.routes import Right
 from message_queue.sqs.errors import SqsError
+from message_queue.vendor.nodekit.http.auth import Tokens
+from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.routes import Right
 
 MAX_SKEW_S: Final = 900
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"

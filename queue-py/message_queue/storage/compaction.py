@@ -23,13 +23,13 @@ from message_queue.core.ids import unpack_lsn
 from message_queue.core.messages import ClockRecord, Copy, LogRecord
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import Spans
-from message_queue.nodekit.files import replace, unlink
 from message_queue.storage import segments
 from message_queue.storage.index import BLOCK_BITS, FRAME_BYTES, Index
 from message_queue.storage.log import SegmentLog
 from message_queue.storage.records import Bodies, Moved, UnreadableRecord, decode
 from message_queue.storage.segments import segment_path
 from message_queue.storage.snapshot import MAGIC, End, Page, SnapshotState, encode, pages, path_in
+from message_queue.vendor.nodekit.system.files import replace, unlink
 
 log = logging.getLogger(__name__)
 

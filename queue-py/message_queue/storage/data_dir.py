@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from message_queue.nodekit.data_dir import DataDir
+from message_queue.vendor.nodekit.system.data_dir import DataDir
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

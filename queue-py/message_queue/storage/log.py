@@ -43,7 +43,6 @@ from aiofiles.os import wrap
 from aiofiles.threadpool.binary import AsyncFileIO
 from msgspec import Struct
 
-from message_queue.nodekit.files import unlink
 from message_queue.storage import segments
 from message_queue.storage.segments import (
     HEADER,
@@ -55,6 +54,7 @@ from message_queue.storage.segments import (
     segment_path,
     span_of,
 )
+from message_queue.vendor.nodekit.system.files import unlink
 
 T = TypeVar("T")
 

@@ -31,7 +31,6 @@ from message_queue.core.messages import (
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import PartitionState
 from message_queue.core.sequence_sets import SequenceSet, Span, Spans, joined, runs_in
-from message_queue.nodekit.files import unlink
 from message_queue.storage import segments, snapshot
 from message_queue.storage.index import BLOCK_BITS, Index
 from message_queue.storage.records import Moved, UnreadableRecord, decode, replay_cost
@@ -47,6 +46,7 @@ from message_queue.storage.segments import (
     segments_in,
 )
 from message_queue.storage.snapshot import Snapshot, SnapshotUnreadable
+from message_queue.vendor.nodekit.system.files import unlink
 
 
 @dataclass

@@ -27,8 +27,10 @@ from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
-from message_queue.nodekit.files import sync
-from message_queue.nodekit.files import sync_directory as sync_directory  # for the rest of storage
+from message_queue.vendor.nodekit.system.files import sync
+from message_queue.vendor.nodekit.system.files import (
+    sync_directory as sync_directory,  # for the rest of storage
+)
 
 HEADER = b"MQLOG\x00\x00\x01"
 MARK = b"\xd6Q"

@@ -18,9 +18,9 @@ import msgspec
 from aiohttp import web
 
 from message_queue.metrics import Metrics
-from message_queue.nodekit import links
-from message_queue.nodekit.errors import ApiError
 from message_queue.turn import Turn
+from message_queue.vendor.nodekit.http.errors import ApiError
+from message_queue.vendor.nodekit.peers import connections
 
 LINK_PATH = "/peer/link"
 SECRET_HEADER = "X-Cluster-Secret"  # noqa: S105 - the header's name
@@ -88,7 +88,7 @@ class Links(Generic[M]):
         self._known_ids: dict[int, str] = {me.position: me.node_id}
         self._together = False
         self._dials = False
-        self._links: links.Links[int, Hello, M] = links.Links(
+        self._links: connections.Links[int, Hello, M] = connections.Links(
             "message_queue", me, path=LINK_PATH, message_type=message_type,
             key_of=lambda hello: hello.position, admit=lambda hello, _: self._refusal(hello),
             on_batch=self._take, on_up=self._up, on_down=self._down, on_refused=self._refused,
@@ -138,7 +138,7 @@ class Links(Generic[M]):
         return frozenset(self._links.outgoing)
 
     @property
-    def incoming(self) -> list[links.Link[int, Hello, M]]:
+    def incoming(self) -> list[connections.Link[int, Hello, M]]:
         """Those that others hold to this node."""
         return list(self._links.incoming.values())
 
@@ -189,17 +189,17 @@ class Links(Generic[M]):
 
     async def accept(self, request: web.BaseRequest) -> web.StreamResponse:
         """The handler of `GET /peer/link`."""
-        if self._secret is not None and request.headers.get("Upgrade") != links.UPGRADE:
+        if self._secret is not None and request.headers.get("Upgrade") != connections.UPGRADE:
             raise ApiError(403, "Cluster secret required")  # whatever else it is: a stranger
         return await self._links.accept(request)
 
-    def _take(self, link: links.Link[int, Hello, M], messages: Sequence[M]) -> None:
+    def _take(self, link: connections.Link[int, Hello, M], messages: Sequence[M]) -> None:
         self._on_batch(link.key, link.hello.incarnation, messages)
 
-    def _up(self, link: links.Link[int, Hello, M]) -> None:
+    def _up(self, link: connections.Link[int, Hello, M]) -> None:
         (self._on_up if link.dialled else self._on_dialled)(link.hello)
 
-    def _down(self, link: links.Link[int, Hello, M]) -> None:
+    def _down(self, link: connections.Link[int, Hello, M]) -> None:
         if link.dialled:
             self._on_down(link.key)
 

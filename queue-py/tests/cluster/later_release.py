@@ -13,8 +13,8 @@ import msgspec
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from message_queue import server
-from message_queue.nodekit import links as peers
 from message_queue.transport import links
+from message_queue.vendor.nodekit.peers import connections as peers
 
 _encode = msgspec.msgpack.Encoder().encode
 

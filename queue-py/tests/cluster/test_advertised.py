@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from message_queue.config import parse
-from message_queue.nodekit.settings import ConfigError
+from message_queue.vendor.nodekit.config.settings import ConfigError
 from testkit.cluster import HttpClient, LinkProxy, NodeProcess, Reply, Reservation
 
 from .nodes import MAIN, until

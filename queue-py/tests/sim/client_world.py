@@ -24,8 +24,8 @@ from message_queue.api.routes import NAME, api
 from message_queue.api.stream import Streams
 from message_queue.client import QueueClient
 from message_queue.client_leases import Leases
-from message_queue.nodekit.front import Factory, Front
 from message_queue.service import NodeService
+from message_queue.vendor.nodekit.http.server import Factory, Front
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
 

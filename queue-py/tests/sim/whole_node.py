@@ -30,13 +30,13 @@ from message_queue.core.delivery.invariants import check as check_delivery
 from message_queue.core.invariants import check_leaders, check_node
 from message_queue.metrics import Metrics
 from message_queue.node import AnyMessage, Node
-from message_queue.nodekit.data_dir import DataDir
-from message_queue.nodekit.events import EventHub
 from message_queue.storage import log as log_module
 from message_queue.storage import segments
 from message_queue.storage import store as store_module
 from message_queue.storage.data_dir import Identity, open_data_dir
 from message_queue.transport.links import Hello
+from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.system.data_dir import DataDir
 from testkit.sim.coverage import Coverage
 from testkit.sim.virtual_loop import Process, VirtualLoop, current_process
 

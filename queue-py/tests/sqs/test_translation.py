@@ -12,8 +12,6 @@ from botocore.credentials import Credentials
 from multidict import CIMultiDict
 
 from message_queue.core.delivery.message import Settings
-from message_queue.nodekit.calls import Call
-from message_queue.nodekit.guards import Token, Tokens
 from message_queue.sqs import attributes, forms, signatures
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import (
@@ -26,6 +24,8 @@ from message_queue.sqs.messages import (
     traits_of,
 )
 from message_queue.sqs.requests import SendMessage, Value
+from message_queue.vendor.nodekit.http.auth import Token, Tokens
+from message_queue.vendor.nodekit.http.request import Call
 
 LONG = "Number.java.lang.Long"
 

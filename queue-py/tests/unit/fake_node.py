@@ -36,10 +36,10 @@ from message_queue.core.operations import (
     unknown_outcome,
 )
 from message_queue.metrics import Metrics
-from message_queue.nodekit.events import EventHub
-from message_queue.nodekit.front import Connection, Front
-from message_queue.nodekit.guards import Tokens
 from message_queue.turn import Turn
+from message_queue.vendor.nodekit.http.auth import Tokens
+from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.http.server import Connection, Front
 
 WRONG_NODE = refusal(421, "Wrong node", owner="127.0.0.1:8001")
 Address = tuple[str, int]

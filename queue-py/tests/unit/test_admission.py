@@ -26,13 +26,13 @@ from message_queue.core.messages import Membership
 from message_queue.core.operations import Answer, refusal
 from message_queue.core.placement.membership import admit, dismiss, finish, founding
 from message_queue.metrics import Metrics
-from message_queue.nodekit.api import Api, run
-from message_queue.nodekit.calls import Call
-from message_queue.nodekit.errors import Headers
-from message_queue.nodekit.front import Front
-from message_queue.nodekit.settings import ConfigError
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.transport.links import SECRET_HEADER
+from message_queue.vendor.nodekit.config.settings import ConfigError
+from message_queue.vendor.nodekit.http.application import Api, run
+from message_queue.vendor.nodekit.http.errors import Headers
+from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.server import Front
 
 THREE = founding(("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"), 128, 3)
 

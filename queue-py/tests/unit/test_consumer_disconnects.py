@@ -17,7 +17,7 @@ from fake_node import Served, Wire, connected, serving, until
 from http_requests import HEAD, NEXT, PLAIN, WAIT, ack, get, post, produce
 
 from message_queue.core.operations import Answer, Produce, Results
-from message_queue.nodekit.front import IDLE_S
+from message_queue.vendor.nodekit.http.server import IDLE_S
 
 STORED = Answer(201, b'{"id":"i","queue":"wait","status":"created"}')
 SETTLED = Answer(200, msgspec.msgpack.encode(Results((200,))))

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from message_queue.api.schemas import MAX_JSON_DEPTH, ProduceBody, decode_json, may_be_deep
-from message_queue.nodekit.errors import ApiError
+from message_queue.vendor.nodekit.http.errors import ApiError
 
 _produce = msgspec.json.Decoder(ProduceBody)
 _texts = st.text('[]{}"\\,:ab', max_size=6)

@@ -8,8 +8,8 @@ import pytest
 
 from message_queue.core.replication import Committed, Note
 from message_queue.lecture import Commentary
-from message_queue.nodekit.lecture import Lecture
-from message_queue.nodekit.logs import LECTURE
+from message_queue.vendor.nodekit.observability.explain import Lecture
+from message_queue.vendor.nodekit.observability.logs import LECTURE
 
 QUEUES = {11: ["nama-antrean"], 12: ["a", "b", "c", "d", "e"]}
 NAMES = ("nodeA", "nodeB", "nodeC")

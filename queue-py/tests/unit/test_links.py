@@ -12,11 +12,11 @@ import pytest
 
 from message_queue.core.messages import ConsumerLeases, PeerMessage, PreVote
 from message_queue.metrics import Metrics
-from message_queue.nodekit import links as module
-from message_queue.nodekit.api import Api
-from message_queue.nodekit.front import Front
-from message_queue.nodekit.routes import Route
 from message_queue.transport.links import LINK_PATH, SECRET_HEADER, Hello, Links
+from message_queue.vendor.nodekit.http.application import Api
+from message_queue.vendor.nodekit.http.routes import Route
+from message_queue.vendor.nodekit.http.server import Front
+from message_queue.vendor.nodekit.peers import connections as module
 from testkit.cluster import free_port
 
 

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 
 from message_queue.api.overview import Overview, Overviews
-from message_queue.nodekit.calls import NO_HEADERS, Call
-from message_queue.nodekit.neighbours import Neighbours, NoAnswer
+from message_queue.vendor.nodekit.http.request import NO_HEADERS, Call
+from message_queue.vendor.nodekit.peers.proxy import Neighbours, NoAnswer
 
 
 class Others(Neighbours):

@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 from fake_node import FakeNode, Served, connected, serving
 from http_requests import ANSWERED, PLAIN, UNUSUAL, get
 
-from message_queue.nodekit import front
+from message_queue.vendor.nodekit.http import server
 
 LAST = get(b"/status", b"Host: a\r\nX-Request-Id: last\r\nConnection: close\r\n")
 _CHANGING = re.compile(rb"(?<=Date: )[^\r]+|(?<=X-Request-Id: )[0-9a-f]{12}-[0-9a-f]+")
@@ -44,7 +44,7 @@ async def test_both_ways_give_the_same_bytes_and_count_the_same(
         first = {}
         for name, request in asked.items():
             first[name] = await seen(served, request), figures(served.node)
-        monkeypatch.setattr(front, "read_head", lambda *_: None)  # all is aiohttp's
+        monkeypatch.setattr(server, "read_head", lambda *_: None)  # all is aiohttp's
         for name, request in asked.items():
             assert (await seen(served, request), figures(served.node)) == first[name], name
 

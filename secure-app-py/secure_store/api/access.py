@@ -13,7 +13,7 @@ from secure_store.api.service import Service
 from secure_store.core.changes import Audited
 from secure_store.core.plan import OpFailed, SpendOp, Write
 from secure_store.core.policy import Verb
-from secure_store.nodekit.errors import ApiError
+from secure_store.vendor.nodekit.http.errors import ApiError
 
 REALM = 'Bearer realm="secure-store"'
 UNAUTHORIZED = "Authorization token required or invalid"

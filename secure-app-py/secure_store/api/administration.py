@@ -39,7 +39,7 @@ from secure_store.core.policy import (
     deciding,
 )
 from secure_store.core.tokens import Principal
-from secure_store.nodekit.errors import ApiError
+from secure_store.vendor.nodekit.http.errors import ApiError
 
 _token = msgspec.json.Decoder(TokenBody)
 _revoke = msgspec.json.Decoder(RevokeBody)

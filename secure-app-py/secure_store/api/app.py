@@ -18,13 +18,13 @@ from secure_store.api.routes import ROUTES
 from secure_store.api.service import Service
 from secure_store.api.translate import api_error
 from secure_store.config import Config
-from secure_store.nodekit import routes as table
-from secure_store.nodekit.addresses import read_address
-from secure_store.nodekit.api import Api
-from secure_store.nodekit.api import response as for_aiohttp
-from secure_store.nodekit.calls import Call
-from secure_store.nodekit.errors import ApiError, clean_request_id, internal_error
-from secure_store.nodekit.guards import Origins
+from secure_store.vendor.nodekit.config.addresses import read_address
+from secure_store.vendor.nodekit.http import routes as table
+from secure_store.vendor.nodekit.http.application import Api
+from secure_store.vendor.nodekit.http.application import response as for_aiohttp
+from secure_store.vendor.nodekit.http.auth import Origins
+from secure_store.vendor.nodekit.http.errors import ApiError, clean_request_id, internal_error
+from secure_store.vendor.nodekit.http.request import Call
 
 log = logging.getLogger(__name__)
 

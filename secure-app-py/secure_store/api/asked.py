@@ -10,8 +10,8 @@ from aiohttp import web
 
 from secure_store.api.service import Service
 from secure_store.core.tokens import Principal
-from secure_store.nodekit.calls import read_query
-from secure_store.nodekit.errors import JSON, ApiError, Headers
+from secure_store.vendor.nodekit.http.errors import JSON, ApiError, Headers
+from secure_store.vendor.nodekit.http.request import read_query
 
 NOBODY = Principal("", ())
 DEGRADED: Headers = (("X-Replication", "degraded"),)

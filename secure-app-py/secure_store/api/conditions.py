@@ -9,7 +9,7 @@ from multidict import MultiMapping
 
 from secure_store.api.asked import Asked
 from secure_store.core.plan import Condition
-from secure_store.nodekit.errors import ApiError
+from secure_store.vendor.nodekit.http.errors import ApiError
 
 IF_MATCH, IF_NONE_MATCH = "If-Match", "If-None-Match"
 _TAGS = re.compile(r'\s*(?:W/)?"[^"]*"\s*(?:,\s*(?:W/)?"[^"]*"\s*)*')

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 
 from secure_store.core.tokens import Principal
-from secure_store.nodekit import events
+from secure_store.vendor.nodekit.http import events
 
 
 class Subscriber(events.Subscriber):

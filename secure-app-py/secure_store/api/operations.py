@@ -47,9 +47,9 @@ from secure_store.core.plan import (
     Written,
 )
 from secure_store.core.policy import Verb
-from secure_store.nodekit.calls import unquoted
-from secure_store.nodekit.errors import ApiError, Headers
-from secure_store.nodekit.offload import offloaded
+from secure_store.vendor.nodekit.http.errors import ApiError, Headers
+from secure_store.vendor.nodekit.http.request import unquoted
+from secure_store.vendor.nodekit.system.offload import offloaded
 
 IDEMPOTENCY_MS = 24 * 3_600_000
 _delete = msgspec.json.Decoder(DeleteBody)

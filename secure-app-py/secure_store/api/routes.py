@@ -30,8 +30,8 @@ from secure_store.api.schemas import (
     WatchQuery,
     read_query,
 )
-from secure_store.nodekit import probes
-from secure_store.nodekit.pages import PAGE_HEADERS, Pages
+from secure_store.vendor.nodekit.http import health
+from secure_store.vendor.nodekit.http.static import PAGE_HEADERS, Pages
 
 _PAGES = Pages("secure_store.dashboard")
 
@@ -51,16 +51,16 @@ def healthz(asked: Asked) -> Answer:
 def readyz(asked: Asked) -> Answer:
     reason = asked.service.not_ready_because()
     if reason is not None:
-        raise probes.not_ready(reason)
+        raise health.not_ready(reason)
     return as_json({"status": "ready"}, asked.reading())
 
 
 def metrics(asked: Asked) -> Answer:
     wanted = asked.query().get("format")
-    if wanted is None and probes.prefers_text(asked.headers.get("Accept")):
+    if wanted is None and health.prefers_text(asked.headers.get("Accept")):
         wanted = "prometheus"
     if wanted == "prometheus":
-        return Answer(asked.service.metrics_prometheus(), content_type=probes.PROMETHEUS)
+        return Answer(asked.service.metrics_prometheus(), content_type=health.PROMETHEUS)
     return as_json(asked.service.metrics_json())
 
 

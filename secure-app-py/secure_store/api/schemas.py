@@ -14,11 +14,13 @@ from msgspec import Meta
 
 from secure_store.api.asked import Asked
 from secure_store.core.policy import PolicyError, Rule, Verb, check_key, check_path
-from secure_store.nodekit import bodies, rights, text
-from secure_store.nodekit.errors import ApiError
-from secure_store.nodekit.offload import offloaded
+from secure_store.vendor.nodekit.formats import encoding as text
+from secure_store.vendor.nodekit.formats import strict_json
+from secure_store.vendor.nodekit.http import json_body
+from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.system.offload import offloaded
 
-MAX_JSON_DEPTH = bodies.MAX_DEPTH
+MAX_JSON_DEPTH = json_body.MAX_DEPTH
 MAX_VALUE_BYTES = 1 << 20
 MAX_TTL_MS = 10 * 365 * 86_400_000
 
@@ -170,7 +172,7 @@ def read_json(
     decides_rights: bool = False,
 ) -> T:
     """The body as the decoder's type, whatever the Content-Type says; `empty`: no body is `{}`;
-    `decides_rights`: no name may stand twice in an object (nodekit/rights.py), else not in the
+    `decides_rights`: no name may stand twice in an object (nodekit/formats/strict_json.py), else not in the
     outermost one: what values hold is people's own. Raises ApiError 400."""
     return _decoded(asked.body or (b"{}" if empty else b""), decoder, decides_rights)
 
@@ -186,12 +188,12 @@ def _decoded_as(body: bytes, kind: Any) -> Any:
 
 def _decoded(body: bytes, decoder: msgspec.json.Decoder[T], decides_rights: bool) -> T:
     try:
-        value = bodies.decode(body, decoder)
+        value = json_body.decode(body, decoder)
     except ApiError as e:
         e.details.pop("near", None)  # an excerpt of the body, which may be a secret's
         raise
     body = text.to_utf8(body)
-    if bodies.is_too_deep(body):
+    if json_body.is_too_deep(body):
         raise ApiError(400, "JSON nested too deeply")
     if decides_rights or isinstance(value, msgspec.Struct):
         check_names(body, is_outermost=not decides_rights)
@@ -201,7 +203,7 @@ def _decoded(body: bytes, decoder: msgspec.json.Decoder[T], decides_rights: bool
 def check_names(body: bytes, *, is_outermost: bool) -> None:
     """Raise ApiError 400 for a name that stands twice in an object, or in the outermost one."""
     try:
-        rights.check_names(body, is_outermost=is_outermost)
+        strict_json.check_names(body, is_outermost=is_outermost)
     except ValueError as e:
         raise ApiError(400, "Duplicate field", detail=str(e)) from None
 
@@ -217,7 +219,7 @@ def read_query(asked: Asked, struct: type[T]) -> T:
     try:
         return msgspec.convert(asked.query(), struct, strict=False)
     except msgspec.ValidationError as e:
-        raise bodies.bad_field(e, struct) from None
+        raise json_body.bad_field(e, struct) from None
 
 
 def checked(given: T, check: Callable[[T], object], field: str) -> T:
@@ -248,7 +250,7 @@ def compact(raw: bytes, field: str = "value") -> bytes:
         detail = "not UTF-8 text: send it as UTF-8"
         raise ApiError(400, "Invalid JSON", field=field, detail=detail) from None
     except (msgspec.MsgspecError, ValueError, RecursionError) as e:
-        detail = bodies.reason(e, raw)
+        detail = json_body.reason(e, raw)
         raise ApiError(400, "Invalid JSON", field=field, detail=detail) from None
     if len(text) > MAX_VALUE_BYTES:
         raise ApiError(413, "Value too large", field=field, max_bytes=MAX_VALUE_BYTES)
@@ -272,7 +274,7 @@ def _with_numbers(raw: bytes) -> Any:
     if (
         len(raw) > MAX_DIGITS
         and _TOO_LONG in raw.translate(_DIGITS)
-        and _TOO_LONG in bodies.outside_strings(raw).translate(_DIGITS)
+        and _TOO_LONG in json_body.outside_strings(raw).translate(_DIGITS)
     ):
         raise ValueError("Number out of range")
     if b"-0" in raw and _MINUS_ZERO.search(raw):

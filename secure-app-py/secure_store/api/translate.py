@@ -8,7 +8,7 @@ from secure_store.api.access import not_primary
 from secure_store.api.service import PromotionRefused, Service
 from secure_store.core import kv, plan
 from secure_store.core.policy import PolicyError
-from secure_store.nodekit.errors import ApiError
+from secure_store.vendor.nodekit.http.errors import ApiError
 
 RETRY = {"Retry-After": "1"}
 

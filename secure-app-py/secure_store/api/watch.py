@@ -15,7 +15,7 @@ from secure_store.api.events import Subscriber
 from secure_store.core.changes import Change, Destroy, MarkDeleted, PutValue, Settings
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal
-from secure_store.nodekit.events import Streams
+from secure_store.vendor.nodekit.http.events import Streams
 
 MAX_WATCHERS = 256
 LOST = b"event: lost\ndata: {}\n\n"

@@ -26,10 +26,10 @@ from secure_store.core.policy import (
     check_rules,
     deciding,
 )
-from secure_store.nodekit import rights
-from secure_store.nodekit.files import unlink, write_durably, write_private
 from secure_store.outcomes import NewToken
 from secure_store.storage.static_access import StaticToken, read_tokens_file
+from secure_store.vendor.nodekit.formats import strict_json
+from secure_store.vendor.nodekit.system.files import unlink, write_durably, write_private
 
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
@@ -283,12 +283,12 @@ def _read_rules(source: str, role: str, *, is_needed: bool = False) -> tuple[Rul
     file must have this role."""
     try:
         raw = sys.stdin.buffer.read() if source == "-" else given_path(source).read_bytes()
-        found = rights.decode(raw, Any)
+        found = strict_json.decode(raw, Any)
         if isinstance(found, dict):
             if is_needed and role not in found and "rules" not in found:
                 raise ValueError(f'it has neither "rules" nor the role {role!r}')
             found = found[role] if role in found else found.get("rules", [])
-        rules = rights.decode(msgspec.json.encode(found), tuple[Rule, ...])
+        rules = strict_json.decode(msgspec.json.encode(found), tuple[Rule, ...])
         check_rules(rules)
     except OSError as e:
         raise ConfigError(f"{source}: {e.strerror}") from None

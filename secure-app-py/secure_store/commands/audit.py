@@ -21,13 +21,13 @@ from secure_store.commands.terminal import (
 )
 from secure_store.config import ConfigError, https_url
 from secure_store.core.audit import Checkpoint, Code, verify
-from secure_store.nodekit import progress
-from secure_store.nodekit.tls import load_trusted
 from secure_store.storage.anchors import AnchorError, Pin, check_checkpoints, read_anchors
 from secure_store.storage.audit_archive import archive, read_begin
 from secure_store.storage.audit_files import raw_lines, segments
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
+from secure_store.vendor.nodekit.cli import progress
+from secure_store.vendor.nodekit.config.tls import load_trusted
 
 
 def add(commands: Any) -> None:

@@ -16,8 +16,8 @@ from typing import TypeVar
 from secure_store.client import SecureClient, SecureError
 from secure_store.commands.terminal import TOKEN_VARIABLE, Failed, given_path
 from secure_store.config import DEFAULT_CERT, ConfigError, https_url
-from secure_store.nodekit import text
 from secure_store.trust import Trust, TrustError
+from secure_store.vendor.nodekit.formats import encoding
 
 T = TypeVar("T")
 DEFAULT_URL = "https://127.0.0.1:8000"
@@ -66,13 +66,13 @@ def read_token(path: str | None) -> str:
         missing = f"a token is needed: --token_file, or the variable {TOKEN_VARIABLE}"
     else:
         try:
-            token = _from_stdin() if path == "-" else text.read_word(given_path(path))
+            token = _from_stdin() if path == "-" else encoding.read_word(given_path(path))
         except (OSError, ValueError) as e:
             raise ConfigError(
                 f"--token_file: {path}: {getattr(e, 'strerror', None) or e}"
             ) from None
         missing = f"--token_file: {path} holds no token"
-    token = text.strip(token)
+    token = encoding.strip(token)
     if not token:
         raise ConfigError(missing)
     if not token.isascii() or not token.isprintable() or " " in token:
@@ -83,7 +83,7 @@ def read_token(path: str | None) -> str:
 def _from_stdin() -> str:
     """Its first line; who types it ends it by Enter."""
     stdin = sys.stdin.buffer
-    typed = text.decode(stdin.readline() if stdin.isatty() else stdin.read())
+    typed = encoding.decode(stdin.readline() if stdin.isatty() else stdin.read())
     return typed.partition("\n")[0]
 
 

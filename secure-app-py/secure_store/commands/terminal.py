@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 from secure_store.config import ConfigError, valid_name
-from secure_store.nodekit import process
-from secure_store.nodekit.settings import squashed
 from secure_store.storage.keyring import Keyring, open_keyring
+from secure_store.vendor.nodekit.config.settings import squashed
+from secure_store.vendor.nodekit.system import process
 
 T = TypeVar("T")
 TOKEN_VARIABLE = "SECURE_STORE_TOKEN"  # noqa: S105 - the variable's name

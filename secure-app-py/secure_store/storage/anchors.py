@@ -15,7 +15,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from secure_store.core.audit import Checkpoint
-from secure_store.nodekit.files import sync, write_durably
+from secure_store.vendor.nodekit.system.files import sync, write_durably
 
 MAX_FILE_BYTES = 16 << 20
 

@@ -13,8 +13,14 @@ from pathlib import Path
 import msgspec
 
 from secure_store.core.audit import Begin, as_written, read_line
-from secure_store.nodekit.files import sync, sync_directory, take_after, unlink, write_durably
 from secure_store.storage.audit_files import older_numbers, segment_name, segments
+from secure_store.vendor.nodekit.system.files import (
+    sync,
+    sync_directory,
+    take_after,
+    unlink,
+    write_durably,
+)
 
 _CHUNK = 1 << 20
 

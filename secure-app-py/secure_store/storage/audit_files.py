@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from secure_store.core.audit import FIRST_MAC, Line, mac_of, read_line
-from secure_store.nodekit.files import rename, sync, sync_directory, take_after
+from secure_store.vendor.nodekit.system.files import rename, sync, sync_directory, take_after
 
 SEGMENT_BYTES = 64 << 20
 _TAIL_BYTES = 64 << 10

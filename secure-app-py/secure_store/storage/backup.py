@@ -31,11 +31,17 @@ from secure_store.core.audit import Told
 from secure_store.core.effects import Durable
 from secure_store.core.kv import Damaged
 from secure_store.core.messages import Role
-from secure_store.nodekit.files import make_private, replace, sync, sync_directory, write_durably
 from secure_store.storage.audit_files import read_end
 from secure_store.storage.data_dir import RESTORING, Identity
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
+from secure_store.vendor.nodekit.system.files import (
+    make_private,
+    replace,
+    sync,
+    sync_directory,
+    write_durably,
+)
 
 MAGIC = b"SECURE-STORE-BACKUP 1\n"
 MAC_BYTES = 32

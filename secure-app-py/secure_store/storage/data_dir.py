@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 
 from secure_store.config import ConfigError
-from secure_store.nodekit import data_dir
-from secure_store.nodekit.data_dir import DataDir
+from secure_store.vendor.nodekit.system import data_dir
+from secure_store.vendor.nodekit.system.data_dir import DataDir
 
 RESTORING = ".restoring"  # a folder in a data directory that a restore is filling (backup.py)
 

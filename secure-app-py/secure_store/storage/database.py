@@ -15,8 +15,6 @@ from secure_store.core.audit import Told
 from secure_store.core.effects import Durable
 from secure_store.core.kv import Damaged
 from secure_store.core.records import ORIGIN, Position, Record, follows
-from secure_store.nodekit import progress
-from secure_store.nodekit.files import replace, sync, sync_directory, write_private
 from secure_store.storage.connection import (
     HEAD,
     MARK_BYTES,
@@ -31,6 +29,8 @@ from secure_store.storage.connection import (
 )
 from secure_store.storage.fold import FOLD_TABLES, Fold, Row
 from secure_store.storage.fold import Remembered as Remembered
+from secure_store.vendor.nodekit.cli import progress
+from secure_store.vendor.nodekit.system.files import replace, sync, sync_directory, write_private
 
 _decode_record = msgspec.msgpack.Decoder(Record).decode
 _decode_told = msgspec.msgpack.Decoder(Told).decode

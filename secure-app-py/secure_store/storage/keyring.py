@@ -34,7 +34,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from secure_store.config import ConfigError
 from secure_store.core.kv import Damaged
-from secure_store.nodekit.files import (
+from secure_store.vendor.nodekit.formats.encoding import read_word
+from secure_store.vendor.nodekit.system.files import (
     is_private,
     replace,
     sync_directory,
@@ -42,7 +43,6 @@ from secure_store.nodekit.files import (
     write_durably,
     write_private,
 )
-from secure_store.nodekit.text import read_word
 
 log = logging.getLogger(__name__)
 

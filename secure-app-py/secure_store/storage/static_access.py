@@ -10,8 +10,8 @@ import msgspec
 from secure_store.config import Config, ConfigError
 from secure_store.core.policy import PolicyError, Rule, check_role_name, check_rules
 from secure_store.core.tokens import Principal, plain_hash
-from secure_store.nodekit import rights
-from secure_store.nodekit.files import is_private
+from secure_store.vendor.nodekit.formats import strict_json
+from secure_store.vendor.nodekit.system.files import is_private
 
 T = TypeVar("T")
 
@@ -86,7 +86,7 @@ def load_policies(config: Config) -> dict[str, tuple[Rule, ...]] | None:
 
 def _read(path: Path, flag: str, kind: type[T]) -> T:
     try:
-        return rights.decode(path.read_bytes(), kind)
+        return strict_json.decode(path.read_bytes(), kind)
     except OSError as e:
         raise ConfigError(f"{flag}: cannot read {path}: {e.strerror}") from None
     except (ValueError, RecursionError) as e:

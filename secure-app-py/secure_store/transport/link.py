@@ -26,10 +26,10 @@ from msgspec.structs import replace
 from secure_store.apart import Apart
 from secure_store.core.audit import Checkpoint
 from secure_store.core.messages import DISK_FULL, Hello, Message, Welcome
-from secure_store.nodekit import links
-from secure_store.nodekit.addresses import Address, read_address
-from secure_store.nodekit.errors import ApiError
 from secure_store.transport.tls import Tls
+from secure_store.vendor.nodekit.config.addresses import Address, read_address
+from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.peers import connections
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +73,7 @@ class _Refusal(msgspec.Struct):
 
 
 Wire = Message | AuditCheckpoint
-_Link = links.Link[str | None, _Life, Wire | _Closing]
+_Link = connections.Link[str | None, _Life, Wire | _Closing]
 
 
 @dataclass(slots=True)
@@ -106,7 +106,7 @@ class Links:
         self._on_up = on_up
         self._on_down = on_down
         self._on_frame = on_frame
-        self._links: links.Links[str | None, _Life, Wire | _Closing] = links.Links(
+        self._links: connections.Links[str | None, _Life, Wire | _Closing] = connections.Links(
             "secure-store", self._life, path=PEER_PATH, message_type=Wire | _Closing,
             key_of=lambda life: life.name, admit=self._admit, client_ssl=lambda: tls.client,
             on_up=self._up, on_down=self._down, on_batch=self._take, diagnose=self._diagnose,
@@ -174,7 +174,7 @@ class Links:
             raise refusal
         self._refused.pop(host, None)
         is_upgraded = not self._is_stopped
-        if request.headers.get("Upgrade") != links.UPGRADE:
+        if request.headers.get("Upgrade") != connections.UPGRADE:
             is_upgraded = False
             self._apart.because(f"the node from {host} speaks the protocol of another release")
         try:
@@ -245,7 +245,7 @@ class Links:
     async def _ask(self, url: str) -> _Refusal:
         try:
             async with (
-                asyncio.timeout(links.CONNECT_S),
+                asyncio.timeout(connections.CONNECT_S),
                 aiohttp.ClientSession() as session,
                 session.get(url, ssl=self._tls.stranger, allow_redirects=False) as response,
             ):
@@ -280,7 +280,7 @@ def _send_alert(url: str, context: ssl.SSLContext) -> None:
     sending the alert of TLS, by which that node learns of it."""
     where = read_address(url.removeprefix("https://"))
     try:
-        with socket.create_connection((where.host, where.port), links.CONNECT_S) as plain:
+        with socket.create_connection((where.host, where.port), connections.CONNECT_S) as plain:
             with suppress(ssl.SSLCertVerificationError):
                 context.wrap_socket(plain.dup()).close()
             plain.shutdown(socket.SHUT_WR)
@@ -314,13 +314,13 @@ def _plain(host: str) -> str:
 def _why(e: Exception) -> str:
     """Why a node is not reached, in words; "" if it can only be asked."""
     match e:
-        case links.NotUpgraded(status="403"):
+        case connections.NotUpgraded(status="403"):
             return ""
-        case links.NotUpgraded(status="400"):
+        case connections.NotUpgraded(status="400"):
             return "it speaks the protocol of another release"
-        case links.NotUpgraded():
+        case connections.NotUpgraded():
             return f"no node of this store answers there (HTTP {e.status})"
-        case links.Refused() if str(e) == ITSELF:
+        case connections.Refused() if str(e) == ITSELF:
             return "that is this node itself (--replica, or --advertise_url on the other one)"
         case ssl.SSLCertVerificationError():
             return f"its certificate is refused here: {e.verify_message} (--peer_cert)"

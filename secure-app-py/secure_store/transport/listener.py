@@ -15,7 +15,7 @@ import socket
 import ssl
 from collections.abc import Callable, Coroutine
 
-from secure_store.nodekit.front import Factory
+from secure_store.vendor.nodekit.http.server import Factory
 
 log = logging.getLogger(__name__)
 

@@ -28,8 +28,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 from cryptography.x509.oid import NameOID
 
 from secure_store.config import Config, ConfigError, typed
-from secure_store.nodekit.files import FileLock, is_private, unlink, write_private
-from secure_store.nodekit.tls import load_certificate, plain_pem, reason
+from secure_store.vendor.nodekit.config.tls import load_certificate, plain_pem, reason
+from secure_store.vendor.nodekit.system.files import FileLock, is_private, unlink, write_private
 
 VALID_DAYS = 825
 TLS_12_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20"  # (1.3 has its own) forward secret, authenticated

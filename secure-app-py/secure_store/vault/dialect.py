@@ -11,7 +11,7 @@ import msgspec
 from secure_store.api.access import bearer
 from secure_store.api.asked import Answer, Asked, Dialect
 from secure_store.api.schemas import MAX_TTL_MS
-from secure_store.nodekit.errors import ApiError, Headers
+from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 
 JSON = "application/json"  # to the letter: hvac reads no errors from anything else
 DENIED = "permission denied"

@@ -30,8 +30,6 @@ from secure_store.core.changes import Settings
 from secure_store.core.kv import KEPT_VERSIONS, PLAIN, KeyState, Version
 from secure_store.core.plan import DeleteOp, DestroyOp, Op, OpFailed, SetOp, SettingsOp, UndeleteOp
 from secure_store.core.policy import Verb
-from secure_store.nodekit.errors import ApiError
-from secure_store.nodekit.offload import offloaded
 from secure_store.vault.dialect import (
     NO_CONTENT,
     answer,
@@ -39,6 +37,8 @@ from secure_store.vault.dialect import (
     read_duration,
     timestamp,
 )
+from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.system.offload import offloaded
 
 MISMATCH = "check-and-set parameter did not match the current version"
 NO_CAS = "check-and-set parameter required for this call"

@@ -8,9 +8,9 @@ import msgspec
 
 from secure_store.api import access
 from secure_store.api.asked import Answer, Asked
-from secure_store.nodekit.errors import ApiError
 from secure_store.vault.dialect import JSON, answer, find_token, timestamp
 from secure_store.vault.secrets import folder_of, plain_only
+from secure_store.vendor.nodekit.http.errors import ApiError
 
 # What clients compare to know what they may ask: that of the API, not of this program.
 VERSION = "1.16.0+secure-store"

@@ -21,8 +21,8 @@ from secure_store.api.operations import decide, not_found
 from secure_store.api.schemas import checked_key, compact, read_values
 from secure_store.core.plan import CheckOp, DeleteOp, Op, OpFailed, SetOp
 from secure_store.core.policy import Verb
-from secure_store.nodekit.errors import ApiError
-from secure_store.nodekit.offload import offloaded
+from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.system.offload import offloaded
 
 LOCK = ".lock"
 TRIES = 16

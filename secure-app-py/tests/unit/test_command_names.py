@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from secure_store import cli, config
 from secure_store.command import main
 from secure_store.commands import keeping
-from secure_store.nodekit import process
+from secure_store.vendor.nodekit.system import process
 
 
 def called(words: list[str]) -> None:

@@ -21,7 +21,7 @@ from secure_store.core.kv import Damaged
 from secure_store.core.limiter import MAX_INVALID, Limiter
 from secure_store.core.tokens import Principal
 from secure_store.metrics import Metrics
-from secure_store.nodekit.front import Front
+from secure_store.vendor.nodekit.http.server import Front
 
 ADMIN, LIMITED = Principal("demo:admin", ("admin",)), Principal("token:l", ("admin",), "l", 3)
 GET = "GET /get?key=a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer good\r\n"

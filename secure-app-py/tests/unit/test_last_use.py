@@ -7,7 +7,7 @@ import pytest
 from secure_store.api import access
 from secure_store.core.kv import Missing
 from secure_store.core.plan import OpFailed
-from secure_store.nodekit.errors import ApiError
+from secure_store.vendor.nodekit.http.errors import ApiError
 
 
 async def test_a_request_that_finds_the_last_use_taken_is_refused(monkeypatch):

@@ -18,16 +18,16 @@ from secure_store.apart import PATIENCE_S, Apart
 from secure_store.config import ConfigError
 from secure_store.core.messages import Ping, SnapshotRows
 from secure_store.metrics import Metrics
-from secure_store.nodekit import links
-from secure_store.nodekit.api import Api
-from secure_store.nodekit.front import Front
-from secure_store.nodekit.process import bind
-from secure_store.nodekit.routes import Route
 from secure_store.transport import tls
 from secure_store.transport.link import PEER_PATH, Links, reachable
 from secure_store.transport.listener import Listener
 from secure_store.transport.tls import Tls, certificate_problems, make_certificate
 from secure_store.trust import Trust
+from secure_store.vendor.nodekit.http.application import Api
+from secure_store.vendor.nodekit.http.routes import Route
+from secure_store.vendor.nodekit.http.server import Front
+from secure_store.vendor.nodekit.peers import connections
+from secure_store.vendor.nodekit.system.process import bind
 from testkit.cluster import Reservation
 
 
@@ -170,7 +170,7 @@ async def test_a_handshake_that_was_given_up_says_nothing_of_certificates(made: 
 
 
 async def test_nothing_follows_a_message_that_a_link_could_not_take(made, monkeypatch) -> None:
-    monkeypatch.setattr(links, "OUTBOX_BYTES", 1000)
+    monkeypatch.setattr(connections, "OUTBOX_BYTES", 1000)
     async with Side(made, "a") as primary, Side(made, "a") as replica:
         await primary.reach(replica)
         for message in (Ping(), SnapshotRows((bytes(1000),)), Ping()):

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 import pytest
 
 from secure_store.api.schemas import compact
-from secure_store.nodekit import offload
-from secure_store.nodekit.errors import ApiError
-from secure_store.nodekit.offload import MANY_PARTS, Worker, offloaded
+from secure_store.vendor.nodekit.http.errors import ApiError
+from secure_store.vendor.nodekit.system import offload
+from secure_store.vendor.nodekit.system.offload import MANY_PARTS, Worker, offloaded
 
 MANY = b"[%s-0]" % (rb'{"\u00e9": 1.50}, ' * MANY_PARTS)
 

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from secure_store.core.changes import PutValue, Remember
-from secure_store.nodekit import files
 from secure_store.storage import keyring as keyrings
 from secure_store.storage import reseal
 from secure_store.storage.database import Database
@@ -22,6 +21,7 @@ from secure_store.storage.keyring import (
     replace_master,
 )
 from secure_store.storage.reseal import Reseal
+from secure_store.vendor.nodekit.system import files
 from testkit.sim.loading import load
 
 store = load(str(Path(__file__).with_name("stored.py")))

@@ -20,10 +20,10 @@ from secure_store.core.effects import Durable
 from secure_store.core.kv import Damaged
 from secure_store.core.messages import Role
 from secure_store.core.tokens import TokenSet
-from secure_store.nodekit.files import is_private
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring, make_master_key, read_master_key
 from secure_store.storage.view import View
+from secure_store.vendor.nodekit.system.files import is_private
 from testkit.sim.loading import load
 
 stored = load(str(Path(__file__).with_name("stored.py")))

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from secure_store.nodekit.errors import ApiError
 from secure_store.vault.dialect import duration, read_duration, timestamp
 from secure_store.vault.secrets import _merged
+from secure_store.vendor.nodekit.http.errors import ApiError
 
 OBJECTS = st.recursive(
     st.none() | st.booleans() | st.integers() | st.text(max_size=2),

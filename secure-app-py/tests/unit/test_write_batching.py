@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from secure_store.nodekit.batching import TURNS, Batching
+from secure_store.vendor.nodekit.system.batching import TURNS, Batching
 
 
 async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() -> None:

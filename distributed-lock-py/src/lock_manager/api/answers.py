@@ -23,7 +23,7 @@ from lock_manager.core.locks.replies import (
     TimedOut,
     TooManyRequests,
 )
-from lock_manager.nodekit.errors import ApiError
+from lock_manager.vendor.nodekit.http.errors import ApiError
 
 
 def body_of(reply: Reply) -> dict[str, object]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from lock_manager.config import Config
 from lock_manager.core.peer_book import PeerBook
 from lock_manager.core.raft import Configuration, Member
-from lock_manager.nodekit.addresses import Address
+from lock_manager.vendor.nodekit.config.addresses import Address
 
 
 class Directory:

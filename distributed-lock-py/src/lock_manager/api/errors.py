@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lock_manager.nodekit.errors import ApiError
+from lock_manager.vendor.nodekit.http.errors import ApiError
 
 __all__ = ["ApiError", "NotLeader", "redirection"]
 

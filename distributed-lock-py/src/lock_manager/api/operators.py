@@ -10,7 +10,7 @@ from lock_manager.api.directory import Directory
 from lock_manager.api.errors import NotLeader
 from lock_manager.core.raft import Accepted, Entry, Member, Refusal, Refused, Role
 from lock_manager.core.raft.core import RaftCore
-from lock_manager.nodekit.errors import ApiError
+from lock_manager.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)
 

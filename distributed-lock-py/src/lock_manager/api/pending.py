@@ -15,7 +15,7 @@ import msgspec
 
 from lock_manager.core.locks.commands import Batch, Cancel, Command, Undelivered
 from lock_manager.core.locks.replies import Acquired, Outcomes, Queued, Reply, Resolution
-from lock_manager.nodekit.errors import ApiError
+from lock_manager.vendor.nodekit.http.errors import ApiError
 
 MAX_BATCH_COMMANDS = 1024
 MAX_INBOX = 50_000  # beyond that requests are refused

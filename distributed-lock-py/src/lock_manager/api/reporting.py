@@ -35,9 +35,9 @@ from lock_manager.core.raft import (
     WonElection,
 )
 from lock_manager.metrics import Metrics
-from lock_manager.nodekit.events import EventHub
-from lock_manager.nodekit.lecture import Lecture
-from lock_manager.nodekit.logs import Sparing
+from lock_manager.vendor.nodekit.http.events import EventHub
+from lock_manager.vendor.nodekit.observability.explain import Lecture
+from lock_manager.vendor.nodekit.observability.logs import Sparing
 
 log = logging.getLogger(__name__)
 

@@ -41,14 +41,14 @@ from lock_manager.core.locks.commands import Command, ForceRelease, ReleaseAll
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Reply
 from lock_manager.core.locks.views import LockView
-from lock_manager.nodekit import bodies
-from lock_manager.nodekit.addresses import read_address
-from lock_manager.nodekit.calls import Call
-from lock_manager.nodekit.errors import ApiError
-from lock_manager.nodekit.logs import Sparing
-from lock_manager.nodekit.neighbours import Neighbours
-from lock_manager.nodekit.routes import Handler, Route
-from lock_manager.nodekit.settings import node_name
+from lock_manager.vendor.nodekit.config.addresses import read_address
+from lock_manager.vendor.nodekit.config.settings import node_name
+from lock_manager.vendor.nodekit.http import json_body
+from lock_manager.vendor.nodekit.http.errors import ApiError
+from lock_manager.vendor.nodekit.http.request import Call
+from lock_manager.vendor.nodekit.http.routes import Handler, Route
+from lock_manager.vendor.nodekit.observability.logs import Sparing
+from lock_manager.vendor.nodekit.peers.proxy import Neighbours
 
 log = logging.getLogger(__name__)
 
@@ -188,7 +188,7 @@ class Handlers:
             refuse(call, e)
 
     def acquire(self, call: Call) -> None:
-        command = acquire_command(bodies.decode(call.body, _acquire))
+        command = acquire_command(json_body.decode(call.body, _acquire))
         crowd = self._crowd if command.wait_ms else None
         if crowd is not None and crowd.waiting >= crowd.most:
             what = f"refused clients: {crowd.most} are waiting, and descriptors allow no more"
@@ -198,17 +198,17 @@ class Handlers:
         self._command(call, command, crowd)
 
     def release(self, call: Call) -> None:
-        self._command(call, release_command(bodies.decode(call.body, _release)))
+        self._command(call, release_command(json_body.decode(call.body, _release)))
 
     def release_all(self, call: Call) -> None:
-        body = bodies.decode(call.body, _release_all)
+        body = json_body.decode(call.body, _release_all)
         self._command(call, ReleaseAll(check_name(body.client_id, "client_id")))
 
     def keepalive(self, call: Call) -> None:
-        self._command(call, keepalive_command(bodies.decode(call.body, _keepalive)))
+        self._command(call, keepalive_command(json_body.decode(call.body, _keepalive)))
 
     def force_release(self, call: Call) -> Any:  # a coroutine only if another node is asked
-        body = bodies.decode(call.body, _force_release)
+        body = json_body.decode(call.body, _force_release)
         name = check_name(body.lock_name, "lock_name")
         try:
             Answer(self._service, call, None).begin(
@@ -294,12 +294,12 @@ class Handlers:
     # --- operators --------------------------------------------------------------------------------
 
     async def transfer(self, call: Call) -> None:
-        body = bodies.decode(call.body, _transfer)
+        body = json_body.decode(call.body, _transfer)
         leader_id = await self._service.operators.transfer(body.target)
         call.answer(_encode({"status": "transferred", "leader_id": leader_id}))
 
     async def members(self, call: Call) -> None:
-        body = bodies.decode(call.body, _members)
+        body = json_body.decode(call.body, _members)
         operators = self._service.operators
         if body.action == "remove":
             status, position = "removed", await operators.remove(body.id)
@@ -311,7 +311,7 @@ class Handlers:
         call.answer(_encode({"status": status, "id": body.id, "position": position}))
 
     async def recover(self, call: Call) -> None:
-        left = await self._service.operators.recover(bodies.decode(call.body, _recover).lost)
+        left = await self._service.operators.recover(json_body.decode(call.body, _recover).lost)
         call.answer(_encode({"status": "recovered", "members": left}))
 
 
@@ -323,7 +323,7 @@ def _query(call: Call, struct: type[Q]) -> Q:
     try:
         return msgspec.convert(call.query(), struct, strict=False)
     except msgspec.ValidationError as e:
-        raise bodies.bad_field(e, struct) from None
+        raise json_body.bad_field(e, struct) from None
 
 
 def _checked(field: str, read: Callable[[str], T], value: str | None) -> T:

@@ -15,8 +15,8 @@ from lock_manager.core.locks.commands import (
     Release,
     fingerprint,
 )
-from lock_manager.nodekit.bodies import decode as decode_json
-from lock_manager.nodekit.errors import ApiError
+from lock_manager.vendor.nodekit.http.errors import ApiError
+from lock_manager.vendor.nodekit.http.json_body import decode as decode_json
 
 __all__ = ["decode_json"]
 

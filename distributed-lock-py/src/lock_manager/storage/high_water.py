@@ -13,8 +13,8 @@ import struct
 import zlib
 from pathlib import Path
 
-from lock_manager.nodekit import files
 from lock_manager.storage.errors import CorruptStore
+from lock_manager.vendor.nodekit.system import files
 
 FILE_NAME = "commits"
 _RECORD = struct.Struct(">QI")  # the number, CRC-32 of its eight bytes

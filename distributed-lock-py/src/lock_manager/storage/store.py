@@ -27,14 +27,14 @@ import msgspec
 
 from lock_manager.core.peer_book import PeerIdentity
 from lock_manager.core.raft import Persist, Restored, Snapshot
-from lock_manager.nodekit import files
-from lock_manager.nodekit.data_dir import DataDir
-from lock_manager.nodekit.settings import ConfigError
 from lock_manager.storage import tables
 from lock_manager.storage.errors import CorruptStore, StoreError, StoreFailed
 from lock_manager.storage.high_water import HighWater
 from lock_manager.storage.identity import SERVICE, Identity, Owner
 from lock_manager.storage.room import NoRoom, Room, lacks_room
+from lock_manager.vendor.nodekit.config.settings import ConfigError
+from lock_manager.vendor.nodekit.system import files
+from lock_manager.vendor.nodekit.system.data_dir import DataDir
 
 FILE_NAME = "raft.sqlite3"
 # A checkpoint lets SQLite overwrite the WAL from its beginning. While the file still grows, each

@@ -16,8 +16,8 @@ from aiohttp import web
 from lock_manager.core.peer_book import Hello
 from lock_manager.core.raft import Message
 from lock_manager.metrics import Metrics
-from lock_manager.nodekit.errors import ApiError
-from lock_manager.nodekit.links import UPGRADE, Link, Links
+from lock_manager.vendor.nodekit.http.errors import ApiError
+from lock_manager.vendor.nodekit.peers.connections import UPGRADE, Link, Links
 
 log = logging.getLogger(__name__)
 

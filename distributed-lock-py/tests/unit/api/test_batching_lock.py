@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from lock_manager.nodekit.batching import TURNS, Batching
+from lock_manager.vendor.nodekit.system.batching import TURNS, Batching
 
 
 class Inbox:

@@ -22,9 +22,9 @@ from lock_manager.core.locks.commands import Acquire, Ask, Batch, Command, LockT
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Granted, Held, Released
 from lock_manager.metrics import Metrics
-from lock_manager.nodekit.api import Api
-from lock_manager.nodekit.front import Front
-from lock_manager.nodekit.untold import Untold
+from lock_manager.vendor.nodekit.http.application import Api
+from lock_manager.vendor.nodekit.http.server import Front
+from lock_manager.vendor.nodekit.http.unconfirmed_responses import Untold
 
 PLAIN = b"Host: x\r\nX-Request-Id: r-1\r\n"
 UNUSUAL = PLAIN + b"X-Other: 1\r\n"  # aiohttp's way

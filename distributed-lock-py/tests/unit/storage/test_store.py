@@ -24,11 +24,11 @@ from lock_manager.core.raft import (
     Restored,
     Snapshot,
 )
-from lock_manager.nodekit.settings import ConfigError
 from lock_manager.storage import CorruptStore, Store, StoreError, StoreFailed
 from lock_manager.storage import store as storing
 from lock_manager.storage.high_water import HighWater
 from lock_manager.storage.room import NoRoom
+from lock_manager.vendor.nodekit.config.settings import ConfigError
 
 from .store_samples import MEMBERS, OWNER, entry
 

@@ -12,11 +12,11 @@ import pytest
 from lock_manager.core.peer_book import PROTOCOL, Hello
 from lock_manager.core.raft import AppendEntries, Entry, EntryKind, Message
 from lock_manager.metrics import Metrics
-from lock_manager.nodekit.api import Api
-from lock_manager.nodekit.front import Front
-from lock_manager.nodekit.routes import Route
 from lock_manager.transport import peers as module
 from lock_manager.transport.peers import LINK_PATH, Peers
+from lock_manager.vendor.nodekit.http.application import Api
+from lock_manager.vendor.nodekit.http.routes import Route
+from lock_manager.vendor.nodekit.http.server import Front
 
 
 def append(sender: int, to: int, index: int = 1) -> AppendEntries:

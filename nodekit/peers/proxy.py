@@ -1,0 +1,119 @@
+"""The other nodes, asked on behalf of who asks this one.
+
+A page may speak with the node that it came from only, and shows the whole cluster. What is asked
+elsewhere for it carries its own token, so nobody can do more this way than by asking there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import aiohttp
+import msgspec
+
+from ..http.errors import ApiError
+from ..http.request import Call
+from ..http.routes import Route
+
+ASK_WITHIN_S = 1.0  # whether a node is there, and what it says of itself
+DO_WITHIN_S = 10.0
+_PASSED_ON = ("Authorization", "Content-Type", "X-Request-Id")
+
+
+class Nodes(msgspec.Struct, forbid_unknown_fields=True):
+    """GET /nodes: of each node its name and URL, and its GET /status, or why there is none."""
+
+    nodes: list[dict[str, Any]]
+
+
+class NoAnswer(Exception):
+    """Why another node has none."""
+
+
+class Neighbours:
+    """`others()`: the other nodes' names and URLs."""
+
+    def __init__(
+        self, others: Callable[[], Mapping[str, str]], client_ssl: ssl.SSLContext | None = None
+    ) -> None:
+        self._others = others
+        self._ssl = client_ssl
+        self._session: aiohttp.ClientSession | None = None
+
+    def route(self, name: str, url: str, status: Callable[[], object]) -> Route:
+        """GET /nodes of the node with this name, URL and status."""
+
+        async def nodes(call: Call) -> None:
+            rows: list[dict[str, object]] = [{"id": name, "url": url, "status": status()}]
+            for other, at, said in await self.ask_all(call, "/status"):
+                told = {"error": str(said)} if isinstance(said, NoAnswer) else {"status": said}
+                rows.append({"id": other, "url": at, **told})
+            call.answer(msgspec.json.encode({"nodes": rows}))
+
+        return Route("GET", "/nodes", nodes, "What each node says of itself", gives=(Nodes,))
+
+    async def ask_all(
+        self, call: Call, target: str, within_s: float = ASK_WITHIN_S
+    ) -> list[tuple[str, str, Any]]:
+        """Name, URL and answer to GET `target` of each other node; a NoAnswer where none comes."""
+        others = self._others()
+        said = await asyncio.gather(
+            *(self._answer(call, at + target, within_s) for at in others.values())
+        )
+        return [(name, at, s) for (name, at), s in zip(others.items(), said, strict=True)]
+
+    async def _answer(self, call: Call, url: str, within_s: float) -> Any:
+        try:
+            status, body, _ = await self._ask("GET", url, call, within_s)
+            said = msgspec.json.decode(body)
+        except (aiohttp.ClientError, OSError, msgspec.MsgspecError) as e:
+            return NoAnswer(_why(e))
+        if status != 200:
+            why = said.get("error") if isinstance(said, dict) else None
+            return NoAnswer(why or f"answers {status}")
+        return said
+
+    async def pass_on(self, call: Call, url: str) -> None:
+        """Answer `call` with what another node says to it at `url`."""
+        try:
+            status, body, kind = await self._ask(call.method, url, call, DO_WITHIN_S)
+        except (aiohttp.ClientError, OSError) as e:
+            raise ApiError(
+                503, "The node that decides does not answer", headers={"Retry-After": "1"},
+                reason=_why(e), definite=isinstance(e, aiohttp.ClientConnectorError),
+            ) from None  # fmt: skip
+        if 300 <= status < 400:
+            raise ApiError(503, "Another node decides now", headers={"Retry-After": "1"})
+        call.answer(body, status, content_type=kind)
+
+    async def _ask(
+        self, method: str, url: str, call: Call, within_s: float
+    ) -> tuple[int, bytes, str]:
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(ssl=self._ssl or True), auto_decompress=False
+            )
+        headers = {name: call.headers[name] for name in _PASSED_ON if name in call.headers}
+        body = call.body if method != "GET" else None
+        async with self._session.request(
+            method, url, data=body, headers=headers, allow_redirects=False,
+            timeout=aiohttp.ClientTimeout(total=within_s),
+        ) as answer:  # fmt: skip
+            return answer.status, await answer.read(), answer.headers.get("Content-Type", "")
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+
+def _why(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return "no answer in time"
+    if isinstance(error, aiohttp.ClientConnectorError):
+        if isinstance(error.os_error, ConnectionRefusedError):
+            return "nobody listens there"
+        return error.os_error.strerror or str(error.os_error)
+    return str(error) or type(error).__name__

@@ -1,0 +1,70 @@
+"""The package stands anywhere: copies are exact, imports relative, and dependencies' private names
+left alone."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+import pytest
+
+from vendor_nodekit import COPIES, ORIGINAL, shipped_files
+
+MODULES = sorted(ORIGINAL / name for name in shipped_files(ORIGINAL) if name.suffix == ".py")
+
+
+@pytest.mark.parametrize("copy", COPIES, ids=lambda path: path.parents[1].name)
+def test_vendored_copy_matches_the_original(copy: Path) -> None:
+    differences = shipped_files(copy).items() ^ shipped_files(ORIGINAL).items()
+    assert not {str(name) for name, _ in differences}, "run `make nodekit`"
+
+
+@pytest.mark.parametrize("module", MODULES, ids=lambda path: path.stem)
+def test_imports_within_the_package_are_relative(module: Path) -> None:
+    for node in ast.walk(ast.parse(module.read_text("utf-8"))):
+        names = [a.name for a in node.names] if isinstance(node, ast.Import) else []
+        if isinstance(node, ast.ImportFrom) and not node.level:
+            names = [str(node.module)]
+        assert not [name for name in names if name.split(".")[0] == "nodekit"]
+
+
+@pytest.mark.parametrize("module", MODULES, ids=lambda path: path.stem)
+def test_no_private_name_of_a_dependency_is_used(module: Path) -> None:
+    """A name with one leading underscore may stand in a module only if it is defined there."""
+    tree = ast.parse(module.read_text("utf-8"))
+    assert sorted(_private(used(tree)) - _private(defined(tree))) == []
+
+
+def _private(names: set[str]) -> set[str]:
+    documented = {"_", "_exit"}  # os._exit
+    return {n for n in names - documented if n.startswith("_") and not n.endswith("__")}
+
+
+def used(tree: ast.AST) -> set[str]:
+    """Attributes, keywords, imported names, and texts that `getattr` could be given."""
+    names: set[str] = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute):
+            names.add(node.attr)
+        elif isinstance(node, ast.keyword):
+            names.add(node.arg or "")
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+            names.add(node.value if node.value.isidentifier() else "")
+        elif isinstance(node, ast.Import | ast.ImportFrom):
+            names.update(part for alias in node.names for part in alias.name.split("."))
+            if isinstance(node, ast.ImportFrom):
+                names.update((node.module or "").split("."))
+    return names
+
+
+def defined(tree: ast.AST) -> set[str]:
+    """Functions, classes, variables, and what is set on `self`."""
+    names: set[str] = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            names.add(node.name)
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            names.add(node.id)
+        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            names.add(node.attr if ast.unparse(node.value) == "self" else "")
+    return names
