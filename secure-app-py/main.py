@@ -22,6 +22,6 @@ if __name__ == "__main__":
             signal.signal(signal.SIGHUP, lambda *_: None)  # log rotation: there is no file yet
 
     # Takes a few tenths of a second, in which a signal would otherwise end the process unheard.
-    from secure_store.cli import main
+    from secure_store.cli.script import main
 
     sys.exit(main(sys.argv[1:]))

@@ -1,7 +1,7 @@
 """A cache that several nodes share and that is never stale: MESI with a directory.
 
 Read `core/machine.py` first; DESIGN.md says why it is so. `CacheNode` (library/) is what a
-program imports to have a node of its own, `CacheClient` (client.py) to ask others by HTTP.
+program imports to have a node of its own, `CacheClient` (client/__init__.py) to ask others by HTTP.
 """
 
 from __future__ import annotations
@@ -10,7 +10,10 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from mesi_cache.calls import (
+    from mesi_cache.client import CacheClient
+    from mesi_cache.config import ConfigError
+    from mesi_cache.embedded import CacheNode
+    from mesi_cache.errors import (
         CacheError,
         CacheUnavailable,
         Entry,
@@ -18,9 +21,6 @@ if TYPE_CHECKING:
         NotAnInteger,
         VersionMismatch,
     )
-    from mesi_cache.client import CacheClient
-    from mesi_cache.config import ConfigError
-    from mesi_cache.library import CacheNode
 
 __version__ = "0.2.0"
 

@@ -26,8 +26,8 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
-from mesi_cache import client, config, library
-from mesi_cache.calls import (
+from mesi_cache import client, config, embedded
+from mesi_cache.errors import (
     CacheError,
     CacheUnavailable,
     Entry,
@@ -76,14 +76,14 @@ class CacheClient(Blocking[client.CacheClient]):
     set_many = method(client.CacheClient.set_many)
 
 
-class CacheNode(Blocking[library.CacheNode]):
+class CacheNode(Blocking[embedded.CacheNode]):
     """One member of the cluster, in this process."""
 
     closes_at_exit = False
 
-    @like(library.CacheNode)
+    @like(embedded.CacheNode)
     def __init__(self, *arguments: Any, **named: Any) -> None:
-        super().__init__(partial(library.CacheNode, *arguments, **named))
+        super().__init__(partial(embedded.CacheNode, *arguments, **named))
 
     @property
     def url(self) -> str:
@@ -99,19 +99,19 @@ class CacheNode(Blocking[library.CacheNode]):
         """Give the lines back, store what is logged, free the port; within 5 s."""
         self.close()
 
-    home = plain(library.CacheNode.home)
-    status = plain(library.CacheNode.status)
-    metrics = plain(library.CacheNode.metrics)
+    home = plain(embedded.CacheNode.home)
+    status = plain(embedded.CacheNode.status)
+    metrics = plain(embedded.CacheNode.metrics)
 
-    get = method(library.CacheNode.get)
-    entry = method(library.CacheNode.entry)
-    ttl = method(library.CacheNode.ttl)
-    get_many = method(library.CacheNode.get_many)
-    set = method(library.CacheNode.set)
-    cas = method(library.CacheNode.cas)
-    delete = method(library.CacheNode.delete)
-    incr = method(library.CacheNode.incr)
-    set_many = method(library.CacheNode.set_many)
+    get = method(embedded.CacheNode.get)
+    entry = method(embedded.CacheNode.entry)
+    ttl = method(embedded.CacheNode.ttl)
+    get_many = method(embedded.CacheNode.get_many)
+    set = method(embedded.CacheNode.set)
+    cas = method(embedded.CacheNode.cas)
+    delete = method(embedded.CacheNode.delete)
+    incr = method(embedded.CacheNode.incr)
+    set_many = method(embedded.CacheNode.set_many)
 
     @overload
     def memoize(self, function: Callable[P, T], /) -> Memoized[P, T]: ...
@@ -137,7 +137,7 @@ class Memoized(Generic[P, T]):
         functools.update_wrapper(self, function)
         self._cache = cache
         self._how = how
-        self._of: library.CacheNode | None = None  # a forked process has another one
+        self._of: embedded.CacheNode | None = None  # a forked process has another one
         self._inner: AsyncMemoized[P, T]
 
         @functools.wraps(function)

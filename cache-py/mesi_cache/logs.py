@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Callable
 
-from mesi_cache import words
+from mesi_cache import explain
 from mesi_cache.core.messages import Message
 from mesi_cache.core.step import Transition
 from mesi_cache.vendor.nodekit.observability.explain import Lecture
@@ -62,17 +62,17 @@ class Narrator:
             return
         self._publish("transition", word=word, key=note.key, before=note.before, after=note.after)
         if self.explains:
-            if (text := words.transition(note)) is not None:
+            if (text := explain.transition(note)) is not None:
                 self._lecture.step(f"{text} ({word})")
         elif self._may_log():
             came = f" from={note.origin}" if note.origin else ""
-            before = words.letter(note.before)
-            after = "M" if word == "UPGRADE" else words.letter(note.after)
+            before = explain.letter(note.before)
+            after = "M" if word == "UPGRADE" else explain.letter(note.after)
             self._log.log(self._level, "%s key=%s %s->%s%s", word, note.key, before, after, came)
 
     def sent(self, member: str, message: Message) -> None:
         """A message leaves; only for a lecture."""
-        if (text := words.message(member, message, self._name)) is not None:
+        if (text := explain.message(member, message, self._name)) is not None:
             self._lecture.step(text)
 
     def _may_log(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from mesi_cache.core.counts import Counts
+from mesi_cache.core.counters import Counts
 from mesi_cache.vendor.nodekit.observability.metrics import Latency, prometheus
 
 _GAUGES = frozenset(

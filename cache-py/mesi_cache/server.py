@@ -10,7 +10,7 @@ import logging
 from collections.abc import Sequence
 
 from mesi_cache import config as configuration
-from mesi_cache.member import Member, Opened, open_member
+from mesi_cache.node.member import Member, Opened, open_member
 from mesi_cache.vendor.nodekit.observability import logs
 from mesi_cache.vendor.nodekit.system import process
 

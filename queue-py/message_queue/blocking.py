@@ -28,7 +28,7 @@ from message_queue.client import (
     Refused,
     Unavailable,
 )
-from message_queue.client_leases import mind_sigterm
+from message_queue.client.leases import mind_sigterm
 from message_queue.vendor.nodekit.client.blocking import (
     Blocking,
     Wrapped,

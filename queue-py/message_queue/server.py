@@ -13,19 +13,19 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any, cast
 
-from message_queue import admission
 from message_queue import config as configuration
 from message_queue.api.routes import NAME, api
 from message_queue.api.stream import Streams
 from message_queue.config import Config
-from message_queue.memory import keep_freed_memory
 from message_queue.metrics import Metrics
-from message_queue.node import AnyMessage, Node
-from message_queue.service import NodeService
-from message_queue.sqs import front as sqs
+from message_queue.node import bootstrap
+from message_queue.node.memory_budget import keep_freed_memory
+from message_queue.node.node import AnyMessage, Node
+from message_queue.node.service import NodeService
+from message_queue.sqs import dispatch as sqs
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.storage.log import make_room_to_start
-from message_queue.transport.links import LINK_PATH, Hello, Links
+from message_queue.transport.peers import LINK_PATH, Hello, Links
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.config.tls import Tls
 from message_queue.vendor.nodekit.http.auth import Tokens
@@ -79,21 +79,21 @@ async def live(
         front.explain(reason)
         await front.listen(listening, tls.server if tls else None)
 
-    place = admission.place_at_start(config)
+    place = bootstrap.place_at_start(config)
     if place is None:
         log.info("asking to be let into the ring")
         await explain("waiting to be admitted to the ring")
-        place = await admission.admitted(config, client_ssl, process.stop_requested())
+        place = await bootstrap.admitted(config, client_ssl, process.stop_requested())
         if place is None:
             await front.stop(EXPLAINED_WITHIN_S)
             return 0
     # Who joined once has its place from the ring, also when it starts again with --join.
     config = replace(config, position=place.position)
-    with closing(open_data_dir(config.data_dir, admission.identity(config, place))) as data_dir:
+    with closing(open_data_dir(config.data_dir, bootstrap.identity(config, place))) as data_dir:
         make_room_to_start(config.data_dir / "log")
         metrics, events = Metrics(), EventHub()
         try:
-            admission.keep_ring(config.data_dir, place.ring)
+            bootstrap.keep_ring(config.data_dir, place.ring)
             opening = asyncio.ensure_future(Node.open(config, place, metrics, events, data_dir))
             if not (await asyncio.wait({opening}, timeout=LONG_START_S))[0]:
                 await explain("reading its log")
@@ -127,7 +127,7 @@ async def serve(
     streams = Streams(service, node.metrics, config.max_body_bytes, node.turn)
     peer_routes = (
         Route("GET", LINK_PATH, links.accept, "Hold a link", None, streams=True),
-        admission.route(config.cluster_secret, node.membership.admit),
+        bootstrap.route(config.cluster_secret, node.membership.admit),
         # SQS's clients sign instead of showing a token: where one is asked for they have no way in.
         *sqs.routes(service, config.scheme, tokens),
     )

@@ -17,7 +17,7 @@ from scripts.tests.pages import fenced, program
 from scripts.tests.reader import Reader, commands
 from scripts.tests.shell_reader import ShellReader
 from secure_store.client import SecureClient
-from secure_store.trust import Trust
+from secure_store.client.trust import Trust
 from testkit.cluster import until
 
 pytestmark = [

@@ -14,7 +14,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from secure_store import server
-from secure_store.node import Node
+from secure_store.node.node import Node
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.connection import Connection
 from secure_store.storage.keyring import OVERHEAD_BYTES, Keyring

@@ -22,8 +22,8 @@ from secure_store.client import (
     SecureError,
     Unauthenticated,
 )
-from secure_store.outcomes import Change, Entry, NewToken, Unavailable, Untrusted, Written
-from secure_store.trust import Trust
+from secure_store.client.errors import Change, Entry, NewToken, Unavailable, Untrusted, Written
+from secure_store.client.trust import Trust
 from secure_store.vendor.nodekit.client.blocking import Blocking, iterator, like, method, same
 
 __all__ = [

@@ -21,16 +21,16 @@ from secure_store.api.app import SecureApi
 from secure_store.api.openapi import Route
 from secure_store.config import Config, ConfigError, typed
 from secure_store.core import machine
-from secure_store.core.agreed_time import AgreedTime
 from secure_store.core.changes import Genesis, encode_changes
+from secure_store.core.cluster_clock import AgreedTime
 from secure_store.core.effects import Effects
 from secure_store.core.kv import Damaged
 from secure_store.core.pair import PairState
 from secure_store.core.policy import Rule
 from secure_store.core.records import Record
 from secure_store.core.tokens import Principal
-from secure_store.engine import clock_ms, wall_ms
-from secure_store.node import Node
+from secure_store.node.engine import clock_ms, wall_ms
+from secure_store.node.node import Node
 from secure_store.storage.audit_files import segments
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.backup import restored_from

@@ -14,7 +14,7 @@ from typing import Any, Literal, cast
 import msgspec
 
 from mesi_cache.api import schemas
-from mesi_cache.api.answers import answer_of, one_of_many, shown, unavailable
+from mesi_cache.api.responses import answer_of, one_of_many, shown, unavailable
 from mesi_cache.api.schemas import check_key, convert, decode_json, idempotency_key
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms

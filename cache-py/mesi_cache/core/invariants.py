@@ -14,8 +14,8 @@ from mesi_cache.core.directory.entry import Entry
 from mesi_cache.core.directory.table import BUSY
 from mesi_cache.core.directory.table import State as EntryState
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.numbers import epoch_of
 from mesi_cache.core.records import Record
+from mesi_cache.core.sequence import epoch_of
 
 View = tuple[Machine, float]  # a running machine and its own clock's time, in milliseconds
 

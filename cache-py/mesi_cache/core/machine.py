@@ -18,10 +18,10 @@ from collections.abc import Iterable
 from typing import assert_never
 
 from mesi_cache.core.cache.controller import Cache
-from mesi_cache.core.counts import Counts
+from mesi_cache.core.counters import Counts
 from mesi_cache.core.directory.applied import Applied
 from mesi_cache.core.directory.controller import Directory
-from mesi_cache.core.directory.retries import Retries, RetryRow
+from mesi_cache.core.directory.idempotency import Retries, RetryRow
 from mesi_cache.core.membership.change import Membership
 from mesi_cache.core.membership.members import Members, founding
 from mesi_cache.core.messages import (

@@ -1,7 +1,7 @@
 """What nodes say to each other. Each is a frozen record; the union `Message` is closed.
 
 The network may lose, repeat, delay and reorder any of them. Three things make that harmless:
-`number` (see numbers.py) orders everything that one home decided; `request` names one attempt of
+`number` (see sequence.py) orders everything that one home decided; `request` names one attempt of
 one node to get a line (increasing per node, over its restarts); `operation_id` names one change
 that a client asked for (increasing per node, over its restarts), which happens once however often
 it is asked for. Every message travels with its sender's incarnation (a durable start counter,

@@ -12,9 +12,9 @@ from collections.abc import Awaitable, Callable
 from itertools import count
 from typing import Protocol, TypeVar
 
-from mesi_cache.calls import CacheUnavailable, NotRunning
 from mesi_cache.core.records import Operation, Outcome
 from mesi_cache.core.step import Found, Unavailable
+from mesi_cache.errors import CacheUnavailable, NotRunning
 
 PATIENCE_S = 0.5
 ASK_AGAIN_S = 0.5

@@ -40,9 +40,9 @@ from typing import (
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from mesi_cache.calls import CacheUnavailable, milliseconds
 from mesi_cache.core.records import Cas
 from mesi_cache.core.step import Found
+from mesi_cache.errors import CacheUnavailable, milliseconds
 from mesi_cache.memoize.call_keys import CallKeys, Names, name_of
 from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker

@@ -15,8 +15,8 @@ from mesi_cache.core.cache.slots import AT_ONCE
 from mesi_cache.core.cache.table import LETTER
 from mesi_cache.core.directory.entry import Entry
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.numbers import counter_of, epoch_of
 from mesi_cache.core.records import Record
+from mesi_cache.core.sequence import counter_of, epoch_of
 from mesi_cache.core.step import Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.queries import Replies

@@ -25,7 +25,7 @@ from mesi_cache.core.placement import Placement
 from mesi_cache.core.step import Step
 from mesi_cache.node.queries import Replies
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.roster import Kept, is_founder
+from mesi_cache.storage.members_file import Kept, is_founder
 from mesi_cache.storage.store import StoreUnavailable
 from mesi_cache.transport.peers import Hello, Peers
 from mesi_cache.transport.wire import AskChange, TellChange, Wire

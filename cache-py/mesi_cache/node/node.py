@@ -19,7 +19,7 @@ from mesi_cache.api.service import Listener
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
 from mesi_cache.core.cache.table import LETTER
-from mesi_cache.core.directory.retries import FULL, REUSED
+from mesi_cache.core.directory.idempotency import FULL, REUSED
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import GetM, GetS, ListIs, Message, Recalled
 from mesi_cache.core.messages import Hello as CoreHello

@@ -1,4 +1,4 @@
-"""Whose data directory it is. (Who its members are, and where it is, may change: see roster.py.)"""
+"""Whose data directory it is. (Who its members are, and where it is, may change: see members_file.py.)"""
 
 from __future__ import annotations
 

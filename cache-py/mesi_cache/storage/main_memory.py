@@ -3,7 +3,7 @@
     append -> (durable as the flags say) -> the node may send and answer
     ... every now and then: checkpoint = everything logged goes to the store, old segments go
 
-Reads look at what is not in the store yet, then at what was stored or read lately (recent.py), then
+Reads look at what is not in the store yet, then at what was stored or read lately (read_cache.py), then
 at the store, in a thread. The event loop never waits for a disk, except for the plain write of
 `append`.
 """
@@ -22,15 +22,15 @@ from typing import TypeVar
 import msgspec
 
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.core.directory.retries import RetryRow
+from mesi_cache.core.directory.idempotency import RetryRow
 from mesi_cache.core.records import Record
 from mesi_cache.core.step import Logged
+from mesi_cache.storage.disk_reserve import FULL, Reserve
+from mesi_cache.storage.members_file import Kept, Roster, own_name
 from mesi_cache.storage.origin_store import OriginStore
 from mesi_cache.storage.origins import HttpOrigin, Origin
-from mesi_cache.storage.recent import Recent
+from mesi_cache.storage.read_cache import Recent
 from mesi_cache.storage.redis_origin import RedisOrigin
-from mesi_cache.storage.roster import Kept, Roster, own_name
-from mesi_cache.storage.space import FULL, Reserve
 from mesi_cache.storage.sqlite_store import SqliteFile, SqliteStore
 from mesi_cache.storage.store import (
     AppliedRow,
@@ -492,7 +492,7 @@ class MainMemory:
 
 
 def _next_epoch(before: int) -> int:
-    """Above `before`, and above what this member has had on a disk that is lost (numbers.py)."""
+    """Above `before`, and above what this member has had on a disk that is lost (sequence.py)."""
     if before < 1 << 24:  # of the first release, which counted starts and shifted by 11 bits more
         before = (before + 1) << 11
     return max(before + 1, int((time.time() - YEAR_2020_S) * 10))

@@ -16,7 +16,7 @@ from zlib import crc32
 
 import msgspec
 
-from mesi_cache.core.directory.retries import RetryRow
+from mesi_cache.core.directory.idempotency import RetryRow
 from mesi_cache.core.records import Outcome, Record
 
 T = TypeVar("T")

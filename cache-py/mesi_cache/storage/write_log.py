@@ -17,7 +17,7 @@ import msgspec
 
 from mesi_cache.config import ConfigError
 from mesi_cache.core.step import Logged
-from mesi_cache.storage.space import FULL, NO_ROOM, Reserve
+from mesi_cache.storage.disk_reserve import FULL, NO_ROOM, Reserve
 from mesi_cache.vendor.nodekit.system import files
 
 log = logging.getLogger(__name__)

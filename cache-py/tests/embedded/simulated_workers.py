@@ -19,11 +19,11 @@ from typing import Any, TypeVar
 
 import pytest
 
-from mesi_cache import CacheNode, clock, member
+from mesi_cache import CacheNode, clock
 from mesi_cache.config import Address, Config
-from mesi_cache.library import cache_node, embedded, places
-from mesi_cache.member import Opened, PortTaken
-from mesi_cache.node import membership, node
+from mesi_cache.embedded import address_slots, cache_node, lifecycle
+from mesi_cache.node import member, membership, node
+from mesi_cache.node.member import Opened, PortTaken
 from mesi_cache.storage import main_memory
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
@@ -84,11 +84,11 @@ class Workers:
         self._opened: list[tuple[Process | None, Opened]] = []
         self._loop: StreamLoop | None = None
         self.clock_behind_s = 0.0
-        opens = places.open_member
+        opens = address_slots.open_member
         patches.setattr(member, "bind", self._bind)
-        patches.setattr(places, "bind", self._bind)
-        patches.setattr(places, "open_member", lambda config: self._open(opens, config))
-        patches.setattr(embedded, "hosts", Hosts())
+        patches.setattr(address_slots, "bind", self._bind)
+        patches.setattr(address_slots, "open_member", lambda config: self._open(opens, config))
+        patches.setattr(lifecycle, "hosts", Hosts())
         patches.setattr(clock, "seconds", self.now_s)
         patches.setattr(cache_node, "seconds", self.now_s)
         for module in (node, membership, main_memory):

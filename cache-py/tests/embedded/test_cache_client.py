@@ -20,8 +20,8 @@ from mesi_cache import (
     KeyReused,
     NotAnInteger,
     VersionMismatch,
-    command,
 )
+from mesi_cache.cli import main
 from mesi_cache.client import Row
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -90,7 +90,7 @@ async def test_the_command_keeps_the_text_of_numbers(tmp_path: Path) -> None:
             (["get", "k"], 0, 'a "b"\n'),
         ):
             arguments = [*words, "--url", node.url]
-            done = await asyncio.to_thread(CliRunner().invoke, command.main, arguments)
+            done = await asyncio.to_thread(CliRunner().invoke, main.main, arguments)
             assert (done.exit_code, done.stdout) == (code, printed)
 
 

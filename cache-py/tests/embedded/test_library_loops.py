@@ -62,7 +62,7 @@ async def test_calls_from_another_event_loop_are_done_on_the_nodes_own(
 async def test_a_call_that_waits_for_a_blocked_loop_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.library.host_loop.ANSWER_S", 0.2)
+    monkeypatch.setattr("mesi_cache.embedded.host_loop.ANSWER_S", 0.2)
     async with nodes(1, tmp_path) as (a,):
         told: list[BaseException] = []
 

@@ -14,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 from simulated_workers import Worker, Workers, nodes, until
 
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
-from mesi_cache.library.embedded import TAKE_ONLY_PLACE_S
+from mesi_cache.embedded.lifecycle import TAKE_ONLY_PLACE_S
 from testkit.sim.streams import StreamLoop
 
 KEYS = [f"k{number}" for number in range(12)]  # at all homes

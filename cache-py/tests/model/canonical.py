@@ -17,7 +17,7 @@ from mesi_cache.core.cache.table import PUTTING, Event
 from mesi_cache.core.directory.entry import Asked, Copy, Entry
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import GetM, GetS, Renew, RenewAck
-from mesi_cache.core.numbers import EPOCH_SHIFT
+from mesi_cache.core.sequence import EPOCH_SHIFT
 
 # Spaces of names: 4 bits of kind and 4 of node above everything that a name can be.
 _SPACE, _NODE = 72, 68

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from mesi_cache import words
+from mesi_cache import explain
 from testkit.show import Identity, Message, Recording, Row
 from testkit.sim.loading import load
 
@@ -69,7 +69,7 @@ class RecordedPlayer(runner.Player):
         for node, notes in net.notes.items():
             for note in notes:
                 renamed = msgspec.structs.replace(note, key=self.called[note.key])
-                if line := words.transition(renamed):
+                if line := explain.transition(renamed):
                     self.recording.note(f"{node}: {line}")
             notes.clear()
         for call, who in self._calls.items():

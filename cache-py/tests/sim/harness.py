@@ -527,7 +527,7 @@ class MembersHarness(CacheHarness):
     keys = (*KEYS, "k0", "k1", "k5", "k9", "k11")
 
     def least_epoch(self) -> int:
-        """A member whose disk was emptied begins above all that it has been (numbers.py)."""
+        """A member whose disk was emptied begins above all that it has been (sequence.py)."""
         return int(self.world.clock.now_ms * 10) + 1
 
     def first_list(self, name: str) -> Members:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mesi_cache import words
+from mesi_cache import explain
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import Backup, Fetch, GetM, Grant, Hello, Renew, RenewAck
 from testkit.show import Box, Message, Row, fields
@@ -27,7 +27,7 @@ def _line(machine: Machine, key: str, now_ms: float) -> tuple[Box, ...]:
     if line is None:
         return (Box("I"),)
     state = str(line.state)
-    letter = words.letter(state)
+    letter = explain.letter(state)
     boxes = [Box(letter, TONES[letter])]
     if letter != "I":
         boxes.append(Box(_value(line.record.value)))

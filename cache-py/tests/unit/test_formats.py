@@ -29,10 +29,10 @@ import pytest
 from mesi_cache import config
 from mesi_cache.api.schemas import decode_cas, decode_incr
 from mesi_cache.config import Config
-from mesi_cache.core.numbers import first_number
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Once, Record
-from mesi_cache.member import identity
+from mesi_cache.core.sequence import first_number
+from mesi_cache.node.member import identity
 from mesi_cache.storage import main_memory
 from mesi_cache.storage.data_dir import open_directory
 from mesi_cache.storage.main_memory import MainMemory

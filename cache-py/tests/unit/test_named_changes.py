@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from mesi_cache.core.directory.retries import REMEMBERED_MS, Retries
+from mesi_cache.core.directory.idempotency import REMEMBERED_MS, Retries
 from mesi_cache.core.messages import GetM, Grant
 from mesi_cache.core.records import Cas, Claim, Delete, Incr, Once, Operation, Outcome, Write
 from mesi_cache.core.step import Changed

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesi_cache.core.records import Record
-from mesi_cache.storage.recent import OVERHEAD_BYTES, Recent
+from mesi_cache.storage.read_cache import OVERHEAD_BYTES, Recent
 
 MOST = 40 * OVERHEAD_BYTES
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mesi_cache import words
+from mesi_cache import explain
 from mesi_cache.core.records import Write
 from mesi_cache.core.step import Transition
 from mesi_cache.logs import Narrator
@@ -21,7 +21,7 @@ from little_net import LEASE_MS, LittleNet
 
 def told(net: LittleNet, name: str) -> list[str]:
     notes, net.notes[name] = net.notes[name], []
-    return [text for note in notes if (text := words.transition(note)) is not None]
+    return [text for note in notes if (text := explain.transition(note)) is not None]
 
 
 def test_every_state_is_told_in_the_textbooks_letters() -> None:
@@ -63,7 +63,7 @@ def test_a_copy_that_nobody_could_take_back_ends_with_its_lease() -> None:
     net.ask("nodeA", key, Write(b"2"))
     net.pass_time(LEASE_MS + 100)
     last = net.wires["nodeA", "nodeB"][-1]
-    sentence = words.message("nodeB", last, str)
+    sentence = explain.message("nodeB", last, str)
     assert sentence == f"{key}: nodeB is silent until its lease is over: its copy is void (Inv)"
 
 

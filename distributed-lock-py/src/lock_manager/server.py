@@ -17,8 +17,8 @@ from lock_manager.api.reporting import REMEMBERED
 from lock_manager.api.routes import routes
 from lock_manager.config import Config
 from lock_manager.metrics import Metrics
-from lock_manager.node import Node
-from lock_manager.reachable import doubts
+from lock_manager.node.address_check import doubts
+from lock_manager.node.node import Node
 from lock_manager.storage import Owner, Store, StoreError
 from lock_manager.transport.peers import LINK_PATH, Peers
 from lock_manager.vendor.nodekit.config.settings import ConfigError

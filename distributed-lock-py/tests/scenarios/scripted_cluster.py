@@ -1,6 +1,6 @@
 """A cluster of Raft cores in one thread whose every delivery and tick is scripted.
 
-Each node is driven as node.py drives it, except that the disk is instant: `settle` drains a node
+Each node is driven as node/node.py drives it, except that the disk is instant: `settle` drains a node
 and syncs what it wants written until it wants nothing more, so a step ends with everything
 persisted.
 """

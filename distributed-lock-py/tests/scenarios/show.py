@@ -7,7 +7,7 @@ from typing import Any
 
 from scripted_cluster import ScriptedCluster
 
-from lock_manager.api import words
+from lock_manager.api import explain
 from lock_manager.core import raft
 from testkit.show import Identity, Message, Recording, Row
 from testkit.sim.loading import load
@@ -61,7 +61,7 @@ class RecordedCluster(ScriptedCluster):
 
     def frame(self, event: str) -> None:
         for node_id, note in self.notes:
-            if line := words.raft(note, name):
+            if line := explain.raft(note, name):
                 self.recording.note(f"{name(node_id)}: {line}")
         self.notes.clear()
         self.recording.in_flight(

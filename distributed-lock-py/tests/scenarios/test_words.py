@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from lock_manager.api import words
-from lock_manager.api.countdown import Countdown
+from lock_manager.api import explain
+from lock_manager.api.timer_trace import Countdown
 from lock_manager.core.raft import ElectionStarted
 
 from .scripted_cluster import ClusterSettings, InitialState, ScriptedCluster
@@ -11,7 +11,7 @@ from .scripted_cluster import ClusterSettings, InitialState, ScriptedCluster
 
 def said(cluster: ScriptedCluster, node_id: int) -> list[str]:
     """The lines of one node since the last look at it."""
-    lines = [words.raft(note, "node{}".format) for node, note in cluster.notes if node == node_id]
+    lines = [explain.raft(note, "node{}".format) for node, note in cluster.notes if node == node_id]
     cluster.notes = [(node, note) for node, note in cluster.notes if node != node_id]
     return [line for line in lines if line is not None]
 
@@ -93,4 +93,4 @@ def test_a_countdown_speaks_only_of_a_leader_that_is_late() -> None:
 
 def test_a_planned_election_does_not_blame_silence() -> None:
     note = ElectionStarted(3, False, leader_id=1, silent_ms=16, transfer=True)
-    assert words.raft(note, "node{}".format) == "asking for votes in term 3: node1 hands over"
+    assert explain.raft(note, "node{}".format) == "asking for votes in term 3: node1 hands over"

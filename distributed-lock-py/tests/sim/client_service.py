@@ -15,9 +15,9 @@ from random import Random
 import msgspec
 from aiohttp import web
 
-from lock_manager.api.answers import body_of
 from lock_manager.api.errors import ApiError, NotLeader, redirection
 from lock_manager.api.pending import Pending, Proposals, not_leader_any_more
+from lock_manager.api.responses import body_of
 from lock_manager.api.schemas import (
     AcquireBody,
     KeepaliveBody,

@@ -1,7 +1,7 @@
 """The lock service without HTTP: Raft, the lock machine, cluster time and proposals, under every
 fault.
 
-`LockNode` does what node.py does, with the same `Proposals`, on the simulator's clock, disk and
+`LockNode` does what node/node.py does, with the same `Proposals`, on the simulator's clock, disk and
 network. Clients retry with the same ids until they know; their histories are judged by the clock
 of the simulation.
 """

@@ -14,7 +14,7 @@ from raft_node import RaftNode, small_limits
 from register_harness import RegisterHarness, RegisterMachine, scenario
 from wipe_harness import IdentifiedNode, Signed
 
-from lock_manager.api.directory import Directory
+from lock_manager.api.member_addresses import Directory
 from lock_manager.config import Config, parse
 from lock_manager.core.raft import Message, Restored
 from testkit.sim import Faults, Host, World

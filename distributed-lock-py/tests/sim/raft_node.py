@@ -1,4 +1,4 @@
-"""A Raft core in the simulator, driven as node.py drives it: step, persist, send, apply, answer.
+"""A Raft core in the simulator, driven as node/node.py drives it: step, persist, send, apply, answer.
 
 The replicated machine is a parameter; the disk holds what the real store holds, one transaction a
 write.

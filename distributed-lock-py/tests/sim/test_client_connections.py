@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from lock_manager.client.connections import IDLE_S, Answer, Pool
+from lock_manager.client.pool import IDLE_S, Answer, Pool
 from testkit.sim.streams import StreamLoop, run_streaming
 
 pytestmark = pytest.mark.sim

@@ -13,7 +13,7 @@ import msgspec
 from raft_node import RaftNode, number, small_limits
 from register_harness import RegisterHarness, RegisterMachine, scenario
 
-from lock_manager.core.peer_book import PROTOCOL, Hello, PeerBook, PeerIdentity
+from lock_manager.core.peer_registry import PROTOCOL, Hello, PeerBook, PeerIdentity
 from lock_manager.core.raft import (
     ConfigurationChanged,
     Member,

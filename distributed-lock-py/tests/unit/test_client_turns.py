@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from lock_manager.client.turns import Turns
+from lock_manager.client.local_mutex import Turns
 
 
 @asynccontextmanager

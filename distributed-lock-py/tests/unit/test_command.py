@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from lock_manager import command
+from lock_manager.cli import main
 from lock_manager.client import LockClient, LockError, LockHeld, LockTimeout, Refused, Unavailable
 from lock_manager.vendor.nodekit.cli import subprocesses
 
@@ -25,7 +25,7 @@ def run(
 
     monkeypatch.setattr(LockClient, "lock", lock)
     monkeypatch.setattr(subprocesses, "run", lambda hold: asyncio.run(hold(None)))
-    return CliRunner().invoke(command.main, ["run", *words, "--", "true"]), waits_ms
+    return CliRunner().invoke(main.main, ["run", *words, "--", "true"]), waits_ms
 
 
 def test_a_refusal_names_the_field_and_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,7 +39,7 @@ from lock_manager.core.raft import (
     Snapshot,
 )
 from lock_manager.metrics import Metrics
-from lock_manager.node import Node
+from lock_manager.node.node import Node
 from lock_manager.storage import Owner, Store, StoreFailed
 from lock_manager.vendor.nodekit.http.events import EventHub
 
@@ -246,7 +246,7 @@ async def test_a_large_snapshot_is_read_while_the_loop_goes_on_and_shows_only_wh
     machine.apply(1, Batch(1, [Acquire("ann", (Ask(name),)) for name in names]))
     await store_of(tmp_path / "data", machine)
     alone = Alone(tmp_path / "data")
-    monkeypatch.setattr("lock_manager.node.CATCH_UP_S", 0.0)  # one step a turn
+    monkeypatch.setattr("lock_manager.node.node.CATCH_UP_S", 0.0)  # one step a turn
     alone.start()
     turns = 0
     while alone.node.status()["applied_index"] == 0:
@@ -267,7 +267,7 @@ async def test_a_large_snapshot_is_read_while_the_loop_goes_on_and_shows_only_wh
 async def test_a_long_log_is_applied_in_parts_and_answers_wait_for_theirs(
     alone: Alone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lock_manager.node.CATCH_UP_S", 0.0)  # one entry a turn
+    monkeypatch.setattr("lock_manager.node.node.CATCH_UP_S", 0.0)  # one entry a turn
     alone.start()
     await alone.leads()
     node = alone.node

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from lock_manager.api.directory import Directory
+from lock_manager.api.member_addresses import Directory
 from lock_manager.config import parse
-from lock_manager.core.peer_book import PROTOCOL, Hello, PeerBook, PeerIdentity
+from lock_manager.core.peer_registry import PROTOCOL, Hello, PeerBook, PeerIdentity
 from lock_manager.core.raft import Configuration, Member
 
 MEMBERS = Configuration(tuple(Member(node_id=position) for position in (1, 2, 3)))

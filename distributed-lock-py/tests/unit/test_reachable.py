@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lock_manager.config import parse
-from lock_manager.reachable import doubts
+from lock_manager.node.address_check import doubts
 
 
 def told(raft: str, peers: str, *more: str, listens: str = "10.0.0.1") -> list[str]:

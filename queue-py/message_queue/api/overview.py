@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Meta, Struct
 
-from message_queue.api.documented import Size
+from message_queue.api.response_schemas import Size
 from message_queue.api.schemas import read_query
 from message_queue.vendor.nodekit.http.request import Call
 from message_queue.vendor.nodekit.http.routes import Route

@@ -11,7 +11,7 @@ import msgspec
 from message_queue.core.delivery.message import Entry
 from message_queue.core.ids import delivery_text, id_bytes, ids_of
 from message_queue.core.operations import MAX_RUNS
-from message_queue.turn import in_turns
+from message_queue.node.step_scheduler import in_turns
 
 _json = msgspec.json.Encoder()
 

@@ -12,7 +12,10 @@ from aiohttp import web
 
 from message_queue import __version__
 from message_queue.api.acks import PendingAck, settle
-from message_queue.api.documented import (
+from message_queue.api.frames import STREAM_PROTOCOL
+from message_queue.api.overview import Overviews
+from message_queue.api.rendering import json_list
+from message_queue.api.response_schemas import (
     Acknowledged,
     Browsed,
     Configured,
@@ -30,9 +33,6 @@ from message_queue.api.documented import (
     RingAnswer,
     SettledBatch,
 )
-from message_queue.api.frames import STREAM_PROTOCOL
-from message_queue.api.overview import Overviews
-from message_queue.api.rendering import json_list
 from message_queue.api.schemas import (
     ONE_ID_OR_MANY,
     ONE_OR_MANY,

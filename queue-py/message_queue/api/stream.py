@@ -43,6 +43,7 @@ from message_queue.api.frames import (
 )
 from message_queue.api.schemas import check_name, known_id, new_messages
 from message_queue.api.service import Delivered, Service
+from message_queue.api.websocket import TEXT, WebSocket
 from message_queue.core.operations import (
     MAX_WAIT_MS,
     Answer,
@@ -53,9 +54,8 @@ from message_queue.core.operations import (
     Produce,
 )
 from message_queue.metrics import Metrics
-from message_queue.turn import Turn
+from message_queue.node.step_scheduler import Turn
 from message_queue.vendor.nodekit.http.errors import ApiError
-from message_queue.websocket import TEXT, WebSocket
 
 log = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from message_queue.core.delivery.message import DEFAULT_VISIBILITY_MS, Settings
 from message_queue.core.ids import parse_id
 from message_queue.core.operations import NewMessage
 from message_queue.sqs.errors import SqsError, invalid, invalid_value, missing
-from message_queue.sqs.requests import SendMessage, Value, Values
+from message_queue.sqs.schemas import SendMessage, Value, Values
 
 ACCOUNT: Final = "000000000000"
 MAX_MESSAGE_BYTES: Final = 1 << 20

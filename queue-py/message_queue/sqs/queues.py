@@ -14,11 +14,11 @@ from message_queue.api.service import Service
 from message_queue.core.delivery.message import Settings, default_settings
 from message_queue.core.operations import Purge
 from message_queue.sqs import attributes
-from message_queue.sqs.asking import Asked
 from message_queue.sqs.errors import SqsError, invalid, invalid_value, missing, refused
-from message_queue.sqs.known import Known
 from message_queue.sqs.messages import arn
-from message_queue.sqs.requests import (
+from message_queue.sqs.queue_cache import Known
+from message_queue.sqs.request import Asked
+from message_queue.sqs.schemas import (
     CreateQueue,
     GetQueueAttributes,
     GetQueueUrl,

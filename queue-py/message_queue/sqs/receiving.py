@@ -23,12 +23,12 @@ from message_queue.core.operations import (
     results_decoder,
 )
 from message_queue.core.placement.ring import PARTITIONS
-from message_queue.sqs.asking import Asked, Later
 from message_queue.sqs.batches import Done, Failed, Fates, check_entries, failed
 from message_queue.sqs.errors import SqsError, bad_receipt, invalid_value, refused
-from message_queue.sqs.known import Known
 from message_queue.sqs.messages import Stored, Traits, Wanted, deliveries, received
-from message_queue.sqs.requests import (
+from message_queue.sqs.queue_cache import Known
+from message_queue.sqs.request import Asked, Later
+from message_queue.sqs.schemas import (
     ChangeMessageVisibility,
     ChangeMessageVisibilityBatch,
     DeleteMessage,

@@ -11,10 +11,8 @@ from msgspec import UNSET, Struct, UnsetType
 
 from message_queue.api.service import Service
 from message_queue.core.operations import Answer, Produce
-from message_queue.sqs.asking import Asked, Later
 from message_queue.sqs.batches import Failed, Fates, check_entries, failed
 from message_queue.sqs.errors import SqsError
-from message_queue.sqs.known import Known
 from message_queue.sqs.messages import (
     MAX_MESSAGE_BYTES,
     Outgoing,
@@ -23,7 +21,9 @@ from message_queue.sqs.messages import (
     sequence_number,
     size_of,
 )
-from message_queue.sqs.requests import SendMessage, SendMessageBatch
+from message_queue.sqs.queue_cache import Known
+from message_queue.sqs.request import Asked, Later
+from message_queue.sqs.schemas import SendMessage, SendMessageBatch
 
 _ID_AT: Final = len(b'{"id":"')
 

@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
+from message_queue.core.delivery.backlog import IndexChunk, IndexEntry
 from message_queue.core.delivery.message import PRIORITY_BITS, Plain, digest
-from message_queue.core.delivery.waiting import IndexChunk, IndexEntry
 from message_queue.core.ids import SEQ_BITS, pack_lsn
 from message_queue.core.sequence_sets import Spans
 

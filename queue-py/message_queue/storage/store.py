@@ -18,7 +18,7 @@ from aiofiles.os import wrap
 from msgspec import Struct
 from msgspec.structs import replace
 
-from message_queue.clocks import monotonic_ms, wall_ms
+from message_queue.clock import monotonic_ms, wall_ms
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.messages import (
     Ack,

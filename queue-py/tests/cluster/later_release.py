@@ -13,7 +13,7 @@ import msgspec
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from message_queue import server
-from message_queue.transport import links
+from message_queue.transport import peers as links
 from message_queue.vendor.nodekit.peers import connections as peers
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -17,7 +17,8 @@ import pytest
 import pytest_asyncio
 from click.testing import CliRunner
 
-from message_queue import blocking, client_link, command
+from message_queue import blocking
+from message_queue.cli import main
 from message_queue.client import (
     LeaseLost,
     Message,
@@ -25,6 +26,7 @@ from message_queue.client import (
     QueueClient,
     Refused,
     Unavailable,
+    connection,
 )
 from testkit.cluster import Cluster, Reply
 
@@ -138,7 +140,7 @@ async def test_calls_side_by_side_share_frames(q: QueueClient) -> None:
 async def test_a_lone_call_waits_for_no_company(
     q: QueueClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_link, "LINGER_S", 600.0)
+    monkeypatch.setattr(connection, "LINGER_S", 600.0)
     async with asyncio.timeout(60):
         for n in range(3):
             await q.produce("lone", n)
@@ -149,7 +151,7 @@ async def test_who_was_answered_together_waits_for_no_company(
 ) -> None:
     """The first of them to go on finds the others answered, though they have not gone on yet."""
     await q.produce("rounds", 0)
-    monkeypatch.setattr(client_link, "LINGER_S", 600.0)
+    monkeypatch.setattr(connection, "LINGER_S", 600.0)
 
     async def worker(number: int) -> None:
         for n in range(5):
@@ -243,7 +245,7 @@ async def test_a_thread_that_closes_its_client_in_the_middle_of_a_message_settle
 async def test_the_command_sends_long_lines_and_names_what_it_cannot_send(cluster: Cluster) -> None:
     async def send(*words: str, text: str = "") -> int:
         words = ("send", "lines", f"--url={cluster.urls[0]}", *words)
-        return (await asyncio.to_thread(CliRunner().invoke, command.main, words, text)).exit_code
+        return (await asyncio.to_thread(CliRunner().invoke, main.main, words, text)).exit_code
 
     assert await send("--lines", text=("x" * 20_000 + "\n") * 60) == 0
     assert (await figures(cluster, "lines"))["ready"] == 60
@@ -253,7 +255,7 @@ async def test_the_command_sends_long_lines_and_names_what_it_cannot_send(cluste
 async def test_nodes_die_and_come_back_and_everything_is_stored_once_and_done(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_link.random, "shuffle", lambda _: None)  # the first url first
+    monkeypatch.setattr(connection.random, "shuffle", lambda _: None)  # the first url first
     async with queue_cluster(tmp_path) as cluster, QueueClient(cluster.urls) as q:
         async with cluster.client(0) as admin:  # however often a slow machine loses a lease
             reply = await admin.request("PUT", "/queues/jobs", body=b'{"max_deliveries":null}')

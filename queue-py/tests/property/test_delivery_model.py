@@ -10,6 +10,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from message_queue.core.delivery.backlog import IndexEntry
 from message_queue.core.delivery.in_flight import Spanned, receipts_of, singly
 from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.machine import joined
@@ -22,7 +23,6 @@ from message_queue.core.delivery.message import (
     Verdict,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
-from message_queue.core.delivery.waiting import IndexEntry
 from message_queue.core.ids import pack_lsn
 
 QUEUES = ["a", "b"]

@@ -10,8 +10,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from message_queue.core.delivery.backlog import Backlog, PurgedBacklog
 from message_queue.core.delivery.message import DedupeMark, MessageMeta, Plain, digest, encode_meta
-from message_queue.core.delivery.waiting import Backlog, PurgedBacklog
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.sequence_sets import SequenceSet
 from message_queue.storage.index import FRAME_BYTES, Index, PartitionIndexView

@@ -19,12 +19,12 @@ import aiohttp
 import pytest
 from whole_node import Machine, WholeCluster, played
 
-from message_queue import client_delivery, client_leases
 from message_queue.api.routes import NAME, api
 from message_queue.api.stream import Streams
-from message_queue.client import QueueClient
-from message_queue.client_leases import Leases
-from message_queue.service import NodeService
+from message_queue.client import QueueClient, delivery
+from message_queue.client import leases as client_leases
+from message_queue.client.leases import Leases
+from message_queue.node.service import NodeService
 from message_queue.vendor.nodekit.http.server import Factory, Front
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
@@ -164,7 +164,7 @@ def play(seed: int, root: Path, what: Callable[[World], Awaitable[T]], *, founde
         world = World(loop, rng, root, founders)
         with played(loop, world.disks, rng), pytest.MonkeyPatch.context() as patch:
             patch.setattr(Leases, "start", lambda leases: world.thread(leases))
-            for module in (client_delivery, client_leases):
+            for module in (delivery, client_leases):
                 patch.setattr(module, "monotonic_ms", lambda: int(loop.time() * 1000))
             for machine in world.machines:
                 machine.start()

@@ -1,5 +1,5 @@
 """The replication core with the real delivery machine (``PartitionMachine``), as
-``partition_leader.py`` joins
+``node/partition_leader.py`` joins
 them: batches one after the other, long polls, dedupe, groups, delays, priorities, nacks, receipts.
 """
 

@@ -1,4 +1,4 @@
-"""One node of the simulated cluster: persists, sends and answers as ``node.py`` does, with a
+"""One node of the simulated cluster: persists, sends and answers as ``node/node.py`` does, with a
 delivery machine of ten lines."""
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def wire(frame: Frame) -> Frame:
 
 
 class SimNode:
-    """``node.py`` in miniature."""
+    """``node/node.py`` in miniature."""
 
     def __init__(self, host: Host, harness: QueueHarness) -> None:
         self.host = host

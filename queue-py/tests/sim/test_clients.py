@@ -16,8 +16,14 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from message_queue import client_link
-from message_queue.client import LeaseLost, Message, QueueClient, QueueError, Unavailable
+from message_queue.client import (
+    LeaseLost,
+    Message,
+    QueueClient,
+    QueueError,
+    Unavailable,
+    connection,
+)
 from testkit.cluster.waiting import PATIENCE
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -408,7 +414,7 @@ def test_an_address_that_leads_nowhere_keeps_no_client_from_the_others(
                 async with aclosing(q.consume("jobs")) as messages, await anext(messages):
                     pass
 
-        monkeypatch.setattr(client_link.random, "shuffle", lambda _: None)
+        monkeypatch.setattr(connection.random, "shuffle", lambda _: None)
         await world.program().run(work())
         assert await world.counts("jobs") == (0, 0, 0)
         assert world.loop.time() < 10
@@ -457,7 +463,7 @@ def test_a_forked_child_leaves_its_parents_messages_alone(
                 message = await anext(messages)
                 frames = q.frames
                 with monkeypatch.context() as child:
-                    child.setattr(client_link, "_forks", 1)
+                    child.setattr(connection, "_forks", 1)
                     with pytest.raises(QueueError, match="parent process"):
                         await q.produce("jobs", 1)
                     with pytest.raises(SystemExit):

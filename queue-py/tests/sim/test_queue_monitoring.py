@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from message_queue.partition_leader import PartitionLeader
+from message_queue.node.partition_leader import PartitionLeader
 
 sys.path.insert(0, str(Path(__file__).parent))
 from client_world import World, play
@@ -24,7 +24,7 @@ ODD = 'a "b"\n\\é'
 def test_the_deepest_queues_have_depth_and_age_among_the_metrics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("message_queue.service.MEASURED_QUEUES", 2)
+    monkeypatch.setattr("message_queue.node.service.MEASURED_QUEUES", 2)
 
     async def what(world: World) -> str:
         for queue, count in (("small", 1), ("jobs", 5), (ODD, 3)):
@@ -49,7 +49,7 @@ def test_the_deepest_queues_have_depth_and_age_among_the_metrics(
 def test_queues_are_listed_in_pages_and_a_few_in_each_turn_of_the_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("message_queue.turn.AT_ONCE", 2)
+    monkeypatch.setattr("message_queue.node.step_scheduler.AT_ONCE", 2)
     names = [ODD, *"bcdefghijk", "k.dead"]
     looked_at: Counter[object] = Counter()
     figures = PartitionLeader.figures

@@ -18,7 +18,7 @@ from client_world import World, play
 pytestmark = pytest.mark.sim
 PACKAGE = Path(message_queue.__file__).parent
 DESIGN = (PACKAGE.parent / "DESIGN.md").read_text(encoding="utf-8")
-SIMULATED = {"transport/links.py", "clocks.py"}
+SIMULATED = {"transport/peers.py", "clock.py"}
 Calls = list[tuple[str, str]]
 """(file, function), in the order in which they were entered."""
 

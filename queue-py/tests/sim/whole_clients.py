@@ -36,7 +36,7 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.membership import changing
 from message_queue.core.placement.ring import PARTITIONS, partition_of
-from message_queue.service import NodeService
+from message_queue.node.service import NodeService
 from testkit.checkers import total_queue
 from testkit.history import History
 from testkit.history import Operation as Recorded

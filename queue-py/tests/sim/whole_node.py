@@ -1,4 +1,4 @@
-"""Whole nodes, `node.py` with everything above and below it but sockets, played on virtual time:
+"""Whole nodes, `node/node.py` with everything above and below it but sockets, played on virtual time:
 the real router with its retry queues, forwards and leaders, dead letters, two batches under way,
 runs and waiting batches, on the real log. What the other simulations replace is here as it is.
 
@@ -23,18 +23,18 @@ import msgspec
 import pytest
 
 from message_queue import config as configuration
-from message_queue import membership as ring_changes
-from message_queue import node as node_module
-from message_queue.admission import JoinRequest, Place, identity, keep_ring, place_at_start
 from message_queue.core.delivery.invariants import check as check_delivery
 from message_queue.core.invariants import check_leaders, check_node
 from message_queue.metrics import Metrics
-from message_queue.node import AnyMessage, Node
+from message_queue.node import membership as ring_changes
+from message_queue.node import node as node_module
+from message_queue.node.bootstrap import JoinRequest, Place, identity, keep_ring, place_at_start
+from message_queue.node.node import AnyMessage, Node
 from message_queue.storage import log as log_module
 from message_queue.storage import segments
 from message_queue.storage import store as store_module
 from message_queue.storage.data_dir import Identity, open_data_dir
-from message_queue.transport.links import Hello
+from message_queue.transport.peers import Hello
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.system.data_dir import DataDir
 from testkit.sim.coverage import Coverage

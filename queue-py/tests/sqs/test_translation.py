@@ -12,7 +12,7 @@ from botocore.credentials import Credentials
 from multidict import CIMultiDict
 
 from message_queue.core.delivery.message import Settings
-from message_queue.sqs import attributes, forms, signatures
+from message_queue.sqs import attributes, query_protocol, signatures
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import (
     Traits,
@@ -23,7 +23,7 @@ from message_queue.sqs.messages import (
     received,
     traits_of,
 )
-from message_queue.sqs.requests import SendMessage, Value
+from message_queue.sqs.schemas import SendMessage, Value
 from message_queue.vendor.nodekit.http.auth import Token, Tokens
 from message_queue.vendor.nodekit.http.request import Call
 
@@ -149,14 +149,14 @@ def test_a_good_signature_expires(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_form_says_what_json_says() -> None:
-    form = forms.read_form(
+    form = query_protocol.read_form(
         b"Action=SendMessage&Attribute.2.Name=b&Attribute.2.Value=2&Attribute.1.Name=a"
         b"&Attribute.1.Value=1&TagKey.1=x&TagKey.2=y%26&AttributeNames="
         b"&SendMessageBatchRequestEntry.1.Id=i"
         b"&SendMessageBatchRequestEntry.1.MessageAttribute.1.Name=n"
         b"&SendMessageBatchRequestEntry.1.MessageAttribute.1.Value.DataType=String"
     )
-    assert forms.parameters(form) == {
+    assert query_protocol.parameters(form) == {
         "Action": "SendMessage",
         "Attributes": {"a": "1", "b": "2"},
         "TagKeys": ["x", "y&"],
@@ -164,4 +164,4 @@ def test_a_form_says_what_json_says() -> None:
         "Entries": [{"Id": "i", "MessageAttributes": {"n": {"DataType": "String"}}}],
     }
     with pytest.raises(SqsError):
-        forms.read_form(b"Action=SendMessage&a=1&a.b=2")
+        query_protocol.read_form(b"Action=SendMessage&a=1&a.b=2")

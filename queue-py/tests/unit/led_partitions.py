@@ -46,9 +46,9 @@ from message_queue.core.replication import (
     SetDraft,
 )
 from message_queue.core.sequence_sets import Spans
-from message_queue.memory import MessageMemory
 from message_queue.metrics import Metrics
-from message_queue.partition_leader import PartitionLeader
+from message_queue.node.memory_budget import MessageMemory
+from message_queue.node.partition_leader import PartitionLeader
 from message_queue.storage.log import Fsync
 from message_queue.storage.store import Store
 

@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from message_queue import config as configuration
-from message_queue.admission import identity, place_at_start
 from message_queue.metrics import Metrics
-from message_queue.node import Node
+from message_queue.node.bootstrap import identity, place_at_start
+from message_queue.node.node import Node
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.vendor.nodekit.http.events import EventHub
 

@@ -10,7 +10,12 @@ import msgspec
 import pytest
 
 from message_queue import config as configuration
-from message_queue.admission import (
+from message_queue.config import Config
+from message_queue.core.messages import Membership
+from message_queue.core.operations import Answer, refusal
+from message_queue.core.placement.membership import admit, dismiss, finish, founding
+from message_queue.metrics import Metrics
+from message_queue.node.bootstrap import (
     JoinRequest,
     Place,
     admitted,
@@ -21,13 +26,8 @@ from message_queue.admission import (
     read_ring,
     route,
 )
-from message_queue.config import Config
-from message_queue.core.messages import Membership
-from message_queue.core.operations import Answer, refusal
-from message_queue.core.placement.membership import admit, dismiss, finish, founding
-from message_queue.metrics import Metrics
 from message_queue.storage.data_dir import open_data_dir
-from message_queue.transport.links import SECRET_HEADER
+from message_queue.transport.peers import SECRET_HEADER
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.application import Api, run
 from message_queue.vendor.nodekit.http.errors import Headers

@@ -8,12 +8,12 @@ from array import array
 
 import msgspec
 
+from message_queue.core.delivery.backlog import IndexEntry
 from message_queue.core.delivery.in_flight import InFlightBatch, singly
 from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.machine import SHARED_MS, PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, decode_meta
 from message_queue.core.delivery.partition_queues import QUEUE_BYTES, PartitionQueues
-from message_queue.core.delivery.waiting import IndexEntry
 from message_queue.core.ids import message_id, pack_lsn
 from message_queue.core.operations import ONE_ACKED, NewMessage, Produce, Settle
 from message_queue.core.replication import AckDraft, RunDraft

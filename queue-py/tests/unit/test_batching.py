@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from message_queue.core.replication import Accepted, Effects
-from message_queue.partition_leader import ENOUGH_BYTES, TURNS, Batching
+from message_queue.node.partition_leader import ENOUGH_BYTES, TURNS, Batching
 
 sys.path.insert(0, str(Path(__file__).parent))
 from lone_node import lone_node

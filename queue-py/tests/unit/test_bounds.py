@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from message_queue.core.delivery.backlog import IndexEntry, WaitingBatches
 from message_queue.core.delivery.in_flight import InFlightBatch, Taken
 from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.message import MessageMeta, Verdict
 from message_queue.core.delivery.partition_queues import MAX_IDLE_QUEUES, PartitionQueues
-from message_queue.core.delivery.waiting import IndexEntry, WaitingBatches
 from message_queue.core.ids import pack_lsn
 from message_queue.core.operations import MAX_ANSWER_BYTES
 
@@ -150,7 +150,7 @@ def test_what_waits_in_memory_is_counted_with_all_that_hangs_on_it(
 
 BUFFERS = """
 from resource import RUSAGE_SELF, getpagesize, getrusage
-from message_queue.memory import keep_freed_memory
+from message_queue.node.memory_budget import keep_freed_memory
 
 keep_freed_memory()
 before = getrusage(RUSAGE_SELF).ru_minflt

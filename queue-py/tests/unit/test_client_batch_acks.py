@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 
 from message_queue.client import QueueClient
-from message_queue.client_delivery import LeaseLost, Message, Subscription
-from message_queue.client_link import Reply
-from message_queue.clocks import monotonic_ms
+from message_queue.client.connection import Reply
+from message_queue.client.delivery import LeaseLost, Message, Subscription
+from message_queue.clock import monotonic_ms
 
 
 class Client(QueueClient):

@@ -15,7 +15,7 @@ import pytest
 from message_queue.api.frames import parse
 from message_queue.api.schemas import ProduceBody, decode_json
 from message_queue.client import LeaseLost, QueueClient, QueueError, Refused, Unavailable
-from message_queue.client_link import Reply
+from message_queue.client.connection import Reply
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
 produce_decoder = msgspec.json.Decoder(ProduceBody)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import accumulate
 
-from message_queue.dead_letters import next_pause_s
+from message_queue.node.dead_letters import next_pause_s
 
 
 def test_who_had_no_owner_tries_again_at_once_and_who_found_no_room_more_and_more_rarely() -> None:

@@ -14,7 +14,6 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from message_queue import node as node_module
 from message_queue.core.delivery.message import MessageMeta, encode_meta
 from message_queue.core.messages import (
     Ack,
@@ -37,8 +36,9 @@ from message_queue.core.replication import (
     PartitionState,
     RunDraft,
 )
-from message_queue.node import Node
-from message_queue.partition_leader import PartitionLeader
+from message_queue.node import node as node_module
+from message_queue.node.node import Node
+from message_queue.node.partition_leader import PartitionLeader
 
 sys.path.insert(0, str(Path(__file__).parent))
 from led_partitions import perform

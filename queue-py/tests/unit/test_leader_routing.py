@@ -24,7 +24,7 @@ from message_queue.core.operations import (
     Purge,
 )
 from message_queue.metrics import Metrics
-from message_queue.routing import Router, Serving
+from message_queue.node.routing import Router, Serving
 
 HERE, THERE = 0, 1
 
@@ -32,8 +32,8 @@ HERE, THERE = 0, 1
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine ends no operation."""
-    monkeypatch.setattr("message_queue.routing.NO_LEADER_S", 60.0)
-    monkeypatch.setattr("message_queue.routing.ANSWER_S", 60.0)
+    monkeypatch.setattr("message_queue.node.routing.NO_LEADER_S", 60.0)
+    monkeypatch.setattr("message_queue.node.routing.ANSWER_S", 60.0)
 
 
 class Leader:
@@ -165,7 +165,7 @@ async def test_who_waits_too_long_is_refused_and_so_is_everybody_when_the_node_s
 async def test_what_waits_for_an_owner_has_room_for_so_many_bytes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("message_queue.routing.MAX_BYTES", 5)
+    monkeypatch.setattr("message_queue.node.routing.MAX_BYTES", 5)
     cluster = Cluster()
     for _ in range(8):
         cluster.ask()
@@ -193,7 +193,7 @@ async def turns(cluster: Cluster) -> None:
 async def test_time_spent_in_waiting_for_a_leader_is_missing_for_the_answer(
     route: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("message_queue.routing.ANSWER_S", 0.0)
+    monkeypatch.setattr("message_queue.node.routing.ANSWER_S", 0.0)
     cluster = Cluster()
     late: list[OnReply] = []
     cluster.begin = lambda _partition, _op, done: late.append(done)
@@ -212,7 +212,7 @@ async def test_time_spent_in_waiting_for_a_leader_is_missing_for_the_answer(
 async def test_a_purge_is_waited_for_as_long_as_its_leader_is_heard_of(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("message_queue.routing.ANSWER_S", 0.0)
+    monkeypatch.setattr("message_queue.node.routing.ANSWER_S", 0.0)
     cluster = Cluster()
     routes = [THERE, THERE, THERE, None]
     cluster.leader = lambda _partition: routes.pop(0)

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from message_queue.core.replication import Committed, Note
-from message_queue.lecture import Commentary
+from message_queue.node.explain import Commentary
 from message_queue.vendor.nodekit.observability.explain import Lecture
 from message_queue.vendor.nodekit.observability.logs import LECTURE
 

@@ -12,7 +12,7 @@ import pytest
 
 from message_queue.core.messages import ConsumerLeases, PeerMessage, PreVote
 from message_queue.metrics import Metrics
-from message_queue.transport.links import LINK_PATH, SECRET_HEADER, Hello, Links
+from message_queue.transport.peers import LINK_PATH, SECRET_HEADER, Hello, Links
 from message_queue.vendor.nodekit.http.application import Api
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import Front

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from message_queue import membership as module
-from message_queue.admission import JoinRequest, Place, keep_ring, read_ring
 from message_queue.core.messages import Member, Membership
 from message_queue.core.operations import Answer
 from message_queue.core.placement.membership import founding
-from message_queue.membership import ClusterMembership
+from message_queue.node import membership as module
+from message_queue.node.bootstrap import JoinRequest, Place, keep_ring, read_ring
+from message_queue.node.membership import ClusterMembership
 
 FOUNDING = founding(("a:1", "b:1", "c:1"), 8, 3)
 

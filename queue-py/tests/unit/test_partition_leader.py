@@ -28,7 +28,7 @@ from message_queue.core.operations import (
     refusal,
 )
 from message_queue.core.placement.ring import partition_of
-from message_queue.memory import MessageMemory
+from message_queue.node.memory_budget import MessageMemory
 from message_queue.storage.log import Trouble
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -118,7 +118,7 @@ async def test_a_consumer_gets_what_lies_behind_a_purge_under_way(
     node: SoloNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("message_queue.core.delivery.machine.SLICE", 2)
-    monkeypatch.setattr("message_queue.partition_leader.CLEARING_MS", 60_000)
+    monkeypatch.setattr("message_queue.node.partition_leader.CLEARING_MS", 60_000)
     await fill(node, "q", 50, group_id="g")
     (await node.leader("q")).begin(Purge("q"), lambda _: None)
     late = await fill(node, "q", 1)

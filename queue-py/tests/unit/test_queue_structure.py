@@ -35,7 +35,7 @@ def test_no_imports_go_in_a_circle_not_even_for_types(modules: dict[str, ast.Mod
                 named = [f"{node.module}.{alias.name}" for alias in node.names]
                 imports.add(name, *(its if its in modules else node.module for its in named))
     order = list(imports.static_order())  # raises CycleError, which names the circle
-    assert order.index("message_queue.routing") < order.index("message_queue.node")
+    assert order.index("message_queue.node.routing") < order.index("message_queue.node.node")
 
 
 def test_no_two_types_share_a_name(modules: dict[str, ast.Module]) -> None:

@@ -10,7 +10,7 @@ import msgspec
 import pytest_asyncio
 
 from message_queue.core.operations import Consume, NewMessage, Produce
-from message_queue.reading import AHEAD_BYTES
+from message_queue.node.body_reader import AHEAD_BYTES
 
 sys.path.insert(0, str(Path(__file__).parent))
 from led_partitions import SoloNode, consume, fill, until

@@ -15,9 +15,9 @@ from fake_node import FakeNode, until
 from http_requests import NOWHERE, WAIT, lsn, name
 
 from message_queue.api import stream
+from message_queue.api.websocket import TEXT
 from message_queue.core.operations import Consume, Nack, Settle
-from message_queue.turn import Turn
-from message_queue.websocket import TEXT
+from message_queue.node.step_scheduler import Turn
 from testkit.sim.virtual_loop import run_virtually
 
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from message_queue import node as node_module
-from message_queue.clocks import monotonic_ms
+from message_queue.clock import monotonic_ms
 from message_queue.core.replication import Effects, Lost
-from message_queue.node import Node
+from message_queue.node import node as node_module
+from message_queue.node.node import Node
 
 sys.path.insert(0, str(Path(__file__).parent))
 from lone_node import lone_node

@@ -18,7 +18,7 @@ from http_requests import HEAD, get, post, produce
 
 from message_queue import config as configuration
 from message_queue.client import QueueClient, Refused
-from message_queue.client_link import SHUT_OUT
+from message_queue.client.connection import SHUT_OUT
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.auth import FORBIDDEN, UNAUTHORIZED, Tokens
 

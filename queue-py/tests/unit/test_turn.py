@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from message_queue.turn import Turn
+from message_queue.node.step_scheduler import Turn
 
 
 async def test_what_a_step_asked_for_is_called_when_it_is_over() -> None:

@@ -7,7 +7,7 @@ import random
 import pytest
 from aiohttp import WSCloseCode
 
-from message_queue.websocket import (
+from message_queue.api.websocket import (
     BINARY,
     CLOSE,
     CONTINUATION,

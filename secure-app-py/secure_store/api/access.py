@@ -8,7 +8,7 @@ import time
 from collections.abc import Mapping
 from urllib.parse import parse_qsl
 
-from secure_store.api.asked import NOBODY, Asked
+from secure_store.api.request import NOBODY, Asked
 from secure_store.api.service import Service
 from secure_store.core.changes import Audited
 from secure_store.core.plan import OpFailed, SpendOp, Write

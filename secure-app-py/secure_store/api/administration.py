@@ -11,9 +11,9 @@ from operator import attrgetter
 import msgspec
 
 from secure_store.api import access
-from secure_store.api.answers import Rights, Whoami
-from secure_store.api.asked import Answer, Asked, as_json
 from secure_store.api.operations import write
+from secure_store.api.request import Answer, Asked, as_json
+from secure_store.api.responses import Rights, Whoami
 from secure_store.api.schemas import (
     AuditQuery,
     CheckQuery,

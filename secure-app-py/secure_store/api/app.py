@@ -12,11 +12,11 @@ from typing import Any, cast
 from aiohttp import web
 
 from secure_store.api import access
-from secure_store.api.asked import Answer, Asked, Handler, Stream
+from secure_store.api.error_mapping import api_error
 from secure_store.api.openapi import Route
+from secure_store.api.request import Answer, Asked, Handler, Stream
 from secure_store.api.routes import ROUTES
 from secure_store.api.service import Service
-from secure_store.api.translate import api_error
 from secure_store.config import Config
 from secure_store.vendor.nodekit.config.addresses import read_address
 from secure_store.vendor.nodekit.http import routes as table

@@ -7,7 +7,7 @@ import re
 
 from multidict import MultiMapping
 
-from secure_store.api.asked import Asked
+from secure_store.api.request import Asked
 from secure_store.core.plan import Condition
 from secure_store.vendor.nodekit.http.errors import ApiError
 

@@ -1,6 +1,6 @@
 """GET /events: what happens in the node, as server-sent events.
 
-Who names `kinds` gets only those. Some are for pages, which name them (showing.py): `state`, `keys`
+Who names `kinds` gets only those. Some are for pages, which name them (node/dashboard_feed.py): `state`, `keys`
 and `lines`.
 
 A stream lives no longer than the token that opened it: it ends when that is revoked (`recheck`),

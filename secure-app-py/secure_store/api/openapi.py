@@ -9,8 +9,8 @@ from typing import Any, cast
 import msgspec
 
 from secure_store import __version__
-from secure_store.api.answers import Problem, Refusal
-from secure_store.api.asked import Dialect, Handler, Stream
+from secure_store.api.request import Dialect, Handler, Stream
+from secure_store.api.responses import Problem, Refusal
 from secure_store.vendor.nodekit.http import routes as table
 
 ROLE_SCHEMA = {"type": "string", "pattern": "^[a-z][a-z0-9._-]{0,63}$"}  # policy.check_role_name

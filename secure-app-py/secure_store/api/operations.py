@@ -11,8 +11,8 @@ import msgspec
 from aiohttp import web
 
 from secure_store.api import access
-from secure_store.api.asked import DEGRADED, Answer, Asked, as_json
 from secure_store.api.conditions import IF_MATCH, IF_NONE_MATCH, conditions
+from secure_store.api.request import DEGRADED, Answer, Asked, as_json
 from secure_store.api.schemas import (
     DeleteBody,
     GetQuery,

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from secure_store.api.asked import Asked
+from secure_store.api.request import Asked
 from secure_store.core.policy import PolicyError, Rule, Verb, check_key, check_path
 from secure_store.vendor.nodekit.formats import encoding as text
 from secure_store.vendor.nodekit.formats import strict_json

@@ -82,7 +82,7 @@ class Begin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Told(msgspec.Struct, frozen=True, array_like=True):
-    """How far the writes' lines are (audit_outbox.py): all decided records up to `record` have a
+    """How far the writes' lines are (node/audit_outbox.py): all decided records up to `record` have a
     durable line, and the lines of later ones come after line `line`."""
 
     record: int = 0

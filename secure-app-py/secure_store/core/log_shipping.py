@@ -5,7 +5,7 @@ it is near.
 from __future__ import annotations
 
 from secure_store.core.admission import drain_held
-from secure_store.core.decision import decide
+from secure_store.core.commit import decide
 from secure_store.core.effects import Effects, Fetch, SendSnapshot
 from secure_store.core.messages import Ack, Durable, InStep, Records
 from secure_store.core.pair import (

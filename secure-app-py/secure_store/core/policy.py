@@ -165,7 +165,7 @@ class CompiledRules:
         branch.here = allow if branch.here is None else branch.here and allow
 
     def root(self, verb: Verb) -> Branch:
-        """The tree of one verb (see outrank.py)."""
+        """The tree of one verb (see privilege_check.py)."""
         return self._roots[verb]
 
     def allows(self, verb: Verb, key: str) -> bool:

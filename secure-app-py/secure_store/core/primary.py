@@ -2,7 +2,7 @@
 does not answer.
 
 Its other parts: admission.py (which writes may begin), handshake.py (a new link), log_shipping.py
-(the log to the replica), decision.py (when a write is decided), handover.py (leaving in order).
+(the log to the replica), commit.py (when a write is decided), handover.py (leaving in order).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from itertools import takewhile
 
 from secure_store.core.admission import drain_held
-from secure_store.core.decision import decide
+from secure_store.core.commit import decide
 from secure_store.core.effects import Effects
 from secure_store.core.log_shipping import come_closer, pump
 from secure_store.core.messages import Durable, Mode, Role

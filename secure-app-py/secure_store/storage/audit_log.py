@@ -44,7 +44,7 @@ MAX_WAITING = 50_000
 MAX_BACKLOG_BYTES = 16 << 20
 HUNG_AFTER = 7  # looks without any progress
 COPY_LINES = 10_000
-UNSEEN_LINES = 100_000  # more than can come between two saved marks (audit_outbox.py)
+UNSEEN_LINES = 100_000  # more than can come between two saved marks (node/audit_outbox.py)
 
 
 class AuditUnavailable(Exception):

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 from secure_store.core.changes import PutValue
 from secure_store.storage.database import Database
-from secure_store.storage.fold import Decided
+from secure_store.storage.state_tables import Decided
 
 FOLD_AFTER_S = 0.5  # the oldest waits no longer than this,
 FOLD_RECORDS = 1_024  # nor do more than this many wait,

@@ -1,4 +1,4 @@
-"""The SQLite file as a whole: the log, the fold (fold.py), snapshots, and finding what is wrong.
+"""The SQLite file as a whole: the log, the fold (state_tables.py), snapshots, and finding what is wrong.
 
 One writer (writer.py) changes anything; readers have connections of their own.
 """
@@ -27,8 +27,8 @@ from secure_store.storage.connection import (
     named,
     value_name,
 )
-from secure_store.storage.fold import FOLD_TABLES, Fold, Row
-from secure_store.storage.fold import Remembered as Remembered
+from secure_store.storage.state_tables import FOLD_TABLES, Fold, Row
+from secure_store.storage.state_tables import Remembered as Remembered
 from secure_store.vendor.nodekit.cli import progress
 from secure_store.vendor.nodekit.system.files import replace, sync, sync_directory, write_private
 
@@ -52,7 +52,7 @@ class Database(Fold):
         self.put_meta("told", encode(told))
 
     def load_told(self) -> Told:
-        """Which decided records have their audit line (see audit_outbox.py)."""
+        """Which decided records have their audit line (see node/audit_outbox.py)."""
         raw = self.get_meta("told")
         return Told() if raw is None else _decode_told(raw)
 

@@ -42,8 +42,8 @@ from secure_store.core.effects import (
 from secure_store.core.messages import SnapshotBegin
 from secure_store.storage.backlog import Backlog
 from secure_store.storage.database import Database
-from secure_store.storage.fold import Decided
-from secure_store.storage.space import is_lack_of_room
+from secure_store.storage.disk_reserve import is_lack_of_room
+from secure_store.storage.state_tables import Decided
 
 log = logging.getLogger(__name__)
 

@@ -2,7 +2,7 @@
 
 The primary dials, both talk. What is added here: only a pinned certificate is let in; nothing is
 lost within a link (one that cannot take a message ends, whatever was under way on it is void, and
-the machine starts over on the next); and both nodes learn what keeps them apart (apart.py).
+the machine starts over on the next); and both nodes learn what keeps them apart (node/link_monitor.py).
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from secure_store.apart import Apart
 from secure_store.core.audit import Checkpoint
 from secure_store.core.messages import DISK_FULL, Hello, Message, Welcome
+from secure_store.node.link_monitor import Apart
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.config.addresses import Address, read_address
 from secure_store.vendor.nodekit.http.errors import ApiError

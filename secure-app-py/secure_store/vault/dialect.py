@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from secure_store.api.access import bearer
-from secure_store.api.asked import Answer, Asked, Dialect
+from secure_store.api.request import Answer, Asked, Dialect
 from secure_store.api.schemas import MAX_TTL_MS
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 

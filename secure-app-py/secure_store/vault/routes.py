@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from secure_store.api.asked import Dialect, Handler
 from secure_store.api.openapi import Route
+from secure_store.api.request import Dialect, Handler
 from secure_store.vault import secrets, system, terraform
 from secure_store.vault.dialect import DIALECT
 

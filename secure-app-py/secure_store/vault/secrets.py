@@ -16,8 +16,8 @@ from typing import Any
 import msgspec
 
 from secure_store.api import access
-from secure_store.api.asked import Answer, Asked
 from secure_store.api.operations import decide, not_found
+from secure_store.api.request import Answer, Asked
 from secure_store.api.schemas import (
     checked_key,
     checked_prefix,

@@ -7,7 +7,7 @@ import time
 import msgspec
 
 from secure_store.api import access
-from secure_store.api.asked import Answer, Asked
+from secure_store.api.request import Answer, Asked
 from secure_store.vault.dialect import JSON, answer, find_token, timestamp
 from secure_store.vault.secrets import folder_of, plain_only
 from secure_store.vendor.nodekit.http.errors import ApiError

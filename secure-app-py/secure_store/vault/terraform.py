@@ -16,8 +16,8 @@ from typing import Annotated
 import msgspec
 
 from secure_store.api import access
-from secure_store.api.asked import Answer, Asked, Dialect
 from secure_store.api.operations import decide, not_found
+from secure_store.api.request import Answer, Asked, Dialect
 from secure_store.api.schemas import checked_key, compact, read_values
 from secure_store.core.plan import CheckOp, DeleteOp, Op, OpFailed, SetOp
 from secure_store.core.policy import Verb

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from secure_store import cli
+from secure_store.cli import script
 from testkit.cluster import Cluster, HttpClient, NodeView, Reply
 from testkit.cluster.waiting import PATIENCE
 
@@ -138,7 +138,7 @@ def command(root: Path, *words: str, **environment: str) -> subprocess.Completed
     with mock.patch.dict(os.environ, environment), chdir(root):
         try:
             with redirect_stdout(out), redirect_stderr(err):
-                code = cli.main(words)
+                code = script.main(words)
         except SystemExit as e:  # --help
             code = int(e.code or 0)
     return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())

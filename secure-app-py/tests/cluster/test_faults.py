@@ -11,8 +11,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from secure_store.audit_checkpoints import log_id_of
 from secure_store.core.audit import Chainer, Checkpoint, Entry, read_line
+from secure_store.node.audit_checkpoints import log_id_of
 from secure_store.storage.keyring import open_keyring
 from testkit.cluster import CAN_LIMIT, Cluster, NodeView, Reply, limit_file_size
 from testkit.sim.loading import load

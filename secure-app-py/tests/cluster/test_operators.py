@@ -16,9 +16,9 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
+from secure_store.cli.main import main
 from secure_store.client import Conflict, NotFound, SecureClient, Unauthenticated, Unavailable
-from secure_store.command import main
-from secure_store.trust import Trust
+from secure_store.client.trust import Trust
 from secure_store.vendor.nodekit.system import process
 from testkit.cluster import Cluster
 from testkit.sim.loading import load

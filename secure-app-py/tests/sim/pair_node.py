@@ -1,5 +1,5 @@
 """One node of the simulated pair: the machine, with persisting, sending and answering around it as
-in engine.py, storage/writer.py and transport/link.py, on a disk that loses what was not synced."""
+in node/engine.py, storage/writer.py and transport/link.py, on a disk that loses what was not synced."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ LOG_KEPT = 12
 
 
 class SimNode:
-    """Wraps the machine as engine.py does."""
+    """Wraps the machine as node/engine.py does."""
 
     def __init__(self, host: Host, harness: Any) -> None:
         self.host = host

@@ -18,7 +18,7 @@ from aiohttp import web
 
 from secure_store import client as library
 from secure_store.client import Conflict, NotFound, Refused, SecureClient, Unavailable
-from secure_store.trust import Trust
+from secure_store.client.trust import Trust
 from testkit.checkers import linearizable
 from testkit.history import History, Operation
 from testkit.sim import seeds

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
-from secure_store.core.agreed_time import WINDOW_MS, AgreedTime
 from secure_store.core.changes import PutValue, encode_changes
+from secure_store.core.cluster_clock import WINDOW_MS, AgreedTime
 from secure_store.core.effects import Durable
 from secure_store.core.records import ORIGIN, extend
 from secure_store.core.tokens import TokenSet

@@ -7,10 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from secure_store.audit_outbox import MARK_LINES, AuditOutbox
 from secure_store.core.audit import Code, Told, verify
 from secure_store.core.changes import Audited, PutValue, encode_changes
 from secure_store.core.records import ORIGIN, Record, extend
+from secure_store.node.audit_outbox import MARK_LINES, AuditOutbox
 from secure_store.storage.audit_files import raw_lines
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring

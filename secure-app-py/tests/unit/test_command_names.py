@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from secure_store import cli, config
-from secure_store.command import main
-from secure_store.commands import keeping
+from secure_store import config
+from secure_store.cli import keys, script
+from secure_store.cli.main import main
 from secure_store.vendor.nodekit.system import process
 
 
 def called(words: list[str]) -> None:
-    raise SystemExit(cli.main(words))
+    raise SystemExit(script.main(words))
 
 
 @pytest.mark.parametrize("words", ["token --help", "key rotate --help", "token list --pin 1"])
@@ -51,7 +51,7 @@ def test_a_reader_who_has_seen_enough_ends_a_command_quietly(
     os.close(reads)
     with os.fdopen(writes, "w") as output:
         monkeypatch.setattr(sys, "stdout", output)
-        assert cli.main(words.split()) == 1
+        assert script.main(words.split()) == 1
 
 
 def test_a_certificate_that_finds_no_room_is_named(
@@ -60,7 +60,7 @@ def test_a_certificate_that_finds_no_room_is_named(
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(keeping, "make_certificate", full)
+    monkeypatch.setattr(keys, "make_certificate", full)
     files = ["--cert", str(tmp_path / "a.crt"), "--key", str(tmp_path / "a.key")]
-    assert cli.main(["cert", *files]) == 2
+    assert script.main(["cert", *files]) == 2
     assert f"{tmp_path / 'a.crt'}: " in capsys.readouterr().err

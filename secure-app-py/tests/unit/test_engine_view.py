@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 from secure_store.core.changes import PutToken, PutValue, Remember
 from secure_store.core.plan import SetOp, Write
-from secure_store.engine import Engine
+from secure_store.node.engine import Engine
 from secure_store.storage.database import Database
 from secure_store.storage.view import View
 from testkit.sim.loading import load

@@ -124,7 +124,7 @@ class Run:
                 self.now_ms += rng.choice((1, 4, 15))
 
     def sweep(self) -> None:
-        """As sweeping.py, until nothing is left."""
+        """As node/expiry.py, until nothing is left."""
         for node in self.nodes:
             node.fold()
         while found := self.nodes[0].view.due(self.now_ms, self.rng.choice((1, 3, 50))):

@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 
 from secure_store import config
-from secure_store.apart import PATIENCE_S, Apart
+from secure_store.client.trust import Trust
 from secure_store.config import ConfigError
 from secure_store.core.messages import Ping, SnapshotRows
 from secure_store.metrics import Metrics
+from secure_store.node.link_monitor import PATIENCE_S, Apart
 from secure_store.transport import tls
 from secure_store.transport.link import PEER_PATH, Links, reachable
 from secure_store.transport.listener import Listener
 from secure_store.transport.tls import Tls, certificate_problems, make_certificate
-from secure_store.trust import Trust
 from secure_store.vendor.nodekit.http.application import Api
 from secure_store.vendor.nodekit.http.routes import Route
 from secure_store.vendor.nodekit.http.server import Front

@@ -12,8 +12,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from secure_store import cli, config
-from secure_store.commands.remote import read_token
+from secure_store import config
+from secure_store.cli import script
+from secure_store.cli.remote import read_token
 from secure_store.config import Config, ConfigError
 from secure_store.core.policy import Effect
 from secure_store.storage.keyring import make_master_key, read_master_key
@@ -75,7 +76,7 @@ def test_a_name_that_stands_twice_is_refused_and_named(tmp_path: Path, name: str
     path.write_text(TWICE[name])
     with pytest.raises(ConfigError, match=f"'{name}' stands twice"):
         load_policies(node(tmp_path, policies_file=path))
-    assert cli.main(["policy", "check", "reader", "read", "a/b", "--file", str(path)]) == 2
+    assert script.main(["policy", "check", "reader", "read", "a/b", "--file", str(path)]) == 2
     assert f"'{name}' stands twice" in capsys.readouterr().err
 
 
@@ -101,7 +102,7 @@ def test_a_token_with_two_lists_of_roles_is_refused(tmp_path: Path) -> None:
     path.write_text(TOKENS.replace('"roles"', '"roles": ["user"], "roles"'))
     with pytest.raises(ConfigError, match="'roles' stands twice"):
         load_tokens(node(tmp_path, tokens_file=path))
-    assert cli.main(["token", "bootstrap", str(path), "--name", "b"]) == 2
+    assert script.main(["token", "bootstrap", str(path), "--name", "b"]) == 2
 
 
 def test_two_tokens_of_one_name_are_refused(tmp_path: Path) -> None:
@@ -136,10 +137,10 @@ def test_a_secret_may_be_its_groups_if_root_owns_it(tmp_path: Path) -> None:
 def test_commands_read_flags_and_paths_as_a_node_does(tmp_path: Path, monkeypatch, capsys) -> None:
     for variable in ("HOME", "USERPROFILE"):
         monkeypatch.setenv(variable, str(tmp_path))
-    assert cli.main(["cert", "\N{EN DASH}cert=~/a.crt", "--KEY", "~/a.key"]) == 0
+    assert script.main(["cert", "\N{EN DASH}cert=~/a.crt", "--KEY", "~/a.key"]) == 0
     assert {"a.crt", "a.key"} <= {path.name for path in tmp_path.iterdir()}
     for flag in ("--dataDir", "--data-dir"):
-        assert cli.parser().parse_args(["audit", "verify", flag, "d"]).data_dir == "d"
-    assert cli.parser().parse_args(["token", "list", "--token-file=t"]).token_file == "t"
-    assert cli.main(["audit", "verify", "--data_dri=d"]) == 2
+        assert script.parser().parse_args(["audit", "verify", flag, "d"]).data_dir == "d"
+    assert script.parser().parse_args(["token", "list", "--token-file=t"]).token_file == "t"
+    assert script.main(["audit", "verify", "--data_dri=d"]) == 2
     assert "did you mean --data_dir?" in capsys.readouterr().err

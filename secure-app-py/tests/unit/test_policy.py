@@ -8,7 +8,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from secure_store.core.outrank import outranks
 from secure_store.core.policy import (
     VERBS,
     CompiledRules,
@@ -24,6 +23,7 @@ from secure_store.core.policy import (
     deciding,
     matches,
 )
+from secure_store.core.privilege_check import outranks
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from secure_store import cli
+from secure_store.cli import script
 from secure_store.config import ConfigError
 from secure_store.storage.backup import create, restore
 from secure_store.storage.data_dir import Identity, open_data_dir
@@ -141,12 +141,12 @@ def _keys_of(folder: Path) -> None:
 @pytest.mark.skipif(sys.platform == "win32", reason="files have no owner and mode there")
 def test_a_rewritten_file_keeps_its_owner_its_mode_and_the_link_to_it(tmp_path: Path) -> None:
     path, link = tmp_path / "t.json", tmp_path / "link.json"
-    assert cli.main(["token", "bootstrap", str(path)]) == 0
+    assert script.main(["token", "bootstrap", str(path)]) == 0
     link.symlink_to(path)
     owner = 1000 if os.geteuid() == 0 else os.geteuid()
     os.chown(path, owner, -1)
     path.chmod(0o640)
-    assert cli.main(["token", "bootstrap", str(link), "--name", "b"]) == 0
+    assert script.main(["token", "bootstrap", str(link), "--name", "b"]) == 0
     assert link.is_symlink()
     assert (path.stat().st_uid, stat.S_IMODE(path.stat().st_mode)) == (owner, 0o640)
     assert path.read_text().count("sha256") == 2
@@ -164,9 +164,9 @@ def test_a_token_that_nobody_could_see_is_not_kept(
         before = everything(tmp_path)
         with monkeypatch.context() as m:
             m.setattr(sys, "stdout", Full())
-            assert cli.main(["token", "bootstrap", str(path), "--name", "b"]) == 2
+            assert script.main(["token", "bootstrap", str(path), "--name", "b"]) == 2
         assert everything(tmp_path) == before
-        assert cli.main(["token", "bootstrap", str(path), "--name", "a"]) in (0, 2)
+        assert script.main(["token", "bootstrap", str(path), "--name", "a"]) in (0, 2)
 
 
 def test_a_restore_fills_a_prepared_folder_or_leaves_it_empty(

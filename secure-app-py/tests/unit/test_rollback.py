@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.audit_outbox import AuditOutbox
 from secure_store.core.audit import Told
 from secure_store.core.changes import Audited, PutValue, encode_changes
 from secure_store.core.effects import Durable
 from secure_store.core.records import ORIGIN, Position, extend
+from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring

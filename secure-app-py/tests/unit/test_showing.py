@@ -7,13 +7,13 @@ import json
 
 import pytest
 
-from secure_store import showing
 from secure_store.api.events import EventHub, Subscriber
 from secure_store.api.service import VersionInfo
 from secure_store.core.changes import PutPolicy, PutValue
 from secure_store.core.policy import Verb
 from secure_store.core.tokens import Principal
-from secure_store.showing import MOST_KEYS, MOST_LINES, Showing
+from secure_store.node import dashboard_feed
+from secure_store.node.dashboard_feed import MOST_KEYS, MOST_LINES, Showing
 
 AUDITOR, CLERK = Principal("a", ("auditor",)), Principal("c", ("clerk",))
 WRITTEN = VersionInfo(1, 1, None, None, destroyed=False, readable=True)
@@ -69,7 +69,7 @@ class Pages:
 
 @pytest.fixture
 def pages(monkeypatch: pytest.MonkeyPatch) -> Pages:
-    monkeypatch.setattr(showing, "TELL_S", 0.001)
+    monkeypatch.setattr(dashboard_feed, "TELL_S", 0.001)
     return Pages()
 
 

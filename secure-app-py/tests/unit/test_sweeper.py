@@ -7,11 +7,11 @@ from typing import Any, cast
 
 import pytest
 
-from secure_store import sweeping
 from secure_store.core import kv
 from secure_store.core.plan import OpFailed, Write
 from secure_store.metrics import Metrics
-from secure_store.sweeping import Sweeper
+from secure_store.node import expiry
+from secure_store.node.expiry import Sweeper
 
 
 class Due:
@@ -46,8 +46,8 @@ class Refuses:
 
 
 async def test_a_pass_that_failed_is_not_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sweeping, "EXPIRY_S", 0.001)
-    monkeypatch.setattr(sweeping, "is_open", lambda state, now_ms: True)
+    monkeypatch.setattr(expiry, "EXPIRY_S", 0.001)
+    monkeypatch.setattr(expiry, "is_open", lambda state, now_ms: True)
     view, metrics = Due(), Metrics()
     engine = Refuses(view)
     sweeper = Sweeper(

@@ -28,8 +28,8 @@ from secure_store.client import (
     Unavailable,
     Untrusted,
 )
+from secure_store.client.trust import Trust, TrustError
 from secure_store.transport.tls import make_certificate
-from secure_store.trust import Trust, TrustError
 
 Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
 NOBODY = Trust(pin=["00" * 32])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from secure_store import words
+from secure_store import explain
 from secure_store.core.changes import PutValue
 from secure_store.core.policy import Effect, PolicySet, Rule, Verb
 from secure_store.core.tokens import Principal
@@ -27,12 +27,12 @@ USER = Principal("demo:user", ("user",))
 def test_a_denial_names_the_rule(principal: Principal, verb: Verb, key: str, told: str) -> None:
     policies = PolicySet()
     policies.put("user", (Rule("*", ("read",)), Rule("gaji/*", ("read",), Effect.DENY)))
-    assert words.denied(policies, principal, verb, key) == told
+    assert explain.denied(policies, principal, verb, key) == told
 
 
 def test_a_key_is_named_as_the_audit_log_names_it_and_no_value_is_told() -> None:
     change = PutValue("kunci1", 3, b'"rahasia"', 0, 0)
-    told = words.decided(7, (change,), "hmac:{}".format, alone=False)
+    told = explain.decided(7, (change,), "hmac:{}".format, alone=False)
     assert told == "record 7 is on both disks and counts: hmac:kunci1 has version 3"
-    denied = words.denied(PolicySet(), USER, "write", "kunci1", "hmac:1f")
+    denied = explain.denied(PolicySet(), USER, "write", "kunci1", "hmac:1f")
     assert denied == "DENIED user: write hmac:1f (no rule allows it)"

@@ -30,9 +30,9 @@ from secure_store.core.records import Record
 from secure_store.core.tokens import TokenSet
 from secure_store.storage import backlog, writer
 from secure_store.storage.database import Database
-from secure_store.storage.fold import Decided
 from secure_store.storage.keyring import Keyring
 from secure_store.storage.reseal import Reseal
+from secure_store.storage.state_tables import Decided
 from secure_store.storage.writer import Writer
 from testkit.sim.loading import load
 

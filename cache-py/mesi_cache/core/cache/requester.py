@@ -9,7 +9,7 @@ from collections.abc import Callable
 from mesi_cache.core.cache.line import NEVER, Call, Change, Line, Request, Session
 from mesi_cache.core.cache.slots import Slots, slots
 from mesi_cache.core.cache.table import READABLE, TABLE, Do, Event, State
-from mesi_cache.core.counts import Counts
+from mesi_cache.core.counters import Counts
 from mesi_cache.core.messages import (
     Backup,
     Fetch,
@@ -22,9 +22,9 @@ from mesi_cache.core.messages import (
     Message,
     Put,
 )
-from mesi_cache.core.numbers import first_number
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import ABSENT, Outcome, Record
+from mesi_cache.core.sequence import first_number
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Changed, Found, Missing, Step, Transition, Unavailable
 

@@ -11,10 +11,10 @@ import heapq
 from collections import OrderedDict
 from collections.abc import Iterable
 
-from mesi_cache.core.counts import Counts
+from mesi_cache.core.counters import Counts
 from mesi_cache.core.directory.applied import Applied
 from mesi_cache.core.directory.entry import Asked, Copy, Entry
-from mesi_cache.core.directory.retries import Retries
+from mesi_cache.core.directory.idempotency import Retries
 from mesi_cache.core.directory.table import BUSY, STABLE, TABLE, Do, Event, State
 from mesi_cache.core.messages import (
     Backup,
@@ -35,8 +35,8 @@ from mesi_cache.core.messages import (
     Renew,
     RenewAck,
 )
-from mesi_cache.core.numbers import first_number
 from mesi_cache.core.records import ABSENT, Claim, Outcome, Record, evaluate, expired
+from mesi_cache.core.sequence import first_number
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Logged, Step
 

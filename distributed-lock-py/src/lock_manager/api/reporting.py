@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from time import monotonic
 
-from lock_manager.api import words
-from lock_manager.api.directory import Directory
+from lock_manager.api import explain
+from lock_manager.api.member_addresses import Directory
 from lock_manager.config import Config
 from lock_manager.core.locks.commands import Acquire, Batch, Command, ForceRelease
 from lock_manager.core.locks.replies import (
@@ -59,7 +59,7 @@ class Reporter:
 
     def noted(self, note: Note) -> None:
         """Something happened in Raft."""
-        text = words.raft(note, self.name) or ""
+        text = explain.raft(note, self.name) or ""
         match note:
             case ElectionStarted():
                 # Without a majority it asks for ever, several times a second, for the same term.
@@ -139,9 +139,9 @@ class Reporter:
     def _explain(self, batch: Batch, outcomes: Outcomes) -> None:
         answered = zip(batch.commands, outcomes.answers, strict=True)
         for text in (
-            *map(words.expired, outcomes.expired),
-            *(words.outcome(command, answer) for command, answer in answered),
-            *(words.outcome(None, resolution.reply) for resolution in outcomes.resolutions),
+            *map(explain.expired, outcomes.expired),
+            *(explain.outcome(command, answer) for command, answer in answered),
+            *(explain.outcome(None, resolution.reply) for resolution in outcomes.resolutions),
         ):
             if text is not None:
                 self.lecture.step(text)

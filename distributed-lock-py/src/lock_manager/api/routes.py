@@ -12,11 +12,11 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from lock_manager.api import listing
-from lock_manager.api.answers import body_of
+from lock_manager.api.admin import Operators
 from lock_manager.api.errors import NotLeader, redirection
-from lock_manager.api.operators import Operators
 from lock_manager.api.overview import Overview, overview
 from lock_manager.api.pending import Pending
+from lock_manager.api.responses import body_of
 from lock_manager.api.schemas import (
     AcquireBody,
     ConsistencyQuery,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from lock_manager.api.directory import Directory
+from lock_manager.api.member_addresses import Directory
 from lock_manager.core.raft import Role
 from lock_manager.core.raft.core import RaftCore
 

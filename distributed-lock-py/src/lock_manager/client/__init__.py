@@ -20,7 +20,7 @@ cluster does. Tasks that share a `LockClient` take turns at an exclusive lock; a
 semaphore each has a hold of its own.
 
 Follow a request from locks.py (the program's side) to session.py (turns, leases, giving back) to
-cluster.py (who leads, and the ways there) to connections.py (HTTP). All but the first run in the
+cluster.py (who leads, and the ways there) to pool.py (HTTP). All but the first run in the
 thread of background.py.
 """
 

@@ -24,8 +24,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from lock_manager.client.connections import CONNECT_TIMEOUT_S, Answer, Exchange, Pool
 from lock_manager.client.errors import Unavailable
+from lock_manager.client.pool import CONNECT_TIMEOUT_S, Answer, Exchange, Pool
 
 BACKOFF_S = (0.02, 0.5)
 ANSWER_TIMEOUT_S = 5.0  # beyond what the request itself may wait

@@ -29,7 +29,7 @@ from lock_manager.client.errors import (
     Unavailable,
     refuse,
 )
-from lock_manager.client.turns import Turn, Turns
+from lock_manager.client.local_mutex import Turn, Turns
 
 KEEPALIVES_PER_LEASE = 3
 KEEPALIVE_PERSIST_S = (0.05, 1.0)  # then it is tried anew, with what was granted meanwhile

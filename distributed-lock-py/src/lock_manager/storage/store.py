@@ -25,13 +25,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from lock_manager.core.peer_book import PeerIdentity
+from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import Persist, Restored, Snapshot
 from lock_manager.storage import tables
+from lock_manager.storage.disk_reserve import NoRoom, Room, lacks_room
 from lock_manager.storage.errors import CorruptStore, StoreError, StoreFailed
 from lock_manager.storage.high_water import HighWater
 from lock_manager.storage.identity import SERVICE, Identity, Owner
-from lock_manager.storage.room import NoRoom, Room, lacks_room
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 from lock_manager.vendor.nodekit.system import files
 from lock_manager.vendor.nodekit.system.data_dir import DataDir

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from lock_manager.core.peer_book import PeerIdentity
+from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import (
     Configuration,
     Entry,

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from aiohttp import web
 
-from lock_manager.core.peer_book import Hello
+from lock_manager.core.peer_registry import Hello
 from lock_manager.core.raft import Message
 from lock_manager.metrics import Metrics
 from lock_manager.vendor.nodekit.http.errors import ApiError

@@ -94,7 +94,7 @@ def test_answers_are_forgotten_after_ten_minutes(locks: Driver) -> None:
 def test_beyond_the_bound_new_request_ids_are_refused_and_old_ones_still_known(
     locks: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lock_manager.core.locks.requests.MOST", 1)
+    monkeypatch.setattr("lock_manager.core.locks.dedup.MOST", 1)
     first = locks.acquire("ann", "a", request="r1")
     assert locks.acquire("ann", "b", request="r2") == TooManyRequests()
     assert locks.release("ann", "a", request="r3") == TooManyRequests()

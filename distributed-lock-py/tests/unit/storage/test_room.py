@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lock_manager.storage.room import LOW_BYTES, START_BYTES, Room
+from lock_manager.storage.disk_reserve import LOW_BYTES, START_BYTES, Room
 
 
 def test_the_reserve_goes_only_as_far_as_writes_need_it_and_is_filled_up_again(

@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from lock_manager.core.invariants import DiskImage
-from lock_manager.core.peer_book import PeerIdentity
+from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import (
     HardState,
     Persist,
@@ -26,8 +26,8 @@ from lock_manager.core.raft import (
 )
 from lock_manager.storage import CorruptStore, Store, StoreError, StoreFailed
 from lock_manager.storage import store as storing
+from lock_manager.storage.disk_reserve import NoRoom
 from lock_manager.storage.high_water import HighWater
-from lock_manager.storage.room import NoRoom
 from lock_manager.vendor.nodekit.config.settings import ConfigError
 
 from .store_samples import MEMBERS, OWNER, entry

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from lock_manager.core.peer_book import PROTOCOL, Hello
+from lock_manager.core.peer_registry import PROTOCOL, Hello
 from lock_manager.core.raft import AppendEntries, Entry, EntryKind, Message
 from lock_manager.metrics import Metrics
 from lock_manager.transport import peers as module

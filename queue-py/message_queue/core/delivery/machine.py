@@ -23,6 +23,7 @@ from typing import Final, assert_never, final
 import msgspec
 from msgspec import Struct
 
+from message_queue.core.delivery.backlog import IndexChunk, IndexView, PurgedBacklog
 from message_queue.core.delivery.in_flight import Grant, decode_leases, encode_leases
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
@@ -42,7 +43,6 @@ from message_queue.core.delivery.message import (
     parse_receipt,
 )
 from message_queue.core.delivery.partition_queues import SLICE, PartitionQueues
-from message_queue.core.delivery.waiting import IndexChunk, IndexView, PurgedBacklog
 from message_queue.core.ids import id_bytes, ids_of, message_id, pack_lsn, unpack_lsn
 from message_queue.core.operations import (
     ONE_ACKED,

@@ -20,6 +20,15 @@ from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import NamedTuple
 
+from message_queue.core.delivery.backlog import (
+    SLOT_BYTES,
+    Backlog,
+    IndexEntry,
+    IndexView,
+    PurgedBacklog,
+    ReadyList,
+    WaitingBatches,
+)
 from message_queue.core.delivery.in_flight import (
     IN_FLIGHT_BYTES,
     Grant,
@@ -57,15 +66,6 @@ from message_queue.core.delivery.message import (
     entry_of,
     parse_receipt,
     waits_for_nothing,
-)
-from message_queue.core.delivery.waiting import (
-    SLOT_BYTES,
-    Backlog,
-    IndexEntry,
-    IndexView,
-    PurgedBacklog,
-    ReadyList,
-    WaitingBatches,
 )
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.operations import MAX_ANSWER_BYTES
@@ -1167,7 +1167,7 @@ class PartitionQueues:
         if batch.bodies is not None:
             self.resident_bytes -= batch.body_bytes
 
-    # ── bodies that are only on disk (see `reading.py`) ─────────────────────────────────────────
+    # ── bodies that are only on disk (see `node/body_reader.py`) ─────────────────────────────────────────
 
     def at_hand(self, queue_name: str) -> bool:
         """Whether the body of the message whose turn it is is in memory."""

@@ -29,6 +29,7 @@ from lock_manager.core.locks.commands import (
     why_malformed,
 )
 from lock_manager.core.locks.deadlock import find_cycle
+from lock_manager.core.locks.dedup import RETAIN_MS, Remembered, Requests, request_key
 from lock_manager.core.locks.replies import (
     Acquired,
     AlreadyWaiting,
@@ -52,7 +53,6 @@ from lock_manager.core.locks.replies import (
     TimedOut,
     TooManyRequests,
 )
-from lock_manager.core.locks.requests import RETAIN_MS, Remembered, Requests, request_key
 from lock_manager.core.locks.state import Hold, Ticket, Waiter, shown, weight_of
 from lock_manager.core.locks.table import GRACE_MS, LockTable
 from lock_manager.core.locks.timers import MANY, Timers

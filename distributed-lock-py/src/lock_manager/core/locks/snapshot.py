@@ -18,8 +18,8 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from lock_manager.core.locks.commands import Ask
+from lock_manager.core.locks.dedup import Row
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.requests import Row
 from lock_manager.core.locks.state import Hold, Lock, Place, Ticket, Waiter, weight_of
 
 FORMAT = 1

@@ -7,15 +7,15 @@ from collections.abc import Callable, Sequence
 from typing import assert_never
 
 from lock_manager.core.raft import (
-    changes,
+    bootstrap,
+    confchange,
     election,
-    following,
-    founding,
-    installing,
+    follower,
     quorum,
     read_index,
     replication,
     roles,
+    snapshot_receiver,
     snapshots,
     transfer,
 )
@@ -65,10 +65,10 @@ class RaftCore:
                 self._see_founded()
                 return
             case Founder():
-                founding.on_founder(state, message)
+                bootstrap.on_founder(state, message)
                 return
             case Founding():
-                founding.on_founding(state, message)
+                bootstrap.on_founding(state, message)
                 return
             case VoteReply(pre_vote=True, granted=True):
                 pass  # its term is only a proposal
@@ -77,13 +77,13 @@ class RaftCore:
                     roles.adopt_term(state, message.term, message.sender)
         match message:
             case AppendEntries():
-                following.on_append(state, message)
+                follower.on_append(state, message)
             case AppendReply():
                 replication.on_append_reply(state, message)
             case VoteReply():
                 election.on_vote_reply(state, message)
             case InstallSnapshot():
-                installing.on_install_snapshot(state, message)
+                snapshot_receiver.on_install_snapshot(state, message)
             case SnapshotReply():
                 snapshots.on_snapshot_reply(state, message)
             case TimeoutNow():
@@ -108,7 +108,7 @@ class RaftCore:
         leading = state.leading
         if state.founders is not None:
             if state.now_ms >= state.founders.deadline:
-                founding.tick(state, state.founders)
+                bootstrap.tick(state, state.founders)
             return
         if leading is None:
             if state.now_ms >= state.election_deadline:
@@ -169,9 +169,9 @@ class RaftCore:
         if state.leading is not None:
             replication.advance_commit(state)
         elif state.founders is not None:
-            founding.tick(state, state.founders)
+            bootstrap.tick(state, state.founders)
         else:
-            following.acknowledge(state, force=False)
+            follower.acknowledge(state, force=False)
 
     def peer_disconnected(self, peer: int, now_ms: int) -> None:
         """A connection with the peer broke. What was in flight to it is probably lost; and a
@@ -200,20 +200,20 @@ class RaftCore:
 
     def add(self, member: Member) -> Accepted | Refused:
         self.has_effects = True
-        return changes.add(self.state, member)
+        return confchange.add(self.state, member)
 
     def update(self, member: Member) -> Accepted | Refused:
         self.has_effects = True
-        return changes.update(self.state, member)
+        return confchange.update(self.state, member)
 
     def remove(self, node_id: int) -> Accepted | Refused:
         self.has_effects = True
-        return changes.remove(self.state, node_id)
+        return confchange.remove(self.state, node_id)
 
     def give_up(self, lost: frozenset[int], now_ms: int) -> Refused | None:
         """An operator's decision to go on without voters whose disks are lost for good."""
         self._advance(now_ms)
-        refused = changes.give_up(self.state, lost)
+        refused = confchange.give_up(self.state, lost)
         if refused is None:
             election.campaign(self.state)
         return refused

@@ -188,7 +188,7 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
 
 class Founder(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=8):
     """To the first founder: a node is there whose store holds the founding at most (see
-    founding.py)."""
+    bootstrap.py)."""
 
     sender: NodeId
     to: NodeId

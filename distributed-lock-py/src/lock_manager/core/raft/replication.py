@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from lock_manager.core.raft import changes, quorum, read_index, roles, snapshots, transfer
+from lock_manager.core.raft import confchange, quorum, read_index, roles, snapshots, transfer
 from lock_manager.core.raft.commit import commit_to
 from lock_manager.core.raft.effects import Accepted, Forgetful, Refusal, Refused, Suspicious
 from lock_manager.core.raft.messages import AppendEntries, AppendReply, Entry, EntryKind
@@ -24,9 +24,9 @@ def take_office(state: State) -> int:
     noop_index = state.log.last_index + 1
     leading = Leading(noop_index, state.now_ms + state.config.heartbeat_ms)
     state.leading = leading
-    changes.sync_peers(state, leading)
+    confchange.sync_peers(state, leading)
     state.log.append([Entry(noop_index, state.term, EntryKind.NOOP, b"")])
-    changes.write_down_who_is_left(state, leading)
+    confchange.write_down_who_is_left(state, leading)
     return noop_index
 
 
@@ -62,7 +62,7 @@ def flush(state: State, leading: Leading) -> None:
         if progress.sent_round < leading.read_round or _has_news(state, progress, eager=eager):
             send_empty(state, leading, peer, progress)
     if leading.leaving:
-        changes.see_off(state, leading)
+        confchange.see_off(state, leading)
     if leading.resigning:
         roles.abdicate(state, Event.LEAVE, "removed from the configuration")
 
@@ -210,11 +210,11 @@ def advance_commit(state: State) -> None:
     if index > state.commit_index and log.term_at(index) == state.term:
         commit_to(state, index)
         leading.resigning = not state.is_voter and state.members.index <= index
-        changes.promote_caught_up(state, leading)
+        confchange.promote_caught_up(state, leading)
 
 
 def _help_along(state: State, leading: Leading, peer: int, progress: Progress) -> None:
     """What a peer's progress may trigger: its promotion, or its turn to lead."""
-    changes.promote_caught_up(state, leading)
+    confchange.promote_caught_up(state, leading)
     if leading.transfer_target == peer:
         transfer.hand_over(state, peer, progress)

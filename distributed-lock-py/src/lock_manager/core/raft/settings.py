@@ -15,7 +15,7 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     # own; empty for a node that is to be added (`--join`): it never campaigns.
     bootstrap: Configuration
     # This node with its name and store. Set: while the store is empty, `bootstrap` only says who
-    # has to be there to found a cluster (founding.py). None: it is in force from the start.
+    # has to be there to found a cluster (bootstrap.py). None: it is in force from the start.
     me: Member | None = None
     election_timeout_ms: int = 300  # timeouts are drawn from [this, 2 * this)
     heartbeat_ms: int = 50

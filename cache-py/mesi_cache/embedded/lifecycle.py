@@ -1,0 +1,234 @@
+"""The life of a member inside somebody else's process: a place, an event loop, an end.
+
+It belongs to the event loop that starts it (host_loop.py) and takes one of the addresses that it is
+given (places.py). If none is free for a while it begins without: whoever calls waits for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, TypeVar
+
+from mesi_cache.config import Config, ConfigError
+from mesi_cache.core.step import Unavailable
+from mesi_cache.embedded.address_slots import StandIns, take
+from mesi_cache.embedded.host_loop import HostLoop, hosts
+from mesi_cache.errors import CacheUnavailable, NotRunning
+from mesi_cache.node import Node
+from mesi_cache.node.member import Member, Opened, PlaceTaken
+
+log = logging.getLogger(__name__)
+
+TAKE_ONLY_PLACE_S = 25.0  # gunicorn kills a worker that has not begun to serve after 30
+TAKE_PLACE_S = 0.5  # uvicorn stops the old worker only when the new one has begun
+USUAL_S = 6.0  # after which people are told why a place is still taken
+LET_IN_S = 3.0
+ARRIVE_S = 4.0  # how long a call waits for a place, as for a home that does not answer
+
+T = TypeVar("T")
+
+
+class EmbeddedMember:
+    """`places` are the addresses. If it is a list that workers share, `place_at` says what a member
+    at another address would be. `changed` is called when there is a node, and when there is none
+    any more."""
+
+    def __init__(
+        self,
+        places: Sequence[Config],
+        place_at: Callable[[str], Config] | None,
+        changed: Callable[[], None],
+    ) -> None:
+        self.node: Node | None = None
+        self.host: HostLoop | None = None
+        self._places = places
+        self._place_at = place_at
+        self._changed = changed
+        self._opened: Opened | None = None
+        self._member: Member | None = None
+        self._stand_ins: StandIns | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._arrived = asyncio.Event()
+        self.halted = False
+        self._why_not = "it has not been started"
+        self._was_started = False  # never to have been is a mistake, to be no longer is none
+        self._of_parent: list[Opened] = []
+
+    @property
+    def config(self) -> Config:
+        """That of the address taken, or of the first one."""
+        return self._opened.config if self._opened is not None else self._places[0]
+
+    # --- beginning ------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Take a place and serve. Raises ConfigError."""
+        if self.host is not None:
+            raise RuntimeError("this node has been started already")
+        self.host, self._was_started = HostLoop(), True
+        several = len(self._places) > 1
+        # Other nodes of this process will not leave for its own sake.
+        ours = {each.config.url for each in hosts if isinstance(each, EmbeddedMember)}
+        here = ours.issuperset(place.url for place in self._places)
+        within_s = 0.0 if here else TAKE_PLACE_S if several else TAKE_ONLY_PLACE_S
+        try:
+            await self._serve(await take(self._places, within_s))
+        except PlaceTaken:
+            if here or not several:
+                self.host = None
+                raise
+            self._why_not = "no address is free: give as many as there are processes"
+            self._begin(self._seek())
+        except BaseException:
+            self.host = None
+            raise
+        hosts.add(self)
+
+    async def _seek(self) -> None:
+        try:
+            try:
+                opened = await take(self._places, USUAL_S)
+            except PlaceTaken:
+                log.warning("cache node: %s", self._why_not)
+                opened = await take(self._places, float("inf"))
+            await self._serve(opened)
+        except ConfigError as e:
+            log.exception("the cache node cannot start")
+            self._why_not = str(e)
+            self._tasks.clear()  # nobody need wait for it
+
+    async def _serve(self, opened: Opened) -> None:
+        try:
+            # In somebody else's log, each line's life is a detail.
+            shared = self._place_at is not None
+            member = await Member.start(
+                opened, self._halt, transitions_at=logging.DEBUG, replaced=shared
+            )
+        except BaseException:
+            await asyncio.to_thread(opened.close)
+            raise
+        await _let_in(member)
+        self._opened, self._member, self.node = opened, member, member.node
+        self.halted = False
+        self._arrived.set()
+        self._changed()
+        if self._place_at is not None:
+            self._stand_ins = StandIns(self._places, self._place_at, member)
+            self._begin(self._stand_ins.watch())
+
+    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        task.add_done_callback(_complain)
+        self._tasks.append(task)
+
+    # --- being there ----------------------------------------------------------------------------
+
+    def running(self) -> Node:
+        """The node. Raises RuntimeError if it is not running, CacheUnavailable if it has failed."""
+        if self.halted:
+            raise CacheUnavailable(Unavailable(True, "The data directory failed"), self.config.url)
+        if self.node is None:
+            why = f"this node is not running: use it inside `async with` ({self._why_not})"
+            raise NotRunning(why) if self._was_started else RuntimeError(why)
+        return self.node
+
+    async def arrived(self) -> Node:
+        """`running`, after a wait for a place if it has none yet."""
+        if self.node is None and self._tasks:
+            try:
+                async with asyncio.timeout(ARRIVE_S):
+                    await self._arrived.wait()
+            except TimeoutError:
+                raise CacheUnavailable(Unavailable(True, self._why_not), self.config.url) from None
+        return self.running()
+
+    def here(self) -> Node | None:
+        """The node, if the caller can use it as it stands: all that most calls need to know."""
+        host = self.host
+        return None if host is None or self.halted or not host.is_here() else self.node
+
+    def is_here(self) -> bool:
+        """Whether it runs on the caller's event loop. Raises NotRunning if that has ended."""
+        if self.host is None or self.host.is_here():
+            return True
+        if self.host.has_ended():
+            raise NotRunning("the event loop that this node was started on has ended")
+        return False
+
+    async def call(self, work: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
+        """Do `work` on the node's own event loop, from another one."""
+        if self.host is None:
+            raise NotRunning(self._why_not)
+        try:
+            return await self.host.call(work, *arguments)
+        except TimeoutError:
+            blocked = Unavailable(False, "The event loop that this node runs on is blocked")
+            raise CacheUnavailable(blocked, self.config.url) from None
+
+    def _halt(self) -> None:
+        """The disk failed: nothing may be shown any more, as after a crash."""
+        log.error("the cache node has stopped: its data directory failed")
+        self.halted = True
+        self._changed()
+
+    # --- the end --------------------------------------------------------------------------------
+
+    async def stop(self) -> None:
+        """Give the lines back, store what is logged, free the port; within 5 s."""
+        host = self.host
+        if host is None:
+            return
+        if not host.is_here() and not host.has_ended():
+            await host.call(self.stop)
+            return
+        member, stand_ins, tasks = self._member, self._stand_ins, self._tasks
+        opened = self._leave("it has been stopped")
+        try:
+            if host.has_ended():
+                log.warning(
+                    "the event loop ended before the cache node: others wait for its leases"
+                )
+                return
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            leaving = [each.stop() for each in (member, stand_ins) if each is not None]
+            await asyncio.gather(*leaving)
+        finally:
+            for each in opened:
+                await asyncio.to_thread(each.close)
+
+    def forked(self) -> None:
+        """This process is a fork of the one whose node it is, which goes on there."""
+        self._of_parent = self._leave("it runs in the process that this one was forked from")
+        for opened in self._of_parent:  # SQLite's files must not be closed here
+            opened.listening.close()  # or the port would stay taken for as long as this process is
+            opened.data_dir.close()
+
+    def _leave(self, why: str) -> list[Opened]:
+        """Nothing is shown from here on. What is still to be closed."""
+        opened = [self._opened] if self._opened is not None else []
+        if self._stand_ins is not None:
+            opened += self._stand_ins.opened
+        self._opened = self._member = self.node = self.host = self._stand_ins = None
+        self._tasks = []
+        self._arrived = asyncio.Event()
+        self._why_not = why
+        self._changed()
+        hosts.discard(self)
+        return opened
+
+
+async def _let_in(member: Member) -> None:
+    """A newcomer on the list has to become a member first, which takes all others."""
+    for _ in range(100):
+        if member.node.membership.refusal() is None:
+            return
+        await asyncio.sleep(LET_IN_S / 100)
+
+
+def _complain(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        log.error("the cache node does not look after its addresses any more", exc_info=error)

@@ -1,0 +1,195 @@
+"""One member put together and running: socket, data directory, main memory, node, links, HTTP.
+
+`server` runs it as a program, `library` inside somebody else's. Nothing here touches what belongs
+to the process: signals, logging, the event loop's policy, the garbage collector.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Sequence
+from urllib.parse import urlsplit
+
+from mesi_cache import __version__
+from mesi_cache.api.routes import Handlers
+from mesi_cache.config import Address, Config, ConfigError
+from mesi_cache.metrics import Metrics
+from mesi_cache.node import Node
+from mesi_cache.storage.data_dir import DataDir, DirectoryInUse, Identity, open_directory
+from mesi_cache.storage.main_memory import MainMemory
+from mesi_cache.storage.members_file import fingerprint
+from mesi_cache.transport.peers import LINK_PATH, Hello, Peers
+from mesi_cache.vendor.nodekit.config.tls import Tls
+from mesi_cache.vendor.nodekit.http import health
+from mesi_cache.vendor.nodekit.http.application import Api
+from mesi_cache.vendor.nodekit.http.auth import Origins, Tokens
+from mesi_cache.vendor.nodekit.http.events import EventHub
+from mesi_cache.vendor.nodekit.http.routes import Route
+from mesi_cache.vendor.nodekit.http.server import Front
+from mesi_cache.vendor.nodekit.http.static import Pages
+from mesi_cache.vendor.nodekit.system import process
+
+log = logging.getLogger(__name__)
+
+HAND_OVER_WITHIN_S = 3.0
+CLOSE_WITHIN_S = 1.5
+BACK_WITHIN_S = 5.0
+NAME = "mesi-cache"  # as `Server` says it
+_PAGES = Pages("mesi_cache.dashboard")
+
+
+class Opened:
+    """What a member holds before its event loop runs. `close` lets go of all of it."""
+
+    def __init__(
+        self, config: Config, listening: socket.socket, data_dir: DataDir, memory: MainMemory
+    ) -> None:
+        self.config = config
+        self.listening = listening
+        self.data_dir = data_dir
+        self.memory = memory
+
+    def close(self) -> None:
+        """After the event loop has stopped using it; waits for work that runs in threads."""
+        self.memory.close()
+        self.data_dir.close()
+        self.listening.close()
+
+
+def open_member(config: Config) -> Opened:
+    """Take the port, the directory and what is stored in it; blocks for as long as disks do.
+
+    Raises ConfigError. Socket first, directory last: a taken port or a foreign directory leaves no
+    trace.
+    """
+    listening = bind(config.addr, "--addr")
+    try:
+        data_dir = _own_directory(config)
+        try:
+            return Opened(config, listening, data_dir, MainMemory.open(config))
+        except BaseException:
+            data_dir.close()
+            raise
+    except BaseException:
+        listening.close()
+        raise
+
+
+class Member:
+    """A running member. `start` returns it serving; `stop` hands over what it holds."""
+
+    def __init__(self, url: str, node: Node, peers: Peers, front: Front, hub: EventHub) -> None:
+        self.url = url
+        self.node = node
+        self._peers = peers
+        self._front = front
+        self._hub = hub
+
+    @classmethod
+    async def start(
+        cls,
+        opened: Opened,
+        halted: Callable[[], None],
+        *,
+        transitions_at: int = logging.INFO,
+        routes: Sequence[Route] = (),
+        replaced: bool = False,
+        most_connections: int = 1 << 20,
+        offloads: bool = False,
+    ) -> Member:
+        """Serve on the running event loop. `halted` is called when a promise can no longer be kept:
+        the member must then be stopped and no longer used. `transitions_at`: the level of the log
+        lines about each line's state. `routes`: what else it answers to members. `replaced`: who is
+        away on this machine is back soon, so calls wait for that. `offloads`: see `Handlers`."""
+        config, memory = opened.config, opened.memory
+        if len(memory.roster.members.names) > 1:
+            await memory.outlive_epoch()
+        counted, hub = Metrics(), EventHub()
+        tls = Tls(config.tls) if config.tls else None
+        node = Node(config, memory, counted, hub, halted, transitions_at=transitions_at)
+        kept = memory.roster.kept
+        me = Hello(kept.me, config.node_id, kept.cluster, memory.epoch, config.url)
+        client_ssl = tls.client if tls else None
+        peers = Peers(me, node, config.cluster_secret, client_ssl, slow_motion=config.classroom)
+        if replaced:
+            peers.on_out_of_reach = _told_later(peers, config.addr.host)
+        front = Front(NAME, most_connections)
+        handlers = Handlers(node, counted, config.scheme, config.cluster_secret, offloads=offloads)
+        own = (*handlers.routes(), *routes)
+        front.serve(Api(
+            NAME,
+            (*health.routes(node, hub, _PAGES, own, "Coherent cache", __version__),
+             *handlers.peer_routes(),
+             Route("GET", "/readyz", handlers.readyz, "The node can serve", None),
+             Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True)),
+            counted,
+            origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
+            tokens=Tokens.load(config.tokens_file, NAME) if config.tokens_file else None,
+            max_body_bytes=config.max_body_bytes,
+        ))  # fmt: skip
+        node.start(peers)
+        await front.listen(opened.listening, tls.server if tls else None)
+        log.info("node %s listening on %s", config.node_id, config.url)
+        return cls(config.url, node, peers, front, hub)
+
+    @property
+    def connected(self) -> frozenset[str]:
+        """Members that it has a link to."""
+        return self._peers.connected
+
+    async def stop(self) -> None:
+        """Give the lines back, store what is logged, close; within 4.5 s."""
+        try:
+            async with asyncio.timeout(HAND_OVER_WITHIN_S):
+                await self.node.stop()
+        except TimeoutError:
+            log.warning("stopped before everything was stored: it is in the log")
+            await self.node.abandon()
+        self._hub.close()
+        await self._peers.links.stop()  # before the front, which waits for its handlers
+        await self._front.stop(CLOSE_WITHIN_S)
+
+
+def _told_later(peers: Peers, host: str) -> Callable[[str, str], None]:
+    tell = peers.on_out_of_reach
+    loop = asyncio.get_running_loop()
+
+    def after_a_while(name: str, why: str) -> None:
+        if name not in peers.connected:
+            tell(name, why)
+
+    def out_of_reach(name: str, why: str) -> None:
+        near = urlsplit(peers.places.get(name, name)).hostname == host
+        loop.call_later(BACK_WITHIN_S if near else 0, after_a_while, name, why)
+
+    return out_of_reach
+
+
+def bind(addr: Address, flag: str) -> socket.socket:
+    """A listening socket on `addr`; raises ConfigError naming `flag` if it cannot be had."""
+    try:
+        return process.bind(addr, flag)
+    except process.PortTaken as e:
+        raise PortTaken(str(e)) from e
+
+
+def _own_directory(config: Config) -> DataDir:
+    try:
+        return open_directory(config.data_dir, identity(config))
+    except DirectoryInUse as e:
+        raise PlaceTaken(str(e)) from None
+
+
+class PlaceTaken(ConfigError):
+    """Another process has the port or the data directory, and may leave it soon."""
+
+
+class PortTaken(PlaceTaken):
+    """Another process listens there."""
+
+
+def identity(config: Config) -> Identity:
+    """Whose data directory it is: this member's, in this cluster."""
+    return Identity("mesi_cache", f"{config.node_id} at {config.url}", fingerprint(config.members))

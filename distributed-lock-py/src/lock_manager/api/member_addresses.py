@@ -1,0 +1,80 @@
+"""Who is where: a member's name and addresses, as far as this node knows them.
+
+Flags say where to dial (which may be a proxy, and differs from node to node). What a node says of
+itself, and what the configuration says of members that were added or moved, is newer than flags;
+but when all nodes moved at once it is the flags that are right. So each is tried.
+"""
+
+from __future__ import annotations
+
+from lock_manager.config import Config
+from lock_manager.core.peer_registry import PeerBook
+from lock_manager.core.raft import Configuration, Member
+from lock_manager.vendor.nodekit.config.addresses import Address
+
+
+class Directory:
+    def __init__(self, config: Config, book: PeerBook) -> None:
+        self._config = config
+        self._book = book
+
+    def name(self, position: int) -> str | None:
+        """The `--id` of the node at a position; None before first contact."""
+        if position == self._config.position:
+            return self._config.node_id
+        return self._book.name(position) or None
+
+    def find(self, configuration: Configuration, name: str) -> Member | None:
+        """A member by its name."""
+        return next((m for m in configuration.members if self.name(m.node_id) == name), None)
+
+    def dialled(self, configuration: Configuration) -> dict[int, tuple[str, ...]]:
+        """Where to dial every other member, the likeliest address first; while a node knows of no
+        configuration, everybody whom its flags name."""
+        flags = range(1, len(self._config.peers) + 1)
+        members = configuration.members or tuple(Member(node_id=position) for position in flags)
+        found: dict[int, tuple[str, ...]] = {}
+        for member in members:
+            addresses = (
+                self._book.places(member.node_id)[0],
+                member.raft_addr,
+                self._by_flags(self._config.peers, member.node_id),
+            )
+            if member.node_id != self._config.position and any(addresses):
+                found[member.node_id] = tuple(dict.fromkeys(filter(None, addresses)))
+        return found
+
+    def http_addr(self, member: Member) -> str:
+        """Where clients find a member; empty if nobody said so."""
+        if member.node_id == self._config.position:
+            return str(self._config.public_http_addr)
+        return (
+            self._book.places(member.node_id)[1]
+            or member.http_addr
+            or self._by_flags(self._config.peer_http_addrs, member.node_id)
+        )
+
+    def leader(
+        self, configuration: Configuration, position: int | None
+    ) -> tuple[str | None, str | None]:
+        """Name and URL of the leader at `position`, as far as they are known."""
+        if position is None:
+            return None, None
+        address = self.http_addr(configuration.get(position) or Member(node_id=position))
+        return self.name(position), f"{self._config.scheme}://{address}" if address else None
+
+    def free_position(self, configuration: Configuration, name: str, raft_addr: str) -> int:
+        """The position of a node that is to be added: where it was before, else its place in the
+        flags, or the next one."""
+        taken = {member.node_id for member in configuration.members}
+        before = self._book.position_before(name)
+        if before is not None:
+            return before
+        flags = [str(address) for address in self._config.peers]
+        if raft_addr in flags and flags.index(raft_addr) + 1 not in taken:
+            return flags.index(raft_addr) + 1
+        return max(len(flags), *taken) + 1
+
+    @staticmethod
+    def _by_flags(addresses: tuple[Address, ...], position: int) -> str:
+        return str(addresses[position - 1]) if position <= len(addresses) else ""

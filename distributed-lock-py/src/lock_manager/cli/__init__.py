@@ -1,0 +1,1 @@
+"""The installed command and its subcommands."""

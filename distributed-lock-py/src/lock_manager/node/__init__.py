@@ -1,0 +1,1 @@
+"""The running node, which connects the core to storage, peers and the HTTP API."""
