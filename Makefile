@@ -25,7 +25,7 @@ LINT_READY := lint-environment
 endif
 PYTHON_PATH := .:scripts:distributed-lock-py/src:queue-py:cache-py:secure-app-py
 
-.PHONY: help exercise story nodekit style format types layers security shell test sim teeth bench windows start stop demo pictures check lint-environment environment
+.PHONY: help exercise story nodekit style format types layers security shell test sim mutations teeth bench windows start stop demo pictures check lint-environment environment
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "  make %-8s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -71,8 +71,10 @@ test: ## every test; ARGS="queue-py -k recovery" narrows
 sim: environment ## simulation: make sim SERVICE=lock [SEED=42, replayed event by event] [ARGS="--seeds 500"]
 	.venv/bin/python -m testkit.sim $(or $(SERVICE),$(error SERVICE=lock|queue|cache|secure is needed)) $(if $(SEED),--seed $(SEED) --verbose) $(ARGS)
 
-teeth: environment ## planted bugs, each must be caught: [SERVICE=lock] [ARGS="a-bug's-id"]
-	set -e; for each in $(call folders,$(SERVICE)); do .venv/bin/python -m testkit.teeth $$each $(ARGS); done
+teeth: mutations # the earlier name of this target
+
+mutations: environment ## planted bugs, each must be caught: [SERVICE=lock] [ARGS="a-bug's-id"]
+	set -e; for each in $(call folders,$(SERVICE)); do .venv/bin/python -m testkit.mutations $$each $(ARGS); done
 
 exercise: environment ## a service with a mistake in it, to be found: make exercise 7, then 7 check, 7 solution; make exercise sheet
 	@.venv/bin/python -m testkit.exercise $(WORDS)

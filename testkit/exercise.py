@@ -6,7 +6,7 @@ all of them for a lecturer. `make exercise 7`, `7 check`, `7 solution` and `shee
 and so do scripts/exercise.sh and .ps1. (make keeps words with dashes for itself, unless `--` comes
 first: `make exercise 7 -- --solution`.)
 
-The mistakes are planted bugs of the services (see teeth.py); `exercises.toml` has what a student is
+The mistakes are planted bugs of the services (see mutations.py); `exercises.toml` has what a student is
 told and what an examiner may ask.
 """
 
@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from testkit import teeth
+from testkit import mutations
 
 TABLE: Final = Path(__file__).with_name("exercises.toml")
 FOLDERS: Final = {
@@ -56,9 +56,9 @@ class Exercise:
     def folder(self) -> str:
         return FOLDERS[self.service]
 
-    def planted(self) -> teeth.Bug:
+    def planted(self) -> mutations.Bug:
         """The bug behind it."""
-        bugs = teeth.load(teeth.ROOT / self.folder)
+        bugs = mutations.load(mutations.ROOT / self.folder)
         bug = next(each for each in bugs if each.id == self.bug)
         return replace(bug, new=self.wrong) if self.wrong else bug
 
@@ -81,7 +81,7 @@ def _say(text: str) -> None:
 
 def copy_of(number: int) -> Path:
     """Where a student works on it."""
-    return teeth.ROOT / ".run" / f"exercise-{number}"
+    return mutations.ROOT / ".run" / f"exercise-{number}"
 
 
 def plant(number: int, exercise: Exercise, called: str = MAKE) -> None:
@@ -89,7 +89,7 @@ def plant(number: int, exercise: Exercise, called: str = MAKE) -> None:
     place = copy_of(number)
     if place.exists():
         raise SystemExit(f"{place} is there already: go on in it, or: {called} {number} again")
-    folder = teeth.copy_service(teeth.ROOT / exercise.folder, place)
+    folder = mutations.copy_service(mutations.ROOT / exercise.folder, place)
     for table in folder.glob("tests/teeth*.toml"):
         table.unlink()
     (place / "testkit" / TABLE.name).unlink()
@@ -112,7 +112,7 @@ def plant(number: int, exercise: Exercise, called: str = MAKE) -> None:
         f"There is one mistake in the copy of the service in {place}.\n"
         "Find a test that fails, say which rule is broken, and mend the code:\n\n"
         f'  cd "{place}"\n  {python} -m pytest -q -x {tests}\n\n'
-        f"Then, from {teeth.ROOT}: {called} {number} check"
+        f"Then, from {mutations.ROOT}: {called} {number} check"
     )
 
 
@@ -122,7 +122,7 @@ def check(number: int, exercise: Exercise, called: str = MAKE) -> int:
     if not folder.is_dir():
         raise SystemExit(f"begin with: {called} {number}")
     bug = exercise.planted()
-    code, output = teeth.run_tests(folder, bug.catch, bug.env, TIMEOUT_S)
+    code, output = mutations.run_tests(folder, bug.catch, bug.env, TIMEOUT_S)
     _say(output if code else f"Mended. An examiner may ask: {exercise.question.strip()}")
     return 1 if code else 0
 

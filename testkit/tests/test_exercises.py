@@ -10,19 +10,19 @@ from pathlib import Path
 
 import pytest
 
-from testkit import exercise, teeth
+from testkit import exercise, mutations
 
 
 @pytest.mark.parametrize("number", range(1, 31))
 def test_every_exercise_can_be_planted(number: int, tmp_path: Path) -> None:
     each = exercise.load()[number - 1]
     bug = each.planted()
-    service = teeth.ROOT / each.folder
+    service = mutations.ROOT / each.folder
     assert list((service / "tests").glob(each.where)), each.where
     copy = tmp_path / bug.file
     copy.parent.mkdir(parents=True)
     copy.write_text((service / bug.file).read_text(encoding="utf-8"), encoding="utf-8")
-    teeth.apply(bug, tmp_path)
+    mutations.apply(bug, tmp_path)
     compile(copy.read_text(encoding="utf-8"), bug.file, "exec")
     assert bug.why not in each.story
 
@@ -60,7 +60,7 @@ def test_a_reader_that_is_gone_and_a_narrow_code_page_cause_no_traceback() -> No
     os.close(reading)
     with open(writing, "wb") as nobody:
         done = subprocess.run(
-            [sys.executable, "-m", "testkit.exercise", "11", "solution"], cwd=teeth.ROOT,
+            [sys.executable, "-m", "testkit.exercise", "11", "solution"], cwd=mutations.ROOT,
             env={**os.environ, "PYTHONIOENCODING": "ascii"},
             stdout=nobody, stderr=subprocess.PIPE, check=False,
         )  # fmt: skip
@@ -76,6 +76,6 @@ def test_a_mistyped_word_plants_nothing() -> None:
 @pytest.mark.parametrize("words", ["7", "7 check", "7 solution", "7 -- --solution"])
 def test_make_passes_the_words_on_and_runs_no_other_verb(words: str) -> None:
     command = ["make", "-n", "exercise", *words.split()]
-    done = subprocess.run(command, cwd=teeth.ROOT, capture_output=True, text=True, check=True)
+    done = subprocess.run(command, cwd=mutations.ROOT, capture_output=True, text=True, check=True)
     assert f"testkit.exercise {words.replace('-- ', '')}\n" in done.stdout
     assert "ruff" not in done.stdout

@@ -2,16 +2,16 @@
 
 import pytest
 
-from testkit import teeth
+from testkit import mutations
 
-TABLES = sorted(teeth.ROOT.glob("*/tests/teeth.toml"))
+TABLES = sorted(mutations.ROOT.glob("*/tests/mutations.toml"))
 
 
 @pytest.mark.parametrize("service", [table.parents[1].name for table in TABLES])
 def test_every_planted_bug_fits_its_file_and_names_tests_that_exist(service: str) -> None:
-    folder = teeth.ROOT / service
-    for bug in teeth.load(folder):
-        assert bug.new in teeth.planted(bug, folder)
+    folder = mutations.ROOT / service
+    for bug in mutations.load(folder):
+        assert bug.new in mutations.planted(bug, folder)
         for test in bug.catch:
             file, *names = test.partition("[")[0].split("::")
             assert (folder / file).exists(), bug.id

@@ -456,7 +456,7 @@ TestDelivery.settings = settings(
     max_examples=int(os.environ.get("HYPOTHESIS_EXAMPLES", "80")),
     stateful_step_count=40,
     deadline=None,
-    # Shrinking takes minutes, and a planted bug (teeth.toml) needs no small example.
+    # Shrinking takes minutes, and a planted bug (mutations.toml) needs no small example.
     phases=[p for p in Phase if p is not Phase.shrink or "NO_SHRINK" not in os.environ],
     suppress_health_check=list(HealthCheck),
 )

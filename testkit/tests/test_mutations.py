@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit import teeth
+from testkit import mutations
 
 BUG = """
 [[bug]]
@@ -35,7 +35,7 @@ def service(tmp_path: Path) -> Path:
 
 def table(service: Path, *rows: dict[str, str]) -> None:
     text = "".join(BUG.format(**row) for row in rows)
-    (service / "tests" / "teeth.toml").write_text(text)
+    (service / "tests" / "mutations.toml").write_text(text)
 
 
 MINUS = {"id": "minus", "old": "a + b", "new": "a - b", "test": "test_add"}
@@ -45,7 +45,7 @@ def test_a_bug_is_caught_or_told_to_have_survived(
     service: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     table(service, MINUS, {**MINUS, "id": "blind", "test": "test_zero"})
-    assert teeth.run(service) == 1
+    assert mutations.run(service) == 1
     printed = capsys.readouterr().out
     assert "test_sums.py test_add: " in printed
     assert "s  SURVIVED" in printed
@@ -65,7 +65,7 @@ def test_a_hang_is_said_and_counted_apart(
         )
     table(service, {**MINUS, "test": "test_slow"})
     monkeypatch.setattr(teeth, "SLOW_S", 0.0)
-    assert teeth.run(service, clean=False) == 0
+    assert mutations.run(service, clean=False) == 0
     printed = capsys.readouterr().out
     assert "s  HUNG: tests/test_sums.py test_slow" in printed
     assert "1 of 1 planted bugs caught\n1 of these only by taking too long: minus\n" in printed
@@ -74,22 +74,22 @@ def test_a_hang_is_said_and_counted_apart(
 
 def test_one_bug_can_be_asked_for(service: Path) -> None:
     table(service, MINUS, {**MINUS, "id": "blind", "test": "test_zero"})
-    assert teeth.run(service, ["minus"], clean=False) == 0
+    assert mutations.run(service, ["minus"], clean=False) == 0
 
 
 def test_a_patch_that_no_longer_applies_is_an_error(service: Path) -> None:
     table(service, {**MINUS, "old": "a * b"})
-    with pytest.raises(teeth.TeethError, match="occurs 0 times"):
-        teeth.run(service)
+    with pytest.raises(mutations.TeethError, match="occurs 0 times"):
+        mutations.run(service)
     table(service, MINUS, MINUS)
-    with pytest.raises(teeth.TeethError, match="same id twice"):
-        teeth.run(service)
+    with pytest.raises(mutations.TeethError, match="same id twice"):
+        mutations.run(service)
 
 
 def test_a_test_that_always_fails_or_does_not_exist_catches_nothing(service: Path) -> None:
     table(service, {**MINUS, "test": "test_missing"})
-    assert teeth.run(service) == 1
+    assert mutations.run(service) == 1
     with (service / "tests" / "test_sums.py").open("a") as tests:
         tests.write("def test_broken(): assert False\n")
     table(service, {**MINUS, "test": "test_broken"})
-    assert teeth.run(service) == 1
+    assert mutations.run(service) == 1
