@@ -27,7 +27,7 @@ __version__ = "0.2.0"
 _PUBLIC = {
     "CacheClient": "client",
     "CacheError": "calls",
-    "CacheNode": "library",
+    "CacheNode": "embedded",
     "CacheUnavailable": "calls",
     "ConfigError": "config",
     "Entry": "calls",

@@ -11,7 +11,7 @@ from message_queue.core.messages import EpochRecord, ReplicaStatus
 from message_queue.storage.recovery import recover
 from message_queue.storage.segments import HEADER, LogFrame, scan, segment_path, segments_in
 
-sys.path.insert(0, str(Path(__file__).parent))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 from queue_store import EPOCH, StoreBench, ack, plain_puts, puts, seal
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-FOLDER = Path(__file__).resolve().parents[1] / "scenarios"
+FOLDER = Path(__file__).resolve().parents[2] / "scenarios"
 _spec = importlib.util.spec_from_file_location("queue_scenarios", FOLDER / "run.py")
 assert _spec is not None
 assert _spec.loader is not None

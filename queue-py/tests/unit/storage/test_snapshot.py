@@ -13,7 +13,7 @@ from message_queue.storage.recovery import Recovered, recover
 from message_queue.storage.segments import LogFrame, scan, segment_path, segments_in
 from message_queue.storage.snapshot import SnapshotUnreadable, parse, path_in, read
 
-sys.path.insert(0, str(Path(__file__).parent))
+sys.path.insert(0, str(Path(__file__).parents[1]))
 from queue_store import EPOCH, StoreBench, ack, plain_puts, puts, seal
 
 
