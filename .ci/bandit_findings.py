@@ -19,10 +19,17 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 SHIPPED = (
-    "distributed-lock-py/src", "queue-py/main.py", "queue-py/message_queue", "cache-py/main.py",
-    "cache-py/mesi_cache", "secure-app-py/main.py", "secure-app-py/secure_store", "testkit",
-    "scripts", ".ci",
-)  # fmt: skip
+    "distributed-lock-py/src",
+    "queue-py/main.py",
+    "queue-py/message_queue",
+    "cache-py/main.py",
+    "cache-py/mesi_cache",
+    "secure-app-py/main.py",
+    "secure-app-py/secure_store",
+    "testkit",
+    "scripts",
+    ".ci",
+)
 
 
 def findings() -> list[dict[str, Any]]:

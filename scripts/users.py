@@ -180,9 +180,21 @@ def serves(queue: str, slowest_s: float, fails: float = 0.0) -> Act:
 # --- cache ----------------------------------------------------------------------------------------
 
 CITIES = (
-    "Balikpapan", "Banjarmasin", "Bontang", "Denpasar", "Jakarta", "Kupang", "Makassar", "Malang",
-    "Manado", "Medan", "Pontianak", "Samarinda", "Surabaya", "Tarakan",
-)  # fmt: skip
+    "Balikpapan",
+    "Banjarmasin",
+    "Bontang",
+    "Denpasar",
+    "Jakarta",
+    "Kupang",
+    "Makassar",
+    "Malang",
+    "Manado",
+    "Medan",
+    "Pontianak",
+    "Samarinda",
+    "Surabaya",
+    "Tarakan",
+)
 
 
 def looks_up(me: Person) -> None:
@@ -207,9 +219,14 @@ def measures(me: Person, city: str = "") -> None:
 # --- secure store ---------------------------------------------------------------------------------
 
 SECRETS = (
-    "billing/bank/pin", "billing/stripe/key", "mail/smtp/password", "shop/database/password",
-    "shop/database/user", "shop/session/key", "wifi/guests",
-)  # fmt: skip
+    "billing/bank/pin",
+    "billing/stripe/key",
+    "mail/smtp/password",
+    "shop/database/password",
+    "shop/database/user",
+    "shop/session/key",
+    "wifi/guests",
+)
 ROLES = {
     "billing": [{"pattern": "billing/*", "verbs": ["read", "write", "list"]}],
     "support": [

@@ -26,9 +26,11 @@ from testkit import mutations
 
 TABLE: Final = Path(__file__).with_name("exercises.toml")
 FOLDERS: Final = {
-    "lock": "distributed-lock-py", "queue": "queue-py",
-    "cache": "cache-py", "secure": "secure-app-py",
-}  # fmt: skip
+    "lock": "distributed-lock-py",
+    "queue": "queue-py",
+    "cache": "cache-py",
+    "secure": "secure-app-py",
+}
 TIMEOUT_S: Final = 600.0
 MAKE: Final = "make exercise"
 WORDS: Final = ("check", "solution", "sheet", "again")
@@ -133,10 +135,18 @@ def solution(exercise: Exercise) -> str:
     change = difflib.unified_diff(
         bug.old.splitlines(), bug.new.splitlines(), "right", "wrong", n=9, lineterm=""
     )
-    return "\n".join([
-        f"{exercise.folder}/{bug.file}", *change, "", bug.why, f"Caught by: {', '.join(bug.catch)}",
-        "", exercise.question.strip(), exercise.answer.strip(),
-    ])  # fmt: skip
+    return "\n".join(
+        [
+            f"{exercise.folder}/{bug.file}",
+            *change,
+            "",
+            bug.why,
+            f"Caught by: {', '.join(bug.catch)}",
+            "",
+            exercise.question.strip(),
+            exercise.answer.strip(),
+        ]
+    )
 
 
 def sheet() -> str:
@@ -145,9 +155,14 @@ def sheet() -> str:
     for number, each in enumerate(load(), 1):
         bug = each.planted()
         cells = (
-            str(number), each.level, each.service, bug.why, f"`{Path(bug.file).name}`",
-            each.question, each.answer,
-        )  # fmt: skip
+            str(number),
+            each.level,
+            each.service,
+            bug.why,
+            f"`{Path(bug.file).name}`",
+            each.question,
+            each.answer,
+        )
         lines.append(
             "| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in cells) + " |"
         )

@@ -240,9 +240,11 @@ def main() -> int:
     parser.add_argument("ids", nargs="*", help="only these bugs")
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument(
-        "--known_clean", action="store_true", help="the tests have just passed: do not run them "
+        "--known_clean",
+        action="store_true",
+        help="the tests have just passed: do not run them "
         "without a bug first (for a table in parts)",
-    )  # fmt: skip
+    )
     arguments = parser.parse_args()
     try:
         return run(

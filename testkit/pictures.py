@@ -96,8 +96,10 @@ def main(services: Sequence[str]) -> int:
     for service in wanted:
         demo = subprocess.Popen(
             [ROOT / "scripts" / "demo.sh", service, "--stay"],
-            stdout=subprocess.PIPE, text=True, start_new_session=True,
-        )  # fmt: skip
+            stdout=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
         try:
             assert demo.stdout is not None
             for name, picture in asyncio.run(take(_addresses(demo.stdout))).items():

@@ -84,10 +84,18 @@ class Nodes(Children):
         for number, address in enumerate(self.addresses):
             others = ",".join(f"http://{other}" for other in self.addresses if other != address)
             self.start(
-                [sys.executable, str(MAIN), f"--addr={address}", f"--id=node{number}",
-                 "--capacity=20000", f"--data_dir={root / str(number)}", "--log_level=warning",
-                 *([f"--peers={others}"] if others else []), *flags]
-            )  # fmt: skip
+                [
+                    sys.executable,
+                    str(MAIN),
+                    f"--addr={address}",
+                    f"--id=node{number}",
+                    "--capacity=20000",
+                    f"--data_dir={root / str(number)}",
+                    "--log_level=warning",
+                    *([f"--peers={others}"] if others else []),
+                    *flags,
+                ]
+            )
 
     def __enter__(self) -> Nodes:
         for address in self.addresses:

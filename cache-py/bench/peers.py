@@ -28,10 +28,24 @@ class Redis(Children):
         super().__init__()
         (self.port,) = free_ports(1)
         self.start(
-            ["redis-server", "--port", str(self.port), "--bind", "127.0.0.1", "--save", "",
-             "--appendonly", "no", "--daemonize", "no", "--set-proc-title", "no", "--dir",
-             str(root)]
-        )  # fmt: skip
+            [
+                "redis-server",
+                "--port",
+                str(self.port),
+                "--bind",
+                "127.0.0.1",
+                "--save",
+                "",
+                "--appendonly",
+                "no",
+                "--daemonize",
+                "no",
+                "--set-proc-title",
+                "no",
+                "--dir",
+                str(root),
+            ]
+        )
 
     @staticmethod
     def available() -> bool:
@@ -48,9 +62,7 @@ class Memcached(Children):
     def __init__(self) -> None:
         super().__init__()
         (self.port,) = free_ports(1)
-        self.start(
-            ["memcached", "-l", "127.0.0.1", "-p", str(self.port), "-u", "root", "-t", "2"]
-        )  # fmt: skip
+        self.start(["memcached", "-l", "127.0.0.1", "-p", str(self.port), "-u", "root", "-t", "2"])
 
     @staticmethod
     def available() -> bool:

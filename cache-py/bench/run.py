@@ -62,9 +62,12 @@ def redis_py() -> Any:
 
 
 async def beside(
-    bench: Bench, stack: ExitStack, operation: Callable[[LeanClient, str], Awaitable[None]],
-    verb: str, what: str,
-) -> None:  # fmt: skip
+    bench: Bench,
+    stack: ExitStack,
+    operation: Callable[[LeanClient, str], Awaitable[None]],
+    verb: str,
+    what: str,
+) -> None:
     """One operation by 64 clients and by one: floor, ours, Redis, memcached."""
     nodes = stack.enter_context(Nodes(root_of(stack), 3, bench.flags))
     keys = nodes.keys_at(1, 64, "away")  # node 0's clients use keys whose home is node 1
@@ -227,8 +230,10 @@ async def invalidation(bench: Bench, stack: ExitStack) -> None:
     package = redis_py()
     if Redis.available() and package is not None:
         server = stack.enter_context(Redis(root_of(stack)))
-        show("Redis SET → seen by redis-py's client-side cache",
-             _client_side_invalidation(package, server.port, times))  # fmt: skip
+        show(
+            "Redis SET → seen by redis-py's client-side cache",
+            _client_side_invalidation(package, server.port, times),
+        )
 
 
 def _client_side(package: Any, port: int, most: int) -> Any:

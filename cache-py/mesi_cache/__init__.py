@@ -36,9 +36,16 @@ _PUBLIC = {
     "VersionMismatch": "calls",
 }
 __all__ = [
-    "CacheClient", "CacheError", "CacheNode", "CacheUnavailable", "ConfigError", "Entry",
-    "KeyReused", "NotAnInteger", "VersionMismatch",
-]  # fmt: skip
+    "CacheClient",
+    "CacheError",
+    "CacheNode",
+    "CacheUnavailable",
+    "ConfigError",
+    "Entry",
+    "KeyReused",
+    "NotAnInteger",
+    "VersionMismatch",
+]
 
 
 def __getattr__(name: str) -> object:

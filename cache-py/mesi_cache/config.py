@@ -98,52 +98,72 @@ class Config(settings.Node):
 
     addr: Address = setting(read_address, "host:port for clients and peers")
     advertise_addr: Address | None = setting(
-        read_reachable, "where others reach --addr, if that is elsewhere (NAT, published ports)",
-        default=None, shown="--addr",
-    )  # fmt: skip
+        read_reachable,
+        "where others reach --addr, if that is elsewhere (NAT, published ports)",
+        default=None,
+        shown="--addr",
+    )
     peers: tuple[str, ...] = setting(
-        _members, "URLs of the other members, separated by commas; at the first start the same set "
-        "everywhere, later only where others may be found", default=(),
-    )  # fmt: skip
+        _members,
+        "URLs of the other members, separated by commas; at the first start the same set "
+        "everywhere, later only where others may be found",
+        default=(),
+    )
     join: tuple[str, ...] = setting(
-        _members, "URL of any member (or several), instead of --peers: become one too; the data "
-        "directory is empty", default=(),
-    )  # fmt: skip
+        _members,
+        "URL of any member (or several), instead of --peers: become one too; the data "
+        "directory is empty",
+        default=(),
+    )
     capacity: int = setting(positive, "lines in the cache", default=1024)
     capacity_bytes: int = setting(
-        positive, "most bytes of values in the cache; one that is larger has it for itself",
+        positive,
+        "most bytes of values in the cache; one that is larger has it for itself",
         default=256 << 20,
-    )  # fmt: skip
+    )
     store: str = setting(
-        _store, "main memory: sqlite:PATH, memory (forgets at a restart), redis://HOST:PORT/DB, or "
-        "the URL of an HTTP origin", default="", shown="SQLite in --data_dir",
-    )  # fmt: skip
+        _store,
+        "main memory: sqlite:PATH, memory (forgets at a restart), redis://HOST:PORT/DB, or "
+        "the URL of an HTTP origin",
+        default="",
+        shown="SQLite in --data_dir",
+    )
     lease_ms: int = setting(
-        whole(100, 600_000), "how long a copy lives without a word from its home: a writer waits "
-        "for an unreachable sharer at most so long", default=2000, in_class=9000,
-    )  # fmt: skip
+        whole(100, 600_000),
+        "how long a copy lives without a word from its home: a writer waits "
+        "for an unreachable sharer at most so long",
+        default=2000,
+        in_class=9000,
+    )
     flush_ms: int = setting(
         positive, "how often the write log is synced: what a power cut may cost", default=200
     )
     fsync: str = setting(
-        one_of("interval", "always"), "when the write log is synced: `interval`, every "
+        one_of("interval", "always"),
+        "when the write log is synced: `interval`, every "
         "--flush_ms, or `always`, before every answer",
         default="interval",
-    )  # fmt: skip
+    )
     write_policy: str = setting(
-        one_of("back", "through", "back_unsafe"), "when the store gets what is written: "
+        one_of("back", "through", "back_unsafe"),
+        "when the store gets what is written: "
         "`back`, within a second, `through`, before each answer, or `back_unsafe`, within a second "
-        "and without a log (a killed home loses what it has not stored yet)", default="back",
-    )  # fmt: skip
+        "and without a log (a killed home loses what it has not stored yet)",
+        default="back",
+    )
     policy: Policy = setting(
-        one_of(*get_args(Policy)), "which line goes when the cache is full: `lru`, exactly, or "
-        "`s3fifo` (better with scans and many keys used once)", default="lru",
-    )  # fmt: skip
+        one_of(*get_args(Policy)),
+        "which line goes when the cache is full: `lru`, exactly, or "
+        "`s3fifo` (better with scans and many keys used once)",
+        default="lru",
+    )
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     dials: tuple[tuple[str, str], ...] = setting(
-        _dialled, "http://member=http://where: reach a member through a proxy or tunnel; may be "
-        "repeated", flag="dial", many=True,
-    )  # fmt: skip
+        _dialled,
+        "http://member=http://where: reach a member through a proxy or tunnel; may be repeated",
+        flag="dial",
+        many=True,
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -194,11 +214,16 @@ def read(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config
 def warn(config: Config) -> None:
     """Log what is allowed, but seldom meant."""
     if config.lacks_tokens(config.addr):
-        log.warning("clients need no token (--tokens_file): whoever reaches %s can do everything",
-                    config.addr)  # fmt: skip
+        log.warning(
+            "clients need no token (--tokens_file): whoever reaches %s can do everything",
+            config.addr,
+        )
     for url in (*config.peers, *config.join):
         if not url.startswith(f"{config.scheme}:"):
-            log.warning("%s is named, but this node speaks %s: do all have --tls_cert, or none?",
-                        url, config.scheme)  # fmt: skip
+            log.warning(
+                "%s is named, but this node speaks %s: do all have --tls_cert, or none?",
+                url,
+                config.scheme,
+            )
     if config.addr.is_wildcard and not config.advertise_addr and (config.peers or config.join):
         log.warning("others cannot dial %s: name this node by --advertise_addr", config.addr)

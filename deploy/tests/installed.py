@@ -58,8 +58,10 @@ class Installed:
         venv.create(root / "env", symlinks=sys.platform != "win32")
         found = subprocess.run(
             [self.python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"],
-            capture_output=True, text=True, check=True,
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            check=True,
+        )
         libraries = Path(found.stdout.strip()) / "libraries.pth"
         libraries.write_text(f"{sysconfig.get_path('purelib')}\n")
         wheels = root / "wheels"
@@ -67,15 +69,28 @@ class Installed:
         given = [_fill(service, image) for service, image in images.items()]
         sources = [str(image / "source") for image in images.values()]
         subprocess.run(
-            [sys.executable, "-c", _BUILD, wheels, *sources], check=True, capture_output=True,
+            [sys.executable, "-c", _BUILD, wheels, *sources],
+            check=True,
+            capture_output=True,
             timeout=WITHIN_S,
-        )  # fmt: skip
+        )
         words = [word for words in given for word in words if word not in sources]
         subprocess.run(
-            [sys.executable, "-m", "pip", "--python", self.python, "install", "--quiet",
-             *words, *wheels.iterdir()],
-            check=True, env={**self.environment, **OFFLINE}, timeout=WITHIN_S,
-        )  # fmt: skip
+            [
+                sys.executable,
+                "-m",
+                "pip",
+                "--python",
+                self.python,
+                "install",
+                "--quiet",
+                *words,
+                *wheels.iterdir(),
+            ],
+            check=True,
+            env={**self.environment, **OFFLINE},
+            timeout=WITHIN_S,
+        )
 
     def run(
         self,
@@ -87,9 +102,15 @@ class Installed:
     ) -> str:
         """What it prints; it must end with `code`."""
         done = subprocess.run(
-            self.found(command), input=text, capture_output=True, text=True, check=False,
-            cwd=folder or self.folder, env={**self.environment, **env}, timeout=WITHIN_S,
-        )  # fmt: skip
+            self.found(command),
+            input=text,
+            capture_output=True,
+            text=True,
+            check=False,
+            cwd=folder or self.folder,
+            env={**self.environment, **env},
+            timeout=WITHIN_S,
+        )
         assert done.returncode == code, f"{command}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout
 
@@ -101,10 +122,15 @@ class Installed:
     ) -> subprocess.Popen[str]:
         """In the background, its output in a pipe."""
         return subprocess.Popen(
-            self.found(command), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT, text=True, cwd=self.folder,
-            env={**self.environment, **env}, start_new_session=start_new_session,
-        )  # fmt: skip
+            self.found(command),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            cwd=self.folder,
+            env={**self.environment, **env},
+            start_new_session=start_new_session,
+        )
 
     def found(self, command: tuple[str | Path, ...]) -> list[str]:
         """`command` with the whole path of its program."""

@@ -78,9 +78,17 @@ def test_messages_are_worked_on_until_they_are_done(
     installed.run("message-queue", "send", "jobs", "--lines", text="a\r\n\r\nb", env=running)
     work = 'echo "$(cat) $MESSAGE_ATTEMPT"; test $MESSAGE_ATTEMPT = 2'
     said = installed.run(
-        "message-queue", "work", "jobs", "--retry=0.01", "--idle=0.5", "--", "sh", "-c", work,
+        "message-queue",
+        "work",
+        "jobs",
+        "--retry=0.01",
+        "--idle=0.5",
+        "--",
+        "sh",
+        "-c",
+        work,
         env=running,
-    )  # fmt: skip
+    )
     assert sorted(said.splitlines()) == ["a 1", "a 2", "b 1", "b 2"]
 
 
@@ -98,9 +106,16 @@ def test_a_secret_reaches_a_command_and_its_token_does_not(
     installed.run("secure-store", "set", "app/db-password", text="s3cret\n", env=running)
     shown = "import json, os; print(json.dumps(dict(os.environ)))"
     said = installed.run(
-        "secure-store", "run", "--prefix=app/", "--env=PGPASSWORD=app/db-password", "--",
-        installed.python, "-c", shown, env=running,
-    )  # fmt: skip
+        "secure-store",
+        "run",
+        "--prefix=app/",
+        "--env=PGPASSWORD=app/db-password",
+        "--",
+        installed.python,
+        "-c",
+        shown,
+        env=running,
+    )
     environment = json.loads(said)
     assert environment["DB_PASSWORD"] == environment["PGPASSWORD"] == "s3cret"
     assert "SECURE_STORE_TOKEN" not in environment
@@ -155,9 +170,13 @@ async def test_the_nodes_of_the_compose_file_form_a_cluster_at_the_published_por
             assert "--insecure" in flags or any("--tokens_file" in flag for flag in flags)
             assert url.endswith(f"//127.0.0.1:{port}")
             node = NodeProcess(
-                host, [sys.executable, _main(name), *map(here, flags)], log=tmp_path / host,
-                cwd=tmp_path, env={"CLUSTER_SECRET": "x" * 32}, fork=True,
-            )  # fmt: skip
+                host,
+                [sys.executable, _main(name), *map(here, flags)],
+                log=tmp_path / host,
+                cwd=tmp_path,
+                env={"CLUSTER_SECRET": "x" * 32},
+                fork=True,
+            )
             checks[here(url).removeprefix("--url=")] = stack.enter_context(node)
         for url, node in checks.items():
             await node.wait_url(f"{url}/readyz", tls=unverified() if "https" in url else None)
@@ -176,11 +195,14 @@ async def test_the_commands_trust_the_authority_of_the_page_on_tls(
     strict = ssl.create_default_context(cafile=ca)
     strict.verify_flags |= ssl.VERIFY_X509_STRICT  # as from Python 3.13 on
     uses = {
-        "lock-manager": ("--raft_addr={1} --peers={1} --http_addr={0} --peer_http_addrs={0}",
-                         "run a true", "locks"),
+        "lock-manager": (
+            "--raft_addr={1} --peers={1} --http_addr={0} --peer_http_addrs={0}",
+            "run a true",
+            "locks",
+        ),
         "message-queue": ("--addr={0} --peers={0}", "send q a", "queues"),
         "mesi-cache": ("--addr={0}", "set k a"),
-    }  # fmt: skip
+    }
     with ExitStack() as stack:
         nodes = {}
         for name, (addresses, *_) in uses.items():
@@ -212,9 +234,11 @@ def test_systemd_finds_nothing_wrong_with_the_units(installed: Installed, tmp_pa
         moved = unit.replace(f"/opt/{name}/bin", str(installed.scripts))
         (tmp_path / f"{name}@node1.service").write_text(moved)
     said = subprocess.run(
-        ["systemd-analyze", "verify", *tmp_path.iterdir()], capture_output=True, text=True,
+        ["systemd-analyze", "verify", *tmp_path.iterdir()],
+        capture_output=True,
+        text=True,
         check=False,
-    )  # fmt: skip
+    )
     assert (said.returncode, said.stderr) == (0, "")
 
 
@@ -271,8 +295,9 @@ def test_what_fails_is_tried_again_and_ends_among_the_dead_letters(
         said = [_line(worker) for _ in range(4)]
         worker.send_signal(signal.SIGINT)
     assert sorted(said) == [
-        "sent to ana@example.org", *(f"try {n}: budi is no address" for n in (1, 2, 3))
-    ]  # fmt: skip
+        "sent to ana@example.org",
+        *(f"try {n}: budi is no address" for n in (1, 2, 3)),
+    ]
     assert installed.run(*recipe, "dead", env=running) == "budi: max_deliveries\n"
 
 

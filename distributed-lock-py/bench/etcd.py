@@ -61,13 +61,31 @@ class Etcd(HttpContender):
         cluster = ",".join(f"n{i}={peer}" for i, peer in enumerate(self._peers))
         client, peer = f"http://{self._clients[node]}", self._peers[node]
         self.nodes[node] = Server(
-            ["etcd", "--name", f"n{node}", "--data-dir", f"{self.scratch}/n{node}",
-             "--listen-client-urls", client, "--advertise-client-urls", client,
-             "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-             "--initial-cluster", cluster, "--initial-cluster-state", "new",
-             "--logger", "zap", "--log-outputs", "stderr"],
+            [
+                "etcd",
+                "--name",
+                f"n{node}",
+                "--data-dir",
+                f"{self.scratch}/n{node}",
+                "--listen-client-urls",
+                client,
+                "--advertise-client-urls",
+                client,
+                "--listen-peer-urls",
+                peer,
+                "--initial-advertise-peer-urls",
+                peer,
+                "--initial-cluster",
+                cluster,
+                "--initial-cluster-state",
+                "new",
+                "--logger",
+                "zap",
+                "--log-outputs",
+                "stderr",
+            ],
             self.scratch / f"n{node}.log",
-        )  # fmt: skip
+        )
 
     def _status(self, node: int) -> dict[str, Any]:
         request = urllib.request.Request(

@@ -72,12 +72,19 @@ class Ours(HttpContender):
 
     def _launch(self, node: int) -> None:
         self.nodes[node] = Server(
-            [sys.executable, str(MAIN), f"--id=node{node}", f"--raft_addr={self.raft[node]}",
-             f"--http_addr={self.http[node]}", f"--peers={','.join(self.raft)}",
-             f"--peer_http_addrs={','.join(self.http)}",
-             f"--data_dir={self.scratch}/node{node}", *self._flags],
+            [
+                sys.executable,
+                str(MAIN),
+                f"--id=node{node}",
+                f"--raft_addr={self.raft[node]}",
+                f"--http_addr={self.http[node]}",
+                f"--peers={','.join(self.raft)}",
+                f"--peer_http_addrs={','.join(self.http)}",
+                f"--data_dir={self.scratch}/node{node}",
+                *self._flags,
+            ],
             self.scratch / f"node{node}.log",
-        )  # fmt: skip
+        )
 
     def _caught_up(self, node: int) -> bool:
         status = self.status(node)

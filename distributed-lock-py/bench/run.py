@@ -113,16 +113,25 @@ def show_locks(options: argparse.Namespace, scratch: Path) -> None:
     steps = tuple(int(step) for step in options.held.split(","))
     rows = [
         [
-            f"{row.locks:,}", figure(row.bytes_a_lock), figure(row.pair_p50_ms),
-            figure(row.pairs_per_second), figure(row.snapshots_ms),
-            figure(row.longest_ms), figure(row.calm_longest_ms),
+            f"{row.locks:,}",
+            figure(row.bytes_a_lock),
+            figure(row.pair_p50_ms),
+            figure(row.pairs_per_second),
+            figure(row.snapshots_ms),
+            figure(row.longest_ms),
+            figure(row.calm_longest_ms),
         ]
         for row in growth.by_locks(scratch, steps, options.seconds)
-    ]  # fmt: skip
+    ]
     heads = [
-        "locks held", "bytes a lock", "pair p50 alone, ms", "pairs/s, 32 clients",
-        "all snapshots within, ms", "longest request meanwhile, ms", "and in calm, ms",
-    ]  # fmt: skip
+        "locks held",
+        "bytes a lock",
+        "pair p50 alone, ms",
+        "pairs/s, 32 clients",
+        "all snapshots within, ms",
+        "longest request meanwhile, ms",
+        "and in calm, ms",
+    ]
     print(table(heads, rows) + "\n", flush=True)
 
 

@@ -24,11 +24,14 @@ def main() -> None:
     batteries: Any = import_module("pysyncobj.batteries")
     manager = batteries.ReplLockManager(autoUnlockTime=60, selfID=own)
     settings = library.SyncObjConf(
-        journalFile=f"{directory}/journal", fullDumpFile=f"{directory}/dump",
-        logCompactionMinEntries=10**9, logCompactionMinTime=10**9,
+        journalFile=f"{directory}/journal",
+        fullDumpFile=f"{directory}/dump",
+        logCompactionMinEntries=10**9,
+        logCompactionMinTime=10**9,
         # Tuned: by default it looks at its sockets and sends every 50 ms only.
-        autoTickPeriod=0.001, appendEntriesPeriod=0.002,
-    )  # fmt: skip
+        autoTickPeriod=0.001,
+        appendEntriesPeriod=0.002,
+    )
     node = library.SyncObj(own, others, consumers=[manager], conf=settings)
     for line in sys.stdin:
         command = json.loads(line)

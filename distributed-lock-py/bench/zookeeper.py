@@ -71,12 +71,17 @@ class ZooKeeper(Contender):
 
     def _launch(self, node: int) -> None:
         self.nodes[node] = Server(
-            ["java", "-Xmx768m", "-cp", f"{self.scratch}:{JAR}",
-             "-Dzookeeper.admin.enableServer=false",
-             "org.apache.zookeeper.server.quorum.QuorumPeerMain",
-             f"{self.scratch}/n{node}/zoo.cfg"],
+            [
+                "java",
+                "-Xmx768m",
+                "-cp",
+                f"{self.scratch}:{JAR}",
+                "-Dzookeeper.admin.enableServer=false",
+                "org.apache.zookeeper.server.quorum.QuorumPeerMain",
+                f"{self.scratch}/n{node}/zoo.cfg",
+            ],
             self.scratch / f"n{node}.log",
-        )  # fmt: skip
+        )
 
     # ---------------------------------------------------------------------------------- measures
 

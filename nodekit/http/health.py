@@ -94,13 +94,27 @@ def routes(
         Route("GET", "/healthz", healthz, "The process is alive", None),
         Route("GET", "/readyz", readyz, "The node can serve", None, answers=ready),
         Route("GET", "/metrics", metrics, "Counters, as JSON or for Prometheus"),
-        Route("GET", "/events", events, "Server-sent events", query=EventsQuery,
-              media_type="text/event-stream", streams=True),
+        Route(
+            "GET",
+            "/events",
+            events,
+            "Server-sent events",
+            query=EventsQuery,
+            media_type="text/event-stream",
+            streams=True,
+        ),
         Route("GET", "/openapi.json", openapi, "This document", None),
         Route("GET", "/", dashboard, "Dashboard", None, media_type="text/html"),
-        Route("GET", "/page/{file}", page_file, "What the dashboard loads", None,
-              answers={200: "OK", 404: "No such file"}, media_type="text/javascript"),
-    )  # fmt: skip
+        Route(
+            "GET",
+            "/page/{file}",
+            page_file,
+            "What the dashboard loads",
+            None,
+            answers={200: "OK", 404: "No such file"},
+            media_type="text/javascript",
+        ),
+    )
     described = encode(document(found, title, version))
     return found
 

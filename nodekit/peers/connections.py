@@ -99,9 +99,15 @@ class Link(Generic[K, H, M]):
     """One open connection to a peer."""
 
     def __init__(
-        self, stream: FrameStream, links: Links[K, H, M], key: K, hello: H, version: int,
-        *, dialled: bool,
-    ) -> None:  # fmt: skip
+        self,
+        stream: FrameStream,
+        links: Links[K, H, M],
+        key: K,
+        hello: H,
+        version: int,
+        *,
+        dialled: bool,
+    ) -> None:
         self.key = key
         self.hello = hello
         self.version = version  # of the protocol, what both sides speak
@@ -339,9 +345,12 @@ class Links(Generic[K, H, M]):
         tls = self._client_ssl() if callable(self._client_ssl) else self._client_ssl
         async with asyncio.timeout(CONNECT_S):
             _, stream = await self._loop.create_connection(
-                lambda: DialledStream(MAX_FRAME_BYTES), where.hostname or "", where.port or 0,
-                ssl=(tls or True) if where.scheme == "https" else None, **eager,
-            )  # fmt: skip
+                lambda: DialledStream(MAX_FRAME_BYTES),
+                where.hostname or "",
+                where.port or 0,
+                ssl=(tls or True) if where.scheme == "https" else None,
+                **eager,
+            )
         try:
             async with asyncio.timeout(GREETING_S):
                 link = await self._greet(stream, where.netloc, nonce)
@@ -434,9 +443,12 @@ class Links(Generic[K, H, M]):
     # --- both -------------------------------------------------------------------------------------
 
     async def _serve(
-        self, link: Link[K, H, M], among: dict[K, Link[K, H, M]], ask: Callable[[], None],
+        self,
+        link: Link[K, H, M],
+        among: dict[K, Link[K, H, M]],
+        ask: Callable[[], None],
         every_s: float,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Take its messages until it is lost, or silent between two looks at it (after `ask`)."""
         stream = link.stream
 

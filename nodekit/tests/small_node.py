@@ -69,10 +69,15 @@ class Node:
         self.config = config
         self.hub = hub
         self.links: Links[str, Hello, Said] = Links(
-            NAME, Hello(f"{config.scheme}://{config.addr}"), message_type=Said,
-            key_of=lambda hello: hello.url, admit=self.refuse, on_batch=self.on_batch,
-            secret=config.cluster_secret, client_ssl=tls.client if tls else None,
-        )  # fmt: skip
+            NAME,
+            Hello(f"{config.scheme}://{config.addr}"),
+            message_type=Said,
+            key_of=lambda hello: hello.url,
+            admit=self.refuse,
+            on_batch=self.on_batch,
+            secret=config.cluster_secret,
+            client_ssl=tls.client if tls else None,
+        )
 
     def refuse(self, hello: Hello, _: bytes | None) -> str | None:
         return None if hello.url in self.config.peers else f"{hello.url} is not among --peers"
@@ -117,9 +122,10 @@ def run(argv: Sequence[str]) -> int:
     # Socket first, directory last: a taken port or a foreign directory leaves no trace.
     with process.bind(config.addr, "--addr") as listening:
         data_dir = DataDir.open(
-            config.data_dir, Identity,
+            config.data_dir,
+            Identity,
             lambda stored: None if stored.node_id == config.node_id else "is another node's",
-        )  # fmt: skip
+        )
         try:
             data_dir.claim(Identity(config.node_id))
             with asyncio.Runner(loop_factory=process.loop_factory()) as runner:

@@ -30,9 +30,29 @@ def test_an_address_is_read_and_written_in_one_way(given: str, address: str) -> 
 
 @pytest.mark.parametrize(
     "given",
-    ["", "8000", ":8000", "a", "a:", "a:0", "a:65536", "a:b", "a:٣", "http://a:1", "a:1/", "a b:1",
-     "::1:8000", "[::1:8000", "[a]:8000", "256.0.0.1:1", "1.2.3:1", "a,b:1", "é:1", "-a:1"],
-)  # fmt: skip
+    [
+        "",
+        "8000",
+        ":8000",
+        "a",
+        "a:",
+        "a:0",
+        "a:65536",
+        "a:b",
+        "a:٣",
+        "http://a:1",
+        "a:1/",
+        "a b:1",
+        "::1:8000",
+        "[::1:8000",
+        "[a]:8000",
+        "256.0.0.1:1",
+        "1.2.3:1",
+        "a,b:1",
+        "é:1",
+        "-a:1",
+    ],
+)
 def test_what_is_no_address_is_refused(given: str) -> None:
     with pytest.raises(ValueError, match="expected"):
         read_address(given)

@@ -68,8 +68,9 @@ async def test_every_node_can_be_watched() -> None:
         assert (await get(port, "/status"))[::2] == (200, '{"id":"n1"}')
         assert (await get(port, "/healthz"))[2] == '{"status":"alive"}'
         assert (await get(port, "/readyz"))[::2] == (
-            503, '{"error":"Not ready","reason":"no leader"}',
-        )  # fmt: skip
+            503,
+            '{"error":"Not ready","reason":"no leader"}',
+        )
         node.reason = None
         assert (await get(port, "/readyz"))[::2] == (200, '{"status":"ready"}')
         _, head, page = await get(port, "/")
@@ -93,12 +94,14 @@ async def test_every_node_can_be_watched() -> None:
         ("text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8", False),
         ("text/plain", True),
         ("application/openmetrics-text", True),
-        ("application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.2",
-         True),
+        (
+            "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.2",
+            True,
+        ),
         ("text/*;q=0.5, application/json;q=x", True),
         ("", False),
     ],
-)  # fmt: skip
+)
 async def test_metrics_are_text_for_who_prefers_text(accept: str, is_text: bool) -> None:
     assert health.prefers_text(accept) == is_text
     routes = health.routes(Inspected(), EventHub(), PAGES, (), "A node", "1")
@@ -126,8 +129,11 @@ async def test_a_token_allows_what_its_right_holds(tmp_path: Path) -> None:
 
 def test_a_wrong_tokens_file_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "tokens.json"
-    for content in ("{}", '[{"name":"a","right":"all","sha256":""}]',
-                    '[{"name":"a","right":"read","sha256":"ab"}]'):  # fmt: skip
+    for content in (
+        "{}",
+        '[{"name":"a","right":"all","sha256":""}]',
+        '[{"name":"a","right":"read","sha256":"ab"}]',
+    ):
         file.write_text(content)
         with pytest.raises(ConfigError, match=r"--tokens_file: .*tokens\.json"):
             Tokens.load(file, "node")
@@ -154,8 +160,10 @@ def test_only_the_nodes_own_pages_may_change_something() -> None:
 
 def test_a_query_is_read_strictly() -> None:
     assert read_query("/a?key=a+b%20c&&empty=&caf%C3%A9=%26") == {
-        "key": "a b c", "empty": "", "café": "&",
-    }  # fmt: skip
+        "key": "a b c",
+        "empty": "",
+        "café": "&",
+    }
     assert read_query("/a") == {}
     for wrong, error in (("a=1&a=2", "Duplicate query parameter"), ("a=%ff", "Invalid URL")):
         with pytest.raises(ApiError, match=error):
@@ -181,9 +189,12 @@ def test_a_table_finds_what_it_has_and_says_what_is_allowed() -> None:
     route, names = table.find("HEAD", "/locks/a%2Fb")
     assert (route.streams, names) == (True, {"name": "a/b"})
     for method, path, status in (
-        ("GET", "/lock", 404), ("GET", "/locks/a/b", 404), ("GET", "/openapixjson", 404),
-        ("GET", "/files/", 404), ("POST", "/locks", 405),
-    ):  # fmt: skip
+        ("GET", "/lock", 404),
+        ("GET", "/locks/a/b", 404),
+        ("GET", "/openapixjson", 404),
+        ("GET", "/files/", 404),
+        ("POST", "/locks", 405),
+    ):
         with pytest.raises(ApiError) as caught:
             table.find(method, path)
         assert caught.value.status == status
@@ -236,8 +247,10 @@ async def test_events_are_for_who_wants_them() -> None:
         hub.publish("frequent", n=1)
         hub.close()
         assert [kind in (await everything)[2] for kind in ("frequent", "regular", "past")] == [
-            True, False, False,
-        ]  # fmt: skip
+            True,
+            False,
+            False,
+        ]
         stream = (await some)[2]
         assert '"events":[{"kind":"rare","at_ms":' in stream
         assert 'event: regular\ndata: {"n":1}' in stream

@@ -141,8 +141,10 @@ def test_the_error_of_a_block_reaches_its_manager_and_goes_on(client: BlockingCl
         with pytest.raises(error), client.hold("a"):
             raise error
     assert client.inner().log[1:] == [
-        "a left by KeyError", "a left by KeyboardInterrupt", "a left by StopIteration",
-    ]  # fmt: skip
+        "a left by KeyError",
+        "a left by KeyboardInterrupt",
+        "a left by StopIteration",
+    ]
 
 
 def test_a_block_that_is_cancelled_says_why_at_its_end(client: BlockingClient) -> None:

@@ -28,8 +28,11 @@ LAST = b"GET /read?key=last HTTP/1.1\r\n" + HOST + b"Connection: close\r\n\r\n"
 def post(body: bytes, *headers: bytes) -> bytes:
     lines = b"".join(header + b"\r\n" for header in headers)
     return b"POST /echo HTTP/1.1\r\n%s%sContent-Length: %d\r\n\r\n%s" % (
-        HOST, lines, len(body), body,
-    )  # fmt: skip
+        HOST,
+        lines,
+        len(body),
+        body,
+    )
 
 
 def get(target: bytes, *headers: bytes) -> bytes:
@@ -243,15 +246,27 @@ async def test_until_it_serves_a_node_says_why_not() -> None:
         (get(b"/read?key=a", b"X: " + b"a" * MAX_HEAD_BYTES)[:-2], b"431"),
         (get(b"/read?key=a", b"Cookie: " + b"a" * MAX_HEAD_BYTES), b"431"),
         (b"POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 100001\r\n\r\n", b"413"),
-        (b"POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 9000001\r\n"
-         b"Expect: 100-continue\r\n\r\n", b"413"),
+        (
+            b"POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 9000001\r\n"
+            b"Expect: 100-continue\r\n\r\n",
+            b"413",
+        ),
         (post(b"no gzip", b"Content-Encoding: gzip"), b"400"),
         (b"nonsense\r\n\r\n", b"400"),
         (b"GET / HTTP/1.1\r\nHost : a\r\n\r\n", b"400"),
     ],
-    ids=["open url", "url", "open head", "head", "length", "length, expecting", "gzip",
-         "nonsense", "blank"],
-)  # fmt: skip
+    ids=[
+        "open url",
+        "url",
+        "open head",
+        "head",
+        "length",
+        "length, expecting",
+        "gzip",
+        "nonsense",
+        "blank",
+    ],
+)
 async def test_what_is_too_much_or_no_http_is_refused_at_once(
     asked: bytes, status: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:

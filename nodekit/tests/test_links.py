@@ -39,9 +39,15 @@ class Node:
     """One node of a cluster: all that its links tell it."""
 
     def __init__(
-        self, node_id: str, *, cluster: str = "one", secret: bytes | None = b"secret",
-        versions: tuple[int, int] = (1, 1), tls: Tls | None = None, service: str = "node",
-    ) -> None:  # fmt: skip
+        self,
+        node_id: str,
+        *,
+        cluster: str = "one",
+        secret: bytes | None = b"secret",
+        versions: tuple[int, int] = (1, 1),
+        tls: Tls | None = None,
+        service: str = "node",
+    ) -> None:
         self.heard: list[tuple[str, str]] = []
         self.up: list[Between] = []
         self.down: list[Between] = []
@@ -50,12 +56,19 @@ class Node:
         self.url = ""
         self.greets = False
         self.links: Links[str, Hello, Said] = Links(
-            service, Hello(node_id, cluster), message_type=Said,
-            key_of=lambda hello: hello.node_id, admit=self.admit, on_batch=self.on_batch,
-            on_up=self.on_up, on_down=self.down.append,
+            service,
+            Hello(node_id, cluster),
+            message_type=Said,
+            key_of=lambda hello: hello.node_id,
+            admit=self.admit,
+            on_batch=self.on_batch,
+            on_up=self.on_up,
+            on_down=self.down.append,
             on_refused=lambda key, reason: self.refused.append((key, reason)),
-            secret=secret, client_ssl=tls.client if tls else None, versions=versions,
-        )  # fmt: skip
+            secret=secret,
+            client_ssl=tls.client if tls else None,
+            versions=versions,
+        )
         self.cluster = cluster
 
     def admit(self, hello: Hello, certificate: bytes | None) -> str | None:
@@ -271,8 +284,12 @@ async def test_an_untrusted_certificate_is_named(tmp_path: Path) -> None:
 async def test_who_only_knows_http_is_told(caplog: pytest.LogCaptureFixture) -> None:
     async with Node("one").serving() as node:
         port = int(node.url.rpartition(":")[2])
-        answer = await ask(port, b"GET /peer/link HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\n"
-                           b"Connection: Upgrade\r\n\r\n", end=b"}")  # fmt: skip
+        answer = await ask(
+            port,
+            b"GET /peer/link HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\n"
+            b"Connection: Upgrade\r\n\r\n",
+            end=b"}",
+        )
         assert answer.startswith(b"HTTP/1.1 426")
     assert "the protocol of another release" in caplog.text
 

@@ -23,8 +23,15 @@ def other(heard: list[str]) -> Api:
 
         return answer
 
-    return Api("node", [Route("GET", "/status", tell(200), ""), Route("POST", "/do", tell(201), ""),
-                        Route("POST", "/elsewhere", tell(307), "")], Counts())  # fmt: skip
+    return Api(
+        "node",
+        [
+            Route("GET", "/status", tell(200), ""),
+            Route("POST", "/do", tell(201), ""),
+            Route("POST", "/elsewhere", tell(307), ""),
+        ],
+        Counts(),
+    )
 
 
 async def test_others_are_asked_for_whoever_asks() -> None:

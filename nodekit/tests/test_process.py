@@ -74,9 +74,13 @@ def test_a_mistake_is_one_line_and_exit_code_2(capsys: pytest.CaptureFixture[str
 @pytest.mark.skipif(sys.platform == "win32", reason="no limit there")
 @pytest.mark.parametrize(
     ("soft", "hard", "asked", "clients"),
-    [(1024, 1 << 20, 1 << 16, 49152), (1024, 1024, None, 768), (1 << 17, 1 << 17, None, 98304),
-     (256, -1, 1 << 16, 49152)],
-)  # fmt: skip
+    [
+        (1024, 1 << 20, 1 << 16, 49152),
+        (1024, 1024, None, 768),
+        (1 << 17, 1 << 17, None, 98304),
+        (256, -1, 1 << 16, 49152),
+    ],
+)
 def test_descriptors_are_asked_for_and_some_kept_in_reserve(
     soft: int, hard: int, asked: int | None, clients: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,12 +119,19 @@ def test_numbers_are_the_same_for_prometheus() -> None:
     for ms in range(100):
         latency.observe(ms)
     values = {
-        "hits": 3, "lines": 2, "id": "n1", "states": {"M": 1},
+        "hits": 3,
+        "lines": 2,
+        "id": "n1",
+        "states": {"M": 1},
         "latency_ms": {"hit": latency.percentiles()},
-    }  # fmt: skip
+    }
     labels = {"states": ("state",), "latency_ms": ("of", "quantile")}
     text = prometheus("cache", values, gauges=("lines", "latency_ms"), labels=labels).decode()
-    for line in ("cache_hits_total 3.0", "cache_lines 2.0", 'cache_states_total{state="M"} 1.0',
-                 'cache_latency_ms{of="hit",quantile="p95"} 95.0'):  # fmt: skip
+    for line in (
+        "cache_hits_total 3.0",
+        "cache_lines 2.0",
+        'cache_states_total{state="M"} 1.0',
+        'cache_latency_ms{of="hit",quantile="p95"} 95.0',
+    ):
         assert f"\n{line}\n" in text
     assert "n1" not in text

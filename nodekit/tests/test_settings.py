@@ -27,9 +27,17 @@ def load(*argv: str, **environ: str) -> Config:
 
 @pytest.mark.parametrize(
     "flag",
-    ["--data_dir=d", "--data-dir=d", "--dataDir=d", "--DATA_DIR=d", "–data_dir=d", "—data_dir=d",
-     "-data_dir=d", "−−data-dir=d"],
-)  # fmt: skip
+    [
+        "--data_dir=d",
+        "--data-dir=d",
+        "--dataDir=d",
+        "--DATA_DIR=d",
+        "–data_dir=d",
+        "—data_dir=d",
+        "-data_dir=d",
+        "−−data-dir=d",
+    ],
+)
 def test_one_flag_has_many_spellings(flag: str) -> None:
     assert load(flag).data_dir == Path("d")
     assert load(*flag.split("=")).data_dir == Path("d")

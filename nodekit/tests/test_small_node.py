@@ -18,8 +18,15 @@ TOP = Path(__file__).resolve().parents[2]
 
 
 def start(folder: Path, port: int, *flags: str) -> subprocess.Popen[str]:
-    command = [sys.executable, "-m", "nodekit.tests.small_node", f"--id=n{port}",
-               f"--addr=127.0.0.1:{port}", f"--data-dir={folder / str(port)}", *flags]  # fmt: skip
+    command = [
+        sys.executable,
+        "-m",
+        "nodekit.tests.small_node",
+        f"--id=n{port}",
+        f"--addr=127.0.0.1:{port}",
+        f"--data-dir={folder / str(port)}",
+        *flags,
+    ]
     return subprocess.Popen(command, cwd=TOP, stderr=subprocess.PIPE, text=True)
 
 
@@ -47,8 +54,10 @@ def ask(
 def test_two_nodes_find_each_other_and_stop_when_asked(tmp_path: Path) -> None:
     ports = [free_port(), free_port()]
     urls = [f"http://127.0.0.1:{port}" for port in ports]
-    nodes = [start(tmp_path, ports[0], f"--peers={urls[1]}"),
-             start(tmp_path, ports[1], f"--peers={urls[0]}")]  # fmt: skip
+    nodes = [
+        start(tmp_path, ports[0], f"--peers={urls[1]}"),
+        start(tmp_path, ports[1], f"--peers={urls[0]}"),
+    ]
     try:
         for port in ports:
             assert ask(port, "/readyz") == {"status": "ready"}

@@ -44,12 +44,17 @@ class Nodes:
         log = (self.root / f"node{number}.log").open("ab")
         self.processes[number] = subprocess.Popen(
             [
-                sys.executable, str(MAIN), f"--id=node{number}", f"--addr={self.addresses[number]}",
-                f"--peers={','.join(self.addresses)}", f"--dataDir={self.root / f'data{number}'}",
+                sys.executable,
+                str(MAIN),
+                f"--id=node{number}",
+                f"--addr={self.addresses[number]}",
+                f"--peers={','.join(self.addresses)}",
+                f"--dataDir={self.root / f'data{number}'}",
                 *self.flags,
             ],
-            stderr=log, env={**os.environ, **compiled(self.root)},
-        )  # fmt: skip
+            stderr=log,
+            env={**os.environ, **compiled(self.root)},
+        )
 
     def kill(self, number: int) -> None:
         process = self.processes.pop(number)

@@ -27,9 +27,13 @@ def argv(view: NodeView) -> list[str]:
     founders = [view.bind() if view.index == i else view.real(i) for i in range(3)]
     place = f"--peers={','.join(founders)}" if view.index < 3 else f"--join={founders[0]}"
     return [
-        sys.executable, str(MAIN), f"--id=node{view.index}", f"--addr={view.bind()}", place,
+        sys.executable,
+        str(MAIN),
+        f"--id=node{view.index}",
+        f"--addr={view.bind()}",
+        place,
         f"--dataDir={view.data_dir}",
-    ]  # fmt: skip
+    ]
 
 
 class Load:
@@ -55,8 +59,10 @@ class Load:
     def told(self, what: str, from_s: float, to_s: float) -> None:
         took = sorted(d * 1000 for at, d in self.took if from_s <= at <= to_s)
         median, high = took[len(took) // 2], took[int(len(took) * 0.99)]
-        print(f"{what:<8} {to_s - from_s:5.2f} s  produces {len(took):5}  "
-              f"p50 {median:6.1f}  p99 {high:6.1f}  max {took[-1]:6.1f} ms")  # fmt: skip
+        print(
+            f"{what:<8} {to_s - from_s:5.2f} s  produces {len(took):5}  "
+            f"p50 {median:6.1f}  p99 {high:6.1f}  max {took[-1]:6.1f} ms"
+        )
 
 
 async def in_force(cluster: Cluster, version: int, *, over: bool) -> None:

@@ -38,17 +38,21 @@ class RabbitMQ(System):
     def _env(self, n: int) -> dict[str, str]:
         home = f"{self.root}/{n}"
         return {
-            "HOME": str(self.root), "RABBITMQ_NODENAME": f"rb{n}@localhost",
-            "RABBITMQ_MNESIA_BASE": f"{home}/mnesia", "RABBITMQ_LOG_BASE": f"{home}/log",
-            "RABBITMQ_NODE_PORT": str(self.ports[n]), "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
+            "HOME": str(self.root),
+            "RABBITMQ_NODENAME": f"rb{n}@localhost",
+            "RABBITMQ_MNESIA_BASE": f"{home}/mnesia",
+            "RABBITMQ_LOG_BASE": f"{home}/log",
+            "RABBITMQ_NODE_PORT": str(self.ports[n]),
+            "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_DIST_PORT": str(self.ports[n] + 100),
             "RABBITMQ_ENABLED_PLUGINS_FILE": f"{home}/plugins",
-            "RABBITMQ_CONF_ENV_FILE": f"{home}/none", "RABBITMQ_CONFIG_FILE": f"{home}/none",
-            "ERL_EPMD_ADDRESS": "127.0.0.1", "ERL_EPMD_PORT": str(self.epmd_port),
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS":
-                "-kernel inet_dist_use_interface {127,0,0,1}",
+            "RABBITMQ_CONF_ENV_FILE": f"{home}/none",
+            "RABBITMQ_CONFIG_FILE": f"{home}/none",
+            "ERL_EPMD_ADDRESS": "127.0.0.1",
+            "ERL_EPMD_PORT": str(self.epmd_port),
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
             "RABBITMQ_PID_FILE": f"{home}/pid",
-        }  # fmt: skip
+        }
 
     async def start(self) -> None:
         cookie = self.root / ".erlang.cookie"
@@ -77,16 +81,24 @@ class RabbitMQ(System):
             await asyncio.sleep(0.05)
 
     async def _join(self, n: int) -> None:
-        for command in (["await_startup"], ["stop_app"], ["join_cluster", "rb0@localhost"],
-                        ["start_app"]):  # fmt: skip
+        for command in (
+            ["await_startup"],
+            ["stop_app"],
+            ["join_cluster", "rb0@localhost"],
+            ["start_app"],
+        ):
             await self._control(n, *command)
 
     async def _control(self, n: int, *command: str) -> None:
         process = await asyncio.create_subprocess_exec(
-            f"{RABBIT}/rabbitmqctl", "-n", f"rb{n}@localhost", *command,
-            env={**os.environ, **self._env(n)}, stdout=asyncio.subprocess.PIPE,
+            f"{RABBIT}/rabbitmqctl",
+            "-n",
+            f"rb{n}@localhost",
+            *command,
+            env={**os.environ, **self._env(n)},
+            stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
-        )  # fmt: skip
+        )
         output, _ = await process.communicate()
         if process.returncode:
             raise RuntimeError(f"rabbitmqctl {command}: {output.decode()[-500:]}")
@@ -282,9 +294,24 @@ class RedisStream(System):
     port = 18520
 
     async def start(self) -> None:
-        self.run(["redis-server", "--port", str(self.port), "--bind", "127.0.0.1",
-                  "--dir", str(self.root), "--appendonly", "yes", "--appendfsync", "always",
-                  "--save", ""], "redis.log")  # fmt: skip
+        self.run(
+            [
+                "redis-server",
+                "--port",
+                str(self.port),
+                "--bind",
+                "127.0.0.1",
+                "--dir",
+                str(self.root),
+                "--appendonly",
+                "yes",
+                "--appendfsync",
+                "always",
+                "--save",
+                "",
+            ],
+            "redis.log",
+        )
         await listening(self.port, self.processes[0])
         wire = await Resp.connect(self.port)
         for _ in range(6000):
@@ -325,9 +352,18 @@ class _RedisSession(Session):
 
     async def take(self, most: int, wait_s: float) -> list[bytes]:
         found = await self.wire.command(
-            b"XREADGROUP", b"GROUP", b"g", self.name, b"COUNT", b"%d" % most,
-            b"BLOCK", b"%d" % (1 if self._acks else int(wait_s * 1000)), b"STREAMS", b"q", b">",
-        )  # fmt: skip
+            b"XREADGROUP",
+            b"GROUP",
+            b"g",
+            self.name,
+            b"COUNT",
+            b"%d" % most,
+            b"BLOCK",
+            b"%d" % (1 if self._acks else int(wait_s * 1000)),
+            b"STREAMS",
+            b"q",
+            b">",
+        )
         if not found:
             return await self._acks.oldest()
         self.arrived_s = time.perf_counter()
@@ -347,8 +383,22 @@ class Beanstalkd(System):
     port = 18530
 
     async def start(self) -> None:
-        self.run(["beanstalkd", "-l", "127.0.0.1", "-p", str(self.port), "-b", str(self.root),
-                  "-f", "0", "-z", "70000"], "beanstalkd.log")  # fmt: skip
+        self.run(
+            [
+                "beanstalkd",
+                "-l",
+                "127.0.0.1",
+                "-p",
+                str(self.port),
+                "-b",
+                str(self.root),
+                "-f",
+                "0",
+                "-z",
+                "70000",
+            ],
+            "beanstalkd.log",
+        )
         await listening(self.port, self.processes[0])
 
     async def fresh(self) -> None:
@@ -397,8 +447,11 @@ class _BeanstalkSession(Session):
 
 
 PEERS: tuple[type[RabbitMQ | JetStream | RedisStream | Beanstalkd], ...] = (
-    RabbitMQ, JetStream, RedisStream, Beanstalkd,
-)  # fmt: skip
+    RabbitMQ,
+    JetStream,
+    RedisStream,
+    Beanstalkd,
+)
 
 
 def family(pid: int) -> list[int]:

@@ -297,9 +297,11 @@ def floor(root: Path) -> None:
             took.append((time.perf_counter() - began) * 1e6)
     took.sort()
     trip_us = round_trip_us()
-    print(f"floor: an append and fdatasync p50 {took[100]:.0f} us, p90 {took[180]:.0f} us; a round "
-          f"trip {trip_us:.0f} us; two and a sync {2 * trip_us + took[100]:.0f} us; load average "
-          f"{os.getloadavg()[0]:.1f}")  # fmt: skip
+    print(
+        f"floor: an append and fdatasync p50 {took[100]:.0f} us, p90 {took[180]:.0f} us; a round "
+        f"trip {trip_us:.0f} us; two and a sync {2 * trip_us + took[100]:.0f} us; load average "
+        f"{os.getloadavg()[0]:.1f}"
+    )
 
 
 async def run(args: argparse.Namespace, root: Path) -> None:
@@ -332,8 +334,13 @@ async def run(args: argparse.Namespace, root: Path) -> None:
         await asyncio.gather(*(system.start() for system in systems))
         bench = Bench(systems, args, table)
         for part in parts:
-            await {"produce": bench.produce, "consume": bench.consume, "depth": bench.depth,
-                   "end_to_end": bench.end_to_end, "recovery": bench.recovery}[part]()  # fmt: skip
+            await {
+                "produce": bench.produce,
+                "consume": bench.consume,
+                "depth": bench.depth,
+                "end_to_end": bench.end_to_end,
+                "recovery": bench.recovery,
+            }[part]()
     finally:
         table.print()
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # nothing is left behind
@@ -351,8 +358,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--parts", default="produce,consume,end_to_end",
-                        help="of produce,consume,end_to_end,depth,recovery,growth")  # fmt: skip
+    parser.add_argument(
+        "--parts",
+        default="produce,consume,end_to_end",
+        help="of produce,consume,end_to_end,depth,recovery,growth",
+    )
     parser.add_argument("--peers", help="of rabbitmq,nats,redis,beanstalkd; '' for none")
     parser.add_argument("--seconds", type=float, default=2.0, help="of one measurement")
     parser.add_argument("--rounds", type=int, default=3)

@@ -120,9 +120,15 @@ class System(ABC):
         """Start a process of it."""
         with (self.root / log).open("ab") as output:
             self.processes.append(
-                subprocess.Popen(command, stdout=output, stderr=output, cwd=self.root,
-                                 env={**os.environ, **(env or {})}, start_new_session=True)
-            )  # fmt: skip
+                subprocess.Popen(
+                    command,
+                    stdout=output,
+                    stderr=output,
+                    cwd=self.root,
+                    env={**os.environ, **(env or {})},
+                    start_new_session=True,
+                )
+            )
 
     def pids(self) -> list[int]:
         """Of all its processes, for their CPU time."""
@@ -194,9 +200,15 @@ class Ours(System):
     with `forwarded`, at another node."""
 
     def __init__(
-        self, root: Path, *, nodes: int = 3, http: bool = False, forwarded: bool = False,
-        port: int = 18400, main: Path = MAIN,
-    ) -> None:  # fmt: skip
+        self,
+        root: Path,
+        *,
+        nodes: int = 3,
+        http: bool = False,
+        forwarded: bool = False,
+        port: int = 18400,
+        main: Path = MAIN,
+    ) -> None:
         super().__init__(root)
         self.main = main
         self.http = http
@@ -214,9 +226,18 @@ class Ours(System):
 
     async def _start(self, settled: bool) -> None:
         for n, address in enumerate(self.addresses):
-            self.run([sys.executable, str(self.main), f"--id=node{n}", f"--addr={address}",
-                      f"--peers={','.join(self.addresses)}", f"--dataDir={self.root}/data{n}"],
-                     f"node{n}.log", compiled(self.root))  # fmt: skip
+            self.run(
+                [
+                    sys.executable,
+                    str(self.main),
+                    f"--id=node{n}",
+                    f"--addr={address}",
+                    f"--peers={','.join(self.addresses)}",
+                    f"--dataDir={self.root}/data{n}",
+                ],
+                f"node{n}.log",
+                compiled(self.root),
+            )
         for address, process in zip(self.addresses, self.processes, strict=True):
             await listening(int(address.rpartition(":")[2]), process)
         await self.find_owner(settled)
@@ -306,7 +327,9 @@ class _StreamSession(Session):
         if len(messages) == 1:
             one = messages[0]
             item = b'{"op":"ack","message_id":"%b","receipt":"%b"' % (
-                one.id.encode(), one.receipt.encode())  # fmt: skip
+                one.id.encode(),
+                one.receipt.encode(),
+            )
         elif receipt is not None:
             item = b'{"op":"ack","delivery":"%b"' % receipt.encode()
         else:
@@ -349,8 +372,10 @@ class _HttpSession(Session):
             return []
         taken = self._held
         # One request settles these and fetches what is ready behind them.
-        settle = {"message_ids": [m["id"] for m in taken],
-                  "next": {"queue": self.queue.decode(), "max": most}}  # fmt: skip
+        settle = {
+            "message_ids": [m["id"] for m in taken],
+            "next": {"queue": self.queue.decode(), "max": most},
+        }
         self._keep(*await self.client.post(b"/ack", json.dumps(settle).encode()))
         return [message["body"].encode() for message in taken]
 

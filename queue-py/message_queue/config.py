@@ -35,32 +35,42 @@ class Config(Node):
 
     addr: Address = setting(read_address, "host:port for clients and peers")
     advertise_addr: Address | None = setting(
-        read_reachable, "where others reach --addr, if that is elsewhere (NAT, published ports)",
-        default=None, shown="--addr",
-    )  # fmt: skip
+        read_reachable,
+        "where others reach --addr, if that is elsewhere (NAT, published ports)",
+        default=None,
+        shown="--addr",
+    )
     data_dir: Path = setting(
         path, "where this node keeps its data", default=None, shown="data/<id>", flag="dataDir"
     )
     peers: tuple[Address, ...] = setting(
-        read_addresses, "host:port of every founding node, this one included, in the same order on "
-        "every node; a stored ring overrides it", default=(),
-    )  # fmt: skip
+        read_addresses,
+        "host:port of every founding node, this one included, in the same order on "
+        "every node; a stored ring overrides it",
+        default=(),
+    )
     join: tuple[Address, ...] = setting(
-        read_addresses, "host:port of any member (or several, by commas): become one too instead "
-        "of founding a cluster", default=(),
-    )  # fmt: skip
+        read_addresses,
+        "host:port of any member (or several, by commas): become one too instead "
+        "of founding a cluster",
+        default=(),
+    )
     found_with_majority: bool = setting(
-        yes_or_no, "found a new cluster after three seconds though some of --peers are missing; "
-        "unsafe if a disk is lost before they come", default=False,
-    )  # fmt: skip
+        yes_or_no,
+        "found a new cluster after three seconds though some of --peers are missing; "
+        "unsafe if a disk is lost before they come",
+        default=False,
+    )
     replication_factor: int = setting(
         whole(1, 1 << 20), "nodes that hold each message", default=3, shown="3, or all if fewer"
     )
     virtual_nodes: int = setting(whole(1, 4096), "points of each node on the ring", default=128)
     fsync: str = setting(
-        one_of("always", "interval", "never"), "when a message counts as stored: synced to disk "
-        "(always), synced within 100 ms, or handed to the kernel", default="always",
-    )  # fmt: skip
+        one_of("always", "interval", "never"),
+        "when a message counts as stored: synced to disk "
+        "(always), synced within 100 ms, or handed to the kernel",
+        default="always",
+    )
     segment_bytes: int = setting(
         whole(64 << 10, 1 << 31), "size of one file of the log", default=64 << 20, shown="64 MiB"
     )

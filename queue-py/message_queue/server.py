@@ -105,23 +105,36 @@ async def live(
 
 
 async def serve(
-    node: Node, cluster: str, front: Front, listening: socket.socket, tls: Tls | None,
+    node: Node,
+    cluster: str,
+    front: Front,
+    listening: socket.socket,
+    tls: Tls | None,
     tokens: Tokens | None,
-) -> int:  # fmt: skip
+) -> int:
     config, client_ssl = node.config, tls.client if tls else None
     links: Links[AnyMessage] = Links(
         Hello(
-            position=config.position, node_id=config.node_id, addr=str(config.public_addr),
-            cluster=cluster, incarnation=node.incarnation,
+            position=config.position,
+            node_id=config.node_id,
+            addr=str(config.public_addr),
+            cluster=cluster,
+            incarnation=node.incarnation,
         ),
         node.membership.urls(),
-        message_type=AnyMessage, on_batch=node.on_batch, on_up=node.on_up, on_down=node.on_down,
+        message_type=AnyMessage,
+        on_batch=node.on_batch,
+        on_up=node.on_up,
+        on_down=node.on_down,
         secret=config.cluster_secret,
         client_ssl=client_ssl,
-        on_left=node.membership.dismissed, has_left=node.membership.has_left,
-        may_be_new=node.membership.may_be_new, on_dialled=node.membership.dialled_by,
-        turn=node.turn, slow_motion=config.classroom,
-    )  # fmt: skip
+        on_left=node.membership.dismissed,
+        has_left=node.membership.has_left,
+        may_be_new=node.membership.may_be_new,
+        on_dialled=node.membership.dialled_by,
+        turn=node.turn,
+        slow_motion=config.classroom,
+    )
     node.attach(links)
     service = NodeService(node)
     streams = Streams(service, node.metrics, config.max_body_bytes, node.turn)
@@ -141,9 +154,18 @@ async def serve(
         }
 
     neighbours = Neighbours(others, client_ssl)
-    front.serve(api(
-        service, config, node.metrics, node.events, streams, tokens, peer_routes, neighbours,
-    ))  # fmt: skip
+    front.serve(
+        api(
+            service,
+            config,
+            node.metrics,
+            node.events,
+            streams,
+            tokens,
+            peer_routes,
+            neighbours,
+        )
+    )
     await front.listen(listening, tls.server if tls else None)
     stop = asyncio.ensure_future(process.stop_requested().wait())
     process.spare_collector()

@@ -21,10 +21,15 @@ STREAMS = ("/events", "/stream")  # they go on for ever
 MOVING = ("/admin/join", "/admin/leave")  # they change the cluster under test
 ALIKE = ("/extend", "/queues/{queue}/peek")  # as /nack and /consume: only when asked
 CHECKS = (
-    "not_a_server_error", "status_code_conformance", "content_type_conformance",
-    "response_headers_conformance", "response_schema_conformance", "negative_data_rejection",
-    "unsupported_method", "allow_header_conformance",
-)  # fmt: skip
+    "not_a_server_error",
+    "status_code_conformance",
+    "content_type_conformance",
+    "response_headers_conformance",
+    "response_schema_conformance",
+    "negative_data_rejection",
+    "unsupported_method",
+    "allow_header_conformance",
+)
 
 
 class Outcome:

@@ -46,9 +46,14 @@ class Checkout(Copy):
     def terminal(self, command: str, **env: str) -> Iterator[subprocess.Popen[str]]:
         """`command` while it runs; what has not ended with the block gets SIGTERM."""
         with subprocess.Popen(
-            ["bash", "-c", self.moved(command)], cwd=self.root, env=self.environment() | env,
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, start_new_session=True,
-        ) as process:  # fmt: skip
+            ["bash", "-c", self.moved(command)],
+            cwd=self.root,
+            env=self.environment() | env,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        ) as process:
             try:
                 yield process
             finally:

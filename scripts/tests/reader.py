@@ -116,9 +116,14 @@ class Reader(ExitStack):
     def _run(self, command: str) -> str:
         env = {**os.environ, "no_proxy": "*", "SECURE_STORE_TOKEN": "token-admin-123"}
         done = subprocess.run(
-            ["bash", "-c", command], cwd=self._folder, env=env, capture_output=True, text=True,
-            timeout=60, check=False,
-        )  # fmt: skip
+            ["bash", "-c", command],
+            cwd=self._folder,
+            env=env,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
         assert done.returncode == 0, (command, done.stdout, done.stderr)
         return done.stdout
 

@@ -17,10 +17,13 @@ def link(*ports: int, scheme: str = "http") -> str:
 
 
 LOCK = {
-    "raft_addr": link(7000), "http_addr": link(8000), "peers": link(7000, 7001),
-    "peer_http_addrs": link(8000, 8001), "advertise_raft_addr": link(7000),
+    "raft_addr": link(7000),
+    "http_addr": link(8000),
+    "peers": link(7000, 7001),
+    "peer_http_addrs": link(8000, 8001),
+    "advertise_raft_addr": link(7000),
     "advertise_http_addr": link(8000),
-}  # fmt: skip
+}
 CACHE = {"addr": link(8000), "store": link(9000)}
 
 

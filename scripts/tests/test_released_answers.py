@@ -25,10 +25,17 @@ BETTER = {
     ("secure", "GET /get?key=a/b If-None-Match"): "304, as HTTP says",
 }
 MOVING = {  # figures that every run has its own of
-    "term", "commit_index", "last_index", "applied_index", "match_index", "next_index", "epoch",
+    "term",
+    "commit_index",
+    "last_index",
+    "applied_index",
+    "match_index",
+    "next_index",
+    "epoch",
     "messages",
-    "seq", "peer_anchor_seq",  # of the audit log, which gets anchors as time passes
-}  # fmt: skip
+    "seq",
+    "peer_anchor_seq",  # of the audit log, which gets anchors as time passes
+}
 
 
 def differs(then: Any, now: Any, name: str = "") -> str:

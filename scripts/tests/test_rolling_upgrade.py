@@ -81,8 +81,11 @@ async def secure(cluster: Cluster, number: int) -> None:
 
 
 WORK: dict[str, Callable[[Cluster, int], Awaitable[None]]] = {
-    "lock": lock, "queue": queue, "cache": cache, "secure": secure,
-}  # fmt: skip
+    "lock": lock,
+    "queue": queue,
+    "cache": cache,
+    "secure": secure,
+}
 
 
 @pytest.mark.parametrize("service", WORK)

@@ -122,9 +122,14 @@ def test_make_installs_shellcheck_where_the_machine_has_none(tmp_path: Path) -> 
         f'prepare() {{ [ -f "{ROOT}/$2" ]; ln -s "{tools}/echo" "$1/bin/shellcheck"; }}'
     )
     done = subprocess.run(
-        ["make", "-s", "shell"], cwd=tmp_path, env={"PATH": str(tools)},
-        capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        ["make", "-s", "shell"],
+        cwd=tmp_path,
+        env={"PATH": str(tools)},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert (done.stdout, done.stderr) == ("-x scripts/lib.sh .ci/run\n", "")
 
 

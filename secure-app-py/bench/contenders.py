@@ -38,8 +38,10 @@ def certificate(folder: Path) -> None:
     """The same P-256 certificate for everybody, made by our own command."""
     subprocess.run(
         [sys.executable, str(MAIN), "cert", "--host", "localhost", "--host", "127.0.0.1"],
-        cwd=folder, check=True, capture_output=True,
-    )  # fmt: skip
+        cwd=folder,
+        check=True,
+        capture_output=True,
+    )
 
 
 class Contender:
@@ -72,9 +74,7 @@ class Contender:
 
     def launch(self, *words: str) -> None:
         with (self.folder / f"{self.name.split()[0]}.log").open("ab") as log:
-            self.processes.append(
-                subprocess.Popen(words, cwd=self.folder, stdout=log, stderr=log)
-            )  # fmt: skip
+            self.processes.append(subprocess.Popen(words, cwd=self.folder, stdout=log, stderr=log))
 
     def stop(self) -> None:
         for process in self.processes:
@@ -175,14 +175,36 @@ class Etcd(Contender):
         for i in (0, 1):
             client, peer = f"https://127.0.0.1:{self._clients[i]}", f"https://127.0.0.1:{peers[i]}"
             self.launch(
-                "etcd", "--name", f"n{i}", "--data-dir", str(self.folder / f"etcd{i}"),
-                "--listen-client-urls", client, "--advertise-client-urls", client,
-                "--cert-file", files[0], "--key-file", files[1],
-                "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-                "--peer-cert-file", files[0], "--peer-key-file", files[1],
-                "--peer-trusted-ca-file", files[0],
-                "--initial-cluster", cluster, "--logger", "zap", "--log-outputs", "stderr",
-            )  # fmt: skip
+                "etcd",
+                "--name",
+                f"n{i}",
+                "--data-dir",
+                str(self.folder / f"etcd{i}"),
+                "--listen-client-urls",
+                client,
+                "--advertise-client-urls",
+                client,
+                "--cert-file",
+                files[0],
+                "--key-file",
+                files[1],
+                "--listen-peer-urls",
+                peer,
+                "--initial-advertise-peer-urls",
+                peer,
+                "--peer-cert-file",
+                files[0],
+                "--peer-key-file",
+                files[1],
+                "--peer-trusted-ca-file",
+                files[0],
+                "--initial-cluster",
+                cluster,
+                "--logger",
+                "zap",
+                "--log-outputs",
+                "stderr",
+            )
         for port in self._clients:
             wait_for(port, "/health")
         self._turn_auth_on()
@@ -194,11 +216,16 @@ class Etcd(Contender):
             ("user/grant", {"user": "root", "role": "root"}),
             ("user/add", {"name": "u", "password": "pw"}),
             ("role/add", {"name": "r"}),
-            ("role/grant", {"name": "r", "perm": {"permType": "READWRITE", "key": _b64("k"),
-                                                  "range_end": _b64("l")}}),
+            (
+                "role/grant",
+                {
+                    "name": "r",
+                    "perm": {"permType": "READWRITE", "key": _b64("k"), "range_end": _b64("l")},
+                },
+            ),
             ("user/grant", {"user": "u", "role": "r"}),
             ("enable", {}),
-        ):  # fmt: skip
+        ):
             self._call(leader, f"auth/{path}", body)
         answer = self._call(leader, "auth/authenticate", {"name": "u", "password": "pw"})
         self._token = answer["token"]

@@ -53,9 +53,17 @@ WORK: dict[str, Work] = {
     "new TLS connection, 8 clients": handshakes(8),
 }
 PARTS = (
-    "", "audit", "encryption", "authorisation", "tally", "cache", "replication",
-    "front", "batching", "loop",
-)  # fmt: skip
+    "",
+    "audit",
+    "encryption",
+    "authorisation",
+    "tally",
+    "cache",
+    "replication",
+    "front",
+    "batching",
+    "loop",
+)
 
 
 def measure(work: Work, contender: Contender, seconds: float) -> Sample | None:

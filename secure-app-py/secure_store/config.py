@@ -71,53 +71,74 @@ class Config:
         _url, "https://host:port of the replica: this node is the primary", default=None
     )
     primary: str | None = setting(
-        _url, "https://host:port of the primary: this node is its replica, and never founds a "
-        "store of its own", default=None,
-    )  # fmt: skip
+        _url,
+        "https://host:port of the primary: this node is its replica, and never founds a "
+        "store of its own",
+        default=None,
+    )
     mode: Mode | None = setting(
-        lambda text: Mode(one_of("available", "strict")(text)), "while the replica is away: go on "
-        "alone and say so (available), or refuse writes (strict)", flag="replication",
-        default=None, shown="what the pair runs already, at first available",
-    )  # fmt: skip
+        lambda text: Mode(one_of("available", "strict")(text)),
+        "while the replica is away: go on alone and say so (available), or refuse writes (strict)",
+        flag="replication",
+        default=None,
+        shown="what the pair runs already, at first available",
+    )
     cert: Path = setting(
-        path, "PEM certificate; made at start on loopback if absent", default=None,
+        path,
+        "PEM certificate; made at start on loopback if absent",
+        default=None,
         shown=DEFAULT_CERT,
-    )  # fmt: skip
+    )
     key: Path = setting(path, "PEM private key of --cert", default=None, shown=DEFAULT_KEY)
     make_cert: bool = False  # it may be made at start if both files are absent
     peer_certs: tuple[Path, ...] = setting(
-        path, "certificate that the other node may present; many times, so that old and new "
-        "overlap during a rotation", flag="peer_cert", many=True, shown="this node's own",
-    )  # fmt: skip
+        path,
+        "certificate that the other node may present; many times, so that old and new "
+        "overlap during a rotation",
+        flag="peer_cert",
+        many=True,
+        shown="this node's own",
+    )
     tls_min: str = setting(
-        one_of("1.2", "1.3"), "oldest TLS version; 1.2 with forward-secret, authenticated ciphers "
-        "only; 1.3 if every client has it", default="1.2",
-    )  # fmt: skip
+        one_of("1.2", "1.3"),
+        "oldest TLS version; 1.2 with forward-secret, authenticated ciphers "
+        "only; 1.3 if every client has it",
+        default="1.2",
+    )
     tokens_file: Path | None = setting(
         readable, "JSON list of static tokens; turns the demo tokens off", default=None
     )
     policies_file: Path | None = setting(
-        readable, "JSON object: role -> rules, used until a policy of that role is put",
+        readable,
+        "JSON object: role -> rules, used until a policy of that role is put",
         default=None,
-    )  # fmt: skip
+    )
     master_key_file: Path | None = setting(
-        readable, "base64 of 32 bytes, mode 0600; made at first start on loopback if not given",
-        default=None, shown="<data_dir>/master.key",
-    )  # fmt: skip
+        readable,
+        "base64 of 32 bytes, mode 0600; made at first start on loopback if not given",
+        default=None,
+        shown="<data_dir>/master.key",
+    )
     data_dir: Path = setting(
         path, "where this node keeps its data", default=None, shown="data/<id>"
     )
     audit_files: tuple[Path, ...] = setting(
-        path, "audit log; many times for copies", flag="audit_file", many=True,
+        path,
+        "audit log; many times for copies",
+        flag="audit_file",
+        many=True,
         shown="<data_dir>/audit/audit.log",
-    )  # fmt: skip
+    )
     audit_keys: str = setting(
         one_of("plain", "hmac"), "how key names stand in the audit log", default="plain"
     )
     url: str = setting(
-        _url, "https://host:port at which the other node reaches this one", flag="advertise_url",
-        default="", shown="https://<addr>",
-    )  # fmt: skip
+        _url,
+        "https://host:port at which the other node reaches this one",
+        flag="advertise_url",
+        default="",
+        shown="https://<addr>",
+    )
     max_body_bytes: int = setting(positive, "largest request body", default=2 << 20)
     log_format: str = setting(one_of("text", "json"), "lines on stderr", default="text")
     log_level: str = setting(LOG_LEVEL, LOG_LEVEL_HELP, default="info", in_class="lecture")

@@ -173,9 +173,14 @@ async def serve(
     database = Database(path, keyring, writable=True)
     state, fx, recovered, agreed = load(config, database, keyring)
     node = Node(
-        config, state, database, tls,
-        static_tokens=static_tokens, base_roles=base_roles, on_fatal=on_fatal,
-    )  # fmt: skip
+        config,
+        state,
+        database,
+        tls,
+        static_tokens=static_tokens,
+        base_roles=base_roles,
+        on_fatal=on_fatal,
+    )
     audit, engine = node.audit, node.engine
     writer = Writer(
         database,
@@ -186,14 +191,22 @@ async def serve(
         now_ms=lambda: agreed.latest_ms,
     )
     links = Links(
-        tls, engine.apart, on_up=engine.on_up, on_down=engine.on_down, on_frame=engine.on_frame,
+        tls,
+        engine.apart,
+        on_up=engine.on_up,
+        on_down=engine.on_down,
+        on_frame=engine.on_frame,
         is_full=node.cannot_follow,
-    )  # fmt: skip
+    )
     peer = Route(
-        "GET", PEER_PATH,
-        lambda asked, request: links.accept(request, lambda: access.note(asked, 101)), "",
-        is_public=True, action="peer/stream", streams=True,
-    )  # fmt: skip
+        "GET",
+        PEER_PATH,
+        lambda asked, request: links.accept(request, lambda: access.note(asked, 101)),
+        "",
+        is_public=True,
+        action="peer/stream",
+        streams=True,
+    )
     room = process.room_for_clients()
     front = Front("secure-store", room * 4 // 5)
     front.serve(SecureApi(node, config, [peer, *vault.ROUTES]))

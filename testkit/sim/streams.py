@@ -320,9 +320,12 @@ class Server(asyncio.AbstractServer):
     """What `create_server` returns."""
 
     def __init__(
-        self, loop: StreamLoop, address: Address, factory: Callable[[], asyncio.BaseProtocol],
+        self,
+        loop: StreamLoop,
+        address: Address,
+        factory: Callable[[], asyncio.BaseProtocol],
         tls: ssl.SSLContext | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._loop = loop
         self.address = address
         self.factory = factory
@@ -385,10 +388,15 @@ class StreamLoop(VirtualLoop):
         self._dialled[sock.fileno()] = address[:2]
 
     async def create_connection(  # type: ignore[override]  # the base class's overloads
-        self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str | None = None,
-        port: int | None = None, *, ssl: Any = None, sock: socket.socket | None = None,
+        self,
+        protocol_factory: Callable[[], asyncio.BaseProtocol],
+        host: str | None = None,
+        port: int | None = None,
+        *,
+        ssl: Any = None,
+        sock: socket.socket | None = None,
         **_: Any,
-    ) -> tuple[asyncio.Transport, asyncio.BaseProtocol]:  # fmt: skip
+    ) -> tuple[asyncio.Transport, asyncio.BaseProtocol]:
         if sock is not None:
             address = self._dialled.pop(sock.fileno())
             sock.close()
@@ -400,12 +408,16 @@ class StreamLoop(VirtualLoop):
         connection = Connection(self, address, server, copy_context())
         to_server = {
             "socket": _Socket(address),
-            "peername": address, "sockname": connection.client_address, "sslcontext": ssl or None,
+            "peername": address,
+            "sockname": connection.client_address,
+            "sslcontext": ssl or None,
             "ssl_object": _Certificate(self.net.certificates.get(address, b"")) if ssl else None,
-        }  # fmt: skip
+        }
         to_client = {
-            "peername": connection.client_address, "sockname": address, "sslcontext": server.tls,
-        }  # fmt: skip
+            "peername": connection.client_address,
+            "sockname": address,
+            "sslcontext": server.tls,
+        }
         # In the server's own time: a paused process has a kernel that accepts, and answers later.
         connection.server.accepted(server.factory, to_client)
         protocol = protocol_factory()
@@ -413,10 +425,15 @@ class StreamLoop(VirtualLoop):
         return connection.client, protocol
 
     async def create_server(  # type: ignore[override]  # the base class's overloads
-        self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: Any = None,
-        port: int | None = None, *, sock: socket.socket | None = None,
-        ssl: ssl.SSLContext | None = None, **_: Any,
-    ) -> Server:  # fmt: skip
+        self,
+        protocol_factory: Callable[[], asyncio.BaseProtocol],
+        host: Any = None,
+        port: int | None = None,
+        *,
+        sock: socket.socket | None = None,
+        ssl: ssl.SSLContext | None = None,
+        **_: Any,
+    ) -> Server:
         if sock is not None:
             address: Address = sock.getsockname()[:2]
         else:

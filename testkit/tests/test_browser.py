@@ -62,8 +62,10 @@ async def test_a_page_is_seen_and_its_errors_are_heard(visitor: Visitor, site: S
 
 async def test_another_address_is_not_reached(visitor: Visitor, site: Site) -> None:
     # A second name of this machine stands for all others; only the usual ones are let through.
-    site.script = b"fetch(`http://127.0.0.2:${location.port}/`, {mode: 'no-cors'}).catch(" \
-        b"e => { document.title = 'refused' })"  # fmt: skip
+    site.script = (
+        b"fetch(`http://127.0.0.2:${location.port}/`, {mode: 'no-cors'}).catch("
+        b"e => { document.title = 'refused' })"
+    )
     page = await visitor.open(f"http://127.0.0.1:{site.port}/")
     await page.wait_for_function("document.title === 'refused'")
     visitor.expect_error("ERR_NAME_NOT_RESOLVED")

@@ -60,10 +60,13 @@ def test_a_reader_that_is_gone_and_a_narrow_code_page_cause_no_traceback() -> No
     os.close(reading)
     with open(writing, "wb") as nobody:
         done = subprocess.run(
-            [sys.executable, "-m", "testkit.exercise", "11", "solution"], cwd=mutations.ROOT,
+            [sys.executable, "-m", "testkit.exercise", "11", "solution"],
+            cwd=mutations.ROOT,
             env={**os.environ, "PYTHONIOENCODING": "ascii"},
-            stdout=nobody, stderr=subprocess.PIPE, check=False,
-        )  # fmt: skip
+            stdout=nobody,
+            stderr=subprocess.PIPE,
+            check=False,
+        )
     assert (done.returncode, done.stderr) == (0, b"")
 
 

@@ -26,8 +26,12 @@ def test_waiting_and_computing_files_take_turns_and_simulations_come_first() -> 
         file("rows", 1, "cluster"),
     )
     assert taking_turns([*unit, *chaos, *other, *sim, *rows]) == [
-        *chaos, *sim, *rows, *unit, *other,
-    ]  # fmt: skip
+        *chaos,
+        *sim,
+        *rows,
+        *unit,
+        *other,
+    ]
 
 
 def test_one_kind_alone_keeps_its_order() -> None:

@@ -93,9 +93,13 @@ def _changed(key: str, operation: Operation, answer: Changed) -> Body:
 def unavailable(answer: Unavailable, key: str) -> ApiError:
     """503, rather than an old value."""
     return ApiError(
-        503, "Unavailable", headers={"Retry-After": "1"},
-        definite=answer.definite, reason=answer.reason, key=key,
-    )  # fmt: skip
+        503,
+        "Unavailable",
+        headers={"Retry-After": "1"},
+        definite=answer.definite,
+        reason=answer.reason,
+        key=key,
+    )
 
 
 def one_of_many(key: str, operation: Operation | None, answer: Answer) -> Body | dict[str, object]:

@@ -163,10 +163,12 @@ def decode_write(body: bytes) -> Asked:
 
 def decode_write_many(body: bytes) -> list[Asked]:
     return [
-        (check_key(item.key, f"items[{i}].key"),
-         records.Write(compact(item.value, f"items[{i}].value"), item.ttl_ms or 0))
+        (
+            check_key(item.key, f"items[{i}].key"),
+            records.Write(compact(item.value, f"items[{i}].value"), item.ttl_ms or 0),
+        )
         for i, item in enumerate(decode_json(body, _write_many).items)
-    ]  # fmt: skip
+    ]
 
 
 def decode_cas(body: bytes) -> Asked:

@@ -93,8 +93,14 @@ def set_(
 @commands.urls(main)
 @commands.access(main)
 @commands.as_json
-@click.option("--every", "every_s", type=click.FloatRange(0.05), default=0.5, show_default=True,
-              help="Seconds between two looks.")  # fmt: skip
+@click.option(
+    "--every",
+    "every_s",
+    type=click.FloatRange(0.05),
+    default=0.5,
+    show_default=True,
+    help="Seconds between two looks.",
+)
 @click.argument("keys", nargs=-1, required=True)
 def watch(
     url: tuple[str, ...], token: str | None, as_json: bool, every_s: float, keys: tuple[str, ...]

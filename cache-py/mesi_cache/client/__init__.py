@@ -252,9 +252,12 @@ class CacheClient:
             raise RuntimeError("this client is open in another process or event loop: make another")
         try:
             async with self._session.post(
-                url + path, data=_encode(body), ssl=self._tls or True, allow_redirects=False,
+                url + path,
+                data=_encode(body),
+                ssl=self._tls or True,
+                allow_redirects=False,
                 headers=None if name is None else {"Idempotency-Key": name},
-            ) as answer:  # fmt: skip
+            ) as answer:
                 status, text = answer.status, await answer.read()
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as e:
             return Row(definite=True, reason=str(e))

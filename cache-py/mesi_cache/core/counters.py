@@ -3,10 +3,20 @@
 
 class Counts:
     __slots__ = (
-        "evictions", "hits", "ignored", "invalidations_received", "invalidations_sent",
-        "lease_waits", "misses", "reads", "refetches", "upgrades", "use_once", "writebacks",
+        "evictions",
+        "hits",
+        "ignored",
+        "invalidations_received",
+        "invalidations_sent",
+        "lease_waits",
+        "misses",
+        "reads",
+        "refetches",
+        "upgrades",
+        "use_once",
+        "writebacks",
         "writes",
-    )  # fmt: skip
+    )
 
     def __init__(self) -> None:
         self.reads = 0

@@ -91,9 +91,16 @@ class Machine:
         for row in applied:
             restored.restore(*row)
         self.directory = Directory(
-            settings, epoch, self.counts, self.incarnations, self.names, restored, Retries(retries),
-            grants_from_ms, self._others(agreed),
-        )  # fmt: skip
+            settings,
+            epoch,
+            self.counts,
+            self.incarnations,
+            self.names,
+            restored,
+            Retries(retries),
+            grants_from_ms,
+            self._others(agreed),
+        )
 
     def _others(self, members: Members) -> list[str]:
         """Who may hold copies that we granted, or that somebody granted who is lost."""

@@ -79,9 +79,17 @@ class Step:
     """
 
     __slots__ = (
-        "adopt", "answers", "hand_over", "load", "log", "notes", "now_ms", "send", "take_over",
+        "adopt",
+        "answers",
+        "hand_over",
+        "load",
+        "log",
+        "notes",
+        "now_ms",
+        "send",
+        "take_over",
         "wall_ms",
-    )  # fmt: skip
+    )
 
     def __init__(self, now_ms: float, wall_ms: float) -> None:
         self.now_ms = now_ms  # monotonic, counts suspended time

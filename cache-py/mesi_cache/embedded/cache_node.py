@@ -71,9 +71,13 @@ T = TypeVar("T")
 # What a hit needs, as near as it gets: the lines, how to touch one, what is counted, members with
 # another list, the thread, the decoder.
 _Hit = tuple[
-    Slots | dict[str, Line], Callable[[str], None], Counts, dict[str, float], int,
+    Slots | dict[str, Line],
+    Callable[[str], None],
+    Counts,
+    dict[str, float],
+    int,
     Callable[[bytes], Any],
-]  # fmt: skip
+]
 _decode = msgspec.json.Decoder().decode
 _NO_HIT: _Hit = ({}, lambda _: None, Counts(), {}, 0, _decode)
 
@@ -113,10 +117,15 @@ class CacheNode:
         def place(addr: str) -> Config:
             return configuration.parse(
                 _argv(
-                    {"addr": addr, "peers": ",".join(dict.fromkeys((*urls, *others))),
-                     "id": id or addr.translate(_FOLDER), "data_dir": data_dir, **flags}
+                    {
+                        "addr": addr,
+                        "peers": ",".join(dict.fromkeys((*urls, *others))),
+                        "id": id or addr.translate(_FOLDER),
+                        "data_dir": data_dir,
+                        **flags,
+                    }
                 )
-            )  # fmt: skip
+            )
 
         places = [place(each) for each in addrs]
         if len(addrs) > 1 and (id is not None or data_dir is not None):

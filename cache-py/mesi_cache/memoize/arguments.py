@@ -38,19 +38,31 @@ SCALARS: Final = frozenset({str, int, bool, types.NoneType})
 _encode = msgspec.json.Encoder().encode
 _DICTS: Final = frozenset({dict, defaultdict, Counter})
 _AS_TEXT: Final = frozenset(
-    {bytes, bytearray, datetime.date, datetime.datetime, datetime.time, datetime.timedelta,
-     uuid.UUID, decimal.Decimal}
-)  # fmt: skip
+    {
+        bytes,
+        bytearray,
+        datetime.date,
+        datetime.datetime,
+        datetime.time,
+        datetime.timedelta,
+        uuid.UUID,
+        decimal.Decimal,
+    }
+)
 
 _BASES: Final[dict[type, Callable[[Any], Any]]] = {
-    uuid.UUID: lambda value: uuid.UUID(int=value.int), list: list, tuple: tuple, set: set,
-    frozenset: frozenset, dict: dict,
+    uuid.UUID: lambda value: uuid.UUID(int=value.int),
+    list: list,
+    tuple: tuple,
+    set: set,
+    frozenset: frozenset,
+    dict: dict,
     datetime.datetime: lambda value: datetime.datetime.combine(
         datetime.date(value.year, value.month, value.day),
         datetime.time(value.hour, value.minute, value.second, value.microsecond, value.tzinfo),
     ),
     datetime.date: lambda value: datetime.date(value.year, value.month, value.day),
-}  # fmt: skip
+}
 
 
 class Unspeakable(TypeError):

@@ -46,9 +46,14 @@ _encode = msgspec.json.Encoder(enc_hook=_dump).encode
 _decode_plain = msgspec.json.Decoder().decode
 
 _TEXTS: Final = (
-    bytes, datetime.date, datetime.datetime, datetime.time, datetime.timedelta, uuid.UUID,
+    bytes,
+    datetime.date,
+    datetime.datetime,
+    datetime.time,
+    datetime.timedelta,
+    uuid.UUID,
     decimal.Decimal,
-)  # fmt: skip
+)
 _CONTAINERS: Final = (tuple, set, frozenset)
 _WRITTEN_OUT: Final[dict[str, Any]] = {each.__name__: each for each in (*_TEXTS, *_CONTAINERS)}
 

@@ -283,8 +283,10 @@ class _Counted:
 
     def __init__(self, counters: Metrics) -> None:
         self._kinds: dict[str, Latency] = {
-            "hit": counters.hit_ms, "miss": counters.miss_ms, "write": counters.write_ms
-        }  # fmt: skip
+            "hit": counters.hit_ms,
+            "miss": counters.miss_ms,
+            "write": counters.write_ms,
+        }
         self._seen = dict.fromkeys(self._kinds, 0)
 
     def latest(self, kind: str) -> Spans | None:

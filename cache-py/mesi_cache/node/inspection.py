@@ -163,10 +163,14 @@ def _shown(
     key: str, home: str, entry: Entry | None, record: Record | None, name: Callable[[str], str]
 ) -> dict[str, object]:
     answer: dict[str, object] = {
-        "key": key, "home": home, "state": "U", "owner": None, "sharers": [],
+        "key": key,
+        "home": home,
+        "state": "U",
+        "owner": None,
+        "sharers": [],
         "version": record.version if record is not None and record.value is not None else 0,
         "transaction": None,
-    }  # fmt: skip
+    }
     if entry is None:
         return answer
     copies = {name(url): copy.state for url, copy in entry.copies.items()}

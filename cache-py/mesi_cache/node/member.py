@@ -118,17 +118,21 @@ class Member:
         front = Front(NAME, most_connections)
         handlers = Handlers(node, counted, config.scheme, config.cluster_secret, offloads=offloads)
         own = (*handlers.routes(), *routes)
-        front.serve(Api(
-            NAME,
-            (*health.routes(node, hub, _PAGES, own, "Coherent cache", __version__),
-             *handlers.peer_routes(),
-             Route("GET", "/readyz", handlers.readyz, "The node can serve", None),
-             Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True)),
-            counted,
-            origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
-            tokens=Tokens.load(config.tokens_file, NAME) if config.tokens_file else None,
-            max_body_bytes=config.max_body_bytes,
-        ))  # fmt: skip
+        front.serve(
+            Api(
+                NAME,
+                (
+                    *health.routes(node, hub, _PAGES, own, "Coherent cache", __version__),
+                    *handlers.peer_routes(),
+                    Route("GET", "/readyz", handlers.readyz, "The node can serve", None),
+                    Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True),
+                ),
+                counted,
+                origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
+                tokens=Tokens.load(config.tokens_file, NAME) if config.tokens_file else None,
+                max_body_bytes=config.max_body_bytes,
+            )
+        )
         node.start(peers)
         await front.listen(opened.listening, tls.server if tls else None)
         log.info("node %s listening on %s", config.node_id, config.url)

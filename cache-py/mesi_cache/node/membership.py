@@ -172,8 +172,9 @@ class MembershipChanges:
     async def _begin_after_a_loss(self, hello: Hello) -> None:
         log.warning(
             "this data directory is new, but %s knows this node: what it was home of is lost, "
-            "unless --store is elsewhere", hello.node_id,
-        )  # fmt: skip
+            "unless --store is elsewhere",
+            hello.node_id,
+        )
         await self._memory.begin_versions_at(int(time.time() * 1000))
 
     # --- what the core wants done -----------------------------------------------------------------
@@ -327,8 +328,11 @@ class MembershipChanges:
                     answer = await reply
             return answer.status, msgspec.json.decode(answer.body)
         except TimeoutError:
-            return 503, {"error": "Unavailable", "definite": False,
-                         "reason": f"{decider}, which decides, does not answer"}  # fmt: skip
+            return 503, {
+                "error": "Unavailable",
+                "definite": False,
+                "reason": f"{decider}, which decides, does not answer",
+            }
 
     def on_ask(self, source: str, ask: AskChange) -> None:
         self._spawn(self._answer(source, ask))
@@ -387,9 +391,11 @@ class MembershipChanges:
         ]
         if absent and self._adopting is None and not membership.members.before:
             return BUSY, {
-                "error": "A member is absent", "detail": "It has to hand over or take over keys. "
-                "Start it, or let it leave with lost=true (several at once: a,b)", "absent": absent,
-            }  # fmt: skip
+                "error": "A member is absent",
+                "detail": "It has to hand over or take over keys. "
+                "Start it, or let it leave with lost=true (several at once: a,b)",
+                "absent": absent,
+            }
         step = self._driver.step()
         if self._adopting is not None:
             verdict = "busy"
@@ -405,8 +411,10 @@ class MembershipChanges:
             case "begun" | "done":
                 status = {"join": "joining", "leave": "leaving"}[kind]
                 return BEGUN if verdict == "begun" else SAME, {
-                    "status": status, **addr, "version": version,
-                }  # fmt: skip
+                    "status": status,
+                    **addr,
+                    "version": version,
+                }
             case "last":
                 return BUSY, {"error": "The last member cannot leave", **addr}
             case _:

@@ -69,10 +69,17 @@ class MainMemory:
     """The home's durable state. Made before the event loop runs; used on it."""
 
     def __init__(
-        self, config: Config, store: Store, write_log: WriteLog | None, logged: list[Logged],
-        started: Started, lease_wait_ms: int, roster: Roster, reader: ThreadPoolExecutor,
+        self,
+        config: Config,
+        store: Store,
+        write_log: WriteLog | None,
+        logged: list[Logged],
+        started: Started,
+        lease_wait_ms: int,
+        roster: Roster,
+        reader: ThreadPoolExecutor,
         writer: ThreadPoolExecutor,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.epoch = started.epoch
         self.roster = roster
         self.lease_wait_ms = lease_wait_ms  # how long leases of an earlier life may still run
@@ -98,11 +105,14 @@ class MainMemory:
         self.restored = Restored(
             [
                 *stored.applied,
-                *((line.source, line.floor, line.operation_id, line.outcome)
-                  for line in logged if line.source),
+                *(
+                    (line.source, line.floor, line.operation_id, line.outcome)
+                    for line in logged
+                    if line.source
+                ),
             ],
             [*stored.retries, *self._new_retries],
-        )  # fmt: skip
+        )
         self._appended = 0  # calls of append so far
         self.settled = 0  # of these, how many may be told about
         self._synced = 0  # of these, how many a power cut cannot take back
@@ -508,9 +518,12 @@ def _read_started(path: Path) -> Started | None:
 
 
 def _open_store(
-    config: Config, me: str, reader: ThreadPoolExecutor, writer: ThreadPoolExecutor,
+    config: Config,
+    me: str,
+    reader: ThreadPoolExecutor,
+    writer: ThreadPoolExecutor,
     logged: list[Logged],
-) -> Store:  # fmt: skip
+) -> Store:
     if config.store == "memory":
         return MemoryStore()
     path = config.data_dir / "memory.db"
@@ -523,10 +536,14 @@ def _open_store(
         return SqliteStore(SqliteFile(path, me, "sqlite"), reader, writer)
     name = config.store.rpartition("@")[2]  # without a password
     return OriginStore(
-        origin, SqliteFile(path, me, name), reader, writer, owner=me,
+        origin,
+        SqliteFile(path, me, name),
+        reader,
+        writer,
+        owner=me,
         careful=config.fsync == "always",
         logged=[(line.key, line.record) for line in logged if line.record is not None],
-    )  # fmt: skip
+    )
 
 
 async def _set_within(event: asyncio.Event, timeout_s: float) -> None:

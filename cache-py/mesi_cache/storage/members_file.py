@@ -44,9 +44,16 @@ class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         joined_at = dict(members.places)
         places = {name: self.places.get(name, url) for name, url in joined_at.items()}
         return Kept(
-            self.me, cluster, members.version, places, joined_at, list(members.before),
-            list(members.lost), [], self.met,
-        )  # fmt: skip
+            self.me,
+            cluster,
+            members.version,
+            places,
+            joined_at,
+            list(members.before),
+            list(members.lost),
+            [],
+            self.met,
+        )
 
 
 class Roster:
@@ -83,9 +90,11 @@ class Roster:
     def members(self) -> Members:
         kept = self.kept
         return Members(
-            kept.version, tuple(sorted(kept.joined_at.items())), tuple(kept.before),
+            kept.version,
+            tuple(sorted(kept.joined_at.items())),
+            tuple(kept.before),
             tuple(kept.lost),
-        )  # fmt: skip
+        )
 
     def save(self, kept: Kept) -> None:
         """Durable when this returns."""

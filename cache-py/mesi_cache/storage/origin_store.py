@@ -360,8 +360,10 @@ class OriginStore(FileStore):
                 log.warning("%s", warning)
             if not self._file.met:
                 if before:
-                    log.warning("the store knows this node, whose data directory is new: "
-                                "versions begin higher, so that none comes again")  # fmt: skip
+                    log.warning(
+                        "the store knows this node, whose data directory is new: "
+                        "versions begin higher, so that none comes again"
+                    )
                 versions_from = int(time.time() * 1000) if before else 0
                 await self._write(self._file.meet, versions_from)
             self._met = True

@@ -198,9 +198,10 @@ class HttpOrigin:
     ) -> Any:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=AT_ONCE), auto_decompress=False,
+                connector=aiohttp.TCPConnector(limit=AT_ONCE),
+                auto_decompress=False,
                 cookie_jar=aiohttp.DummyCookieJar(),
-            )  # fmt: skip
+            )
         # `encoded`: aiohttp would turn %2F and the like back into what they stand for.
         url = URL(f"{self._url}/{quote(key, safe='')}", encoded=True)
         # A little that unpacks into a lot is no value.

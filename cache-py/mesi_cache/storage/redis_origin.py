@@ -49,9 +49,11 @@ class RedisOrigin:
         plain = urlunsplit(parts._replace(query=urlencode(query)))
         try:
             self._client = self._redis.Redis.from_url(
-                plain, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S,
+                plain,
+                socket_timeout=TIMEOUT_S,
+                socket_connect_timeout=TIMEOUT_S,
                 protocol=2,  # which every Redis speaks
-            )  # fmt: skip
+            )
         except (ValueError, TypeError) as e:
             raise ConfigError(f"--store: {e}") from None
 

@@ -66,9 +66,14 @@ class Peers:
     """All links of one node, by members' names."""
 
     def __init__(
-        self, me: Hello, node: Node, secret: bytes | None, client_ssl: ssl.SSLContext | None,
-        *, slow_motion: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        me: Hello,
+        node: Node,
+        secret: bytes | None,
+        client_ssl: ssl.SSLContext | None,
+        *,
+        slow_motion: bool = False,
+    ) -> None:
         self.me = me
         self.client_ssl = client_ssl
         self.met: dict[str, int] = {}  # whom we were ever linked with, and in which life of his
@@ -76,11 +81,22 @@ class Peers:
         self.looked_around = asyncio.Event()  # every member has been dialled once
         self.on_out_of_reach: Callable[[str, str], None] = node.on_out_of_reach
         self.links: Links[str, Hello, Wire] = Links(
-            "mesi-cache", me, path=LINK_PATH, message_type=Wire, key_of=lambda hello: hello.name,
-            admit=lambda hello, _: self._refusal(hello), on_batch=self._batch, on_up=self._up,
-            on_down=self._down, on_refused=self._refused, on_missing=self._missing, secret=secret,
-            client_ssl=client_ssl, versions=PROTOCOL, slow_motion=slow_motion,
-        )  # fmt: skip
+            "mesi-cache",
+            me,
+            path=LINK_PATH,
+            message_type=Wire,
+            key_of=lambda hello: hello.name,
+            admit=lambda hello, _: self._refusal(hello),
+            on_batch=self._batch,
+            on_up=self._up,
+            on_down=self._down,
+            on_refused=self._refused,
+            on_missing=self._missing,
+            secret=secret,
+            client_ssl=client_ssl,
+            versions=PROTOCOL,
+            slow_motion=slow_motion,
+        )
         self._node = node
         self._fixed: Mapping[str, str] = {}
         self._hints: Sequence[str] = ()
@@ -103,9 +119,9 @@ class Peers:
         self._note_tried("")
 
     def _dial(self) -> None:
-        self.links.connect({
-            name: self._fixed.get(name) or [at, *self._hints] for name, at in self.places.items()
-        })  # fmt: skip
+        self.links.connect(
+            {name: self._fixed.get(name) or [at, *self._hints] for name, at in self.places.items()}
+        )
 
     def send(self, name: str, message: Wire) -> None:
         """Dropped (and counted) while the link is down or full: the core asks anew."""

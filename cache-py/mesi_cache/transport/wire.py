@@ -109,6 +109,14 @@ class TellLines(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 Wire = (
-    Message | AskEntry | TellEntry | Anew | AskChange | TellChange
-    | Watch | Seen | AskLines | TellLines
-)  # fmt: skip
+    Message
+    | AskEntry
+    | TellEntry
+    | Anew
+    | AskChange
+    | TellChange
+    | Watch
+    | Seen
+    | AskLines
+    | TellLines
+)

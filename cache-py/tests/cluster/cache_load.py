@@ -28,9 +28,12 @@ async def ask(
 ) -> Outcome:
     """POST, under an Idempotency-Key if there is one."""
     return await http.request(
-        "POST", path, body=json.dumps(body).encode(), timeout_s=limit_s,
+        "POST",
+        path,
+        body=json.dumps(body).encode(),
+        timeout_s=limit_s,
         headers={"Idempotency-Key": name} if name else None,
-    )  # fmt: skip
+    )
 
 
 class Load:
@@ -98,9 +101,14 @@ class Load:
                 return await self._named("/incr", {"key": key, "by": 1000}, http, me, rng, limit_s)
 
     async def _named(
-        self, path: str, body: dict[str, Any], http: HttpClient, me: str, rng: random.Random,
+        self,
+        path: str,
+        body: dict[str, Any],
+        http: HttpClient,
+        me: str,
+        rng: random.Random,
         limit_s: float,
-    ) -> Reply | None:  # fmt: skip
+    ) -> Reply | None:
         """Half of these have a name, under which the next node is asked if this one fails."""
         call = self.recorder.begin(me, path, body)
         self._names += 1

@@ -69,19 +69,30 @@ async def test_the_seeds_walkthrough(tmp_path: Path) -> None:
         async with cluster.client(0) as a, cluster.client(1) as b:
             written = await ok(await a.post("/write", {"key": "nama-kota", "value": "Balikpapan"}))
             assert written.json == {
-                "status": "ok", "key": "nama-kota", "value": "Balikpapan", "state": "M",
+                "status": "ok",
+                "key": "nama-kota",
+                "value": "Balikpapan",
+                "state": "M",
                 "version": 1,
-            }  # fmt: skip
+            }
             hit = await ok(await a.get("/read?key=nama-kota"))
             assert hit.json == {
-                "key": "nama-kota", "value": "Balikpapan", "state": "M", "hit": True,
-                "source": "cache", "version": 1,
-            }  # fmt: skip
+                "key": "nama-kota",
+                "value": "Balikpapan",
+                "state": "M",
+                "hit": True,
+                "source": "cache",
+                "version": 1,
+            }
             miss = await ok(await b.get("/read?key=nama-kota"))
             assert miss.json == {
-                "key": "nama-kota", "value": "Balikpapan", "state": "S", "hit": False,
-                "source": "memory", "version": 1,
-            }  # fmt: skip
+                "key": "nama-kota",
+                "value": "Balikpapan",
+                "state": "S",
+                "hit": False,
+                "source": "memory",
+                "version": 1,
+            }
             again = await ok(await a.post("/write", {"key": "nama-kota", "value": "Samarinda"}))
             assert (again.json["state"], again.json["version"]) == ("M", 2)
             await cluster.nodes[1].wait_log("INVALIDATE key=nama-kota S->I from=nodeA")
@@ -168,10 +179,12 @@ class Watch:
         began = time.monotonic()
         async with self._cluster.client(node) as client:
             reply = await client.request(
-                "POST" if body is not None else "GET", path, timeout_s=30,
+                "POST" if body is not None else "GET",
+                path,
+                timeout_s=30,
                 body=None if body is None else json.dumps(body).encode(),
                 headers={"Idempotency-Key": name} if name else {},
-            )  # fmt: skip
+            )
         assert isinstance(reply, Reply), reply
         self.slowest_s = max(self.slowest_s, time.monotonic() - began)
         return reply
@@ -230,8 +243,9 @@ async def test_every_call_is_answered_within_five_seconds_by_the_truth_or_503(
             assert reply.json["definite"] in ((True,) if body is None else (True, False)), reply
         batch = [*read.json["results"], *written.json["results"]]
         assert [each.get("value", each.get("error")) for each in batch] == [
-            "new", *["Unavailable"] * 7,
-        ]  # fmt: skip
+            "new",
+            *["Unavailable"] * 7,
+        ]
         cluster.heal()
         await cluster.start_all()
 

@@ -153,8 +153,12 @@ async def test_compare_and_set_goes_by_versions_that_never_come_again(
     mismatch = {"error": "Version mismatch", "key": "cas"}
     assert await answer(cas(a, 1, "x"), 409) == {**mismatch, "version": 0}
     assert await answer(cas(a, 0, None)) == {
-        "status": "ok", "key": "cas", "value": None, "state": "M", "version": 1,
-    }  # fmt: skip
+        "status": "ok",
+        "key": "cas",
+        "value": None,
+        "state": "M",
+        "version": 1,
+    }
     assert await answer(cas(b, 0, "x"), 409) == {**mismatch, "version": 1}
     assert (await answer(cas(b, 1, [2])))["version"] == 2
     assert await answer(cas(c, 1, "x"), 409) == {**mismatch, "version": 2}
@@ -180,8 +184,10 @@ async def test_increments_on_all_nodes_at_once_are_atomic(nodes: list[HttpClient
     await answer(nodes[1].post("/write", {"key": "text", "value": "1"}))
     refused = await answer(nodes[2].post("/incr", {"key": "text", "by": 1}), 409)
     assert refused == {
-        "error": "Value is not an integer in range", "key": "text", "version": 1,
-    }  # fmt: skip
+        "error": "Value is not an integer in range",
+        "key": "text",
+        "version": 1,
+    }
 
 
 async def test_each_item_of_a_batch_has_its_own_result_in_its_own_place(
@@ -193,8 +199,11 @@ async def test_each_item_of_a_batch_has_its_own_result_in_its_own_place(
     ]  # fmt: skip
     written = (await answer(nodes[0].post("/mwrite", {"items": items})))["results"]
     assert [(x["key"], x["value"], x["version"]) for x in written] == [
-        ("twice", 1, 1), ("null", None, 1), ("twice", 2, 2), ("soon", 0, 1),
-    ]  # fmt: skip
+        ("twice", 1, 1),
+        ("null", None, 1),
+        ("twice", 2, 2),
+        ("soon", 0, 1),
+    ]
 
     async def over() -> bool:
         reply = await nodes[2].get("/read?key=soon")
@@ -204,8 +213,13 @@ async def test_each_item_of_a_batch_has_its_own_result_in_its_own_place(
     keys = ["null", "none", "twice", "twice", "soon"]
     read = (await answer(nodes[1].post("/mread", {"keys": keys})))["results"]
     assert read[0] == {
-        "key": "null", "value": None, "state": "S", "hit": False, "source": "memory", "version": 1,
-    }  # fmt: skip
+        "key": "null",
+        "value": None,
+        "state": "S",
+        "hit": False,
+        "source": "memory",
+        "version": 1,
+    }
     assert [read[n] for n in (1, 4)] == [
         {"key": key, "error": "Key not found"} for key in ("none", "soon")
     ]
@@ -280,9 +294,13 @@ async def test_the_directory_knows_the_version_of_what_only_the_store_has(
         assert (entry["state"], entry["version"]) == ("U", 2)
         # The first to read it has it alone, so that its own write needs no permission.
         assert await answer(b.get("/read?key=stored")) == {
-            "key": "stored", "value": 2, "state": "E", "hit": False, "source": "memory",
+            "key": "stored",
+            "value": 2,
+            "state": "E",
+            "hit": False,
+            "source": "memory",
             "version": 2,
-        }  # fmt: skip
+        }
         assert (await answer(b.get("/metrics")))["states"]["E"] == 1
         assert (await answer(b.post("/write", {"key": "stored", "value": 3})))["version"] == 3
         found = await answer(b.get("/read?key=stored"))
@@ -313,10 +331,20 @@ async def test_metrics_have_every_field_and_both_forms(nodes: list[HttpClient]) 
     for client in nodes:
         metrics = await answer(client.get("/metrics"))
         for name in (
-            "hits", "misses", "hit_ratio", "reads", "writes", "invalidations_sent",
-            "invalidations_received", "writebacks", "evictions", "upgrades",
-            "coherence_messages", "lines", "capacity",
-        ):  # fmt: skip
+            "hits",
+            "misses",
+            "hit_ratio",
+            "reads",
+            "writes",
+            "invalidations_sent",
+            "invalidations_received",
+            "writebacks",
+            "evictions",
+            "upgrades",
+            "coherence_messages",
+            "lines",
+            "capacity",
+        ):
             assert isinstance(metrics[name], int | float), name
         assert metrics["states"].keys() == {"M", "E", "S"}
         assert sum(metrics["states"].values()) == metrics["lines"] <= metrics["capacity"]

@@ -35,8 +35,10 @@ def founders(count: int) -> Any:
                 f"--join=http://{view.real(0)},http://{view.real(1)}",
             ]
         peers = [f"http://{view.real(other)}" for other in range(count) if other != view.index]
-        return [*(f for f in flags if not f.startswith(("--peers", "--dial"))),
-                f"--peers={','.join(peers)}"]  # fmt: skip
+        return [
+            *(f for f in flags if not f.startswith(("--peers", "--dial"))),
+            f"--peers={','.join(peers)}",
+        ]
 
     return command
 
@@ -108,10 +110,14 @@ def moved(view: NodeView) -> list[str]:
     who = view.index - base
     others = [f"http://{view.real(base + other)}" for other in range(3) if other != who]
     return [
-        sys.executable, str(MAIN), f"--addr={view.bind()}", f"--id=node{'ABC'[who]}",
-        f"--data_dir={view.data_dir.parent / f'node{who}'}", f"--peers={','.join(others)}",
+        sys.executable,
+        str(MAIN),
+        f"--addr={view.bind()}",
+        f"--id=node{'ABC'[who]}",
+        f"--data_dir={view.data_dir.parent / f'node{who}'}",
+        f"--peers={','.join(others)}",
         f"--lease_ms={LEASE_MS}",
-    ]  # fmt: skip
+    ]
 
 
 async def test_data_of_the_first_release_is_served_at_other_addresses(tmp_path: Path) -> None:

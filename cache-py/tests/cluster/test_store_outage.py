@@ -84,10 +84,20 @@ def test_redis_without_its_library_is_one_line_and_exit_code_2(tmp_path: Path) -
         "u.find_spec = lambda name, *rest: None if name == 'redis' else find(name, *rest)\n"
     )
     done = subprocess.run(
-        [sys.executable, str(MAIN), "--addr=127.0.0.1:1", "--id=a", "--store=redis://127.0.0.1",
-         f"--data_dir={tmp_path / 'data'}"],
-        capture_output=True, text=True, env={"PYTHONPATH": str(tmp_path)}, timeout=60, check=False,
-    )  # fmt: skip
+        [
+            sys.executable,
+            str(MAIN),
+            "--addr=127.0.0.1:1",
+            "--id=a",
+            "--store=redis://127.0.0.1",
+            f"--data_dir={tmp_path / 'data'}",
+        ],
+        capture_output=True,
+        text=True,
+        env={"PYTHONPATH": str(tmp_path)},
+        timeout=60,
+        check=False,
+    )
     assert done.returncode == 2
     assert done.stderr.strip() == "main.py: error: --store: redis needs redis-py: pip install redis"
     assert not (tmp_path / "data").exists()

@@ -72,10 +72,14 @@ async def test_over_tls_all_is_as_without_and_a_stranger_is_no_peer(tmp_path: Pa
         members = ",".join(f"https://{view.real(other)}" for other in view.others())
         stranger = view.index == 2
         return [
-            sys.executable, str(MAIN), f"--addr={view.bind()}", f"--peers={members}",
-            f"--id=node{view.index}", f"--data_dir={view.data_dir}",
+            sys.executable,
+            str(MAIN),
+            f"--addr={view.bind()}",
+            f"--peers={members}",
+            f"--id=node{view.index}",
+            f"--data_dir={view.data_dir}",
             *(theirs if stranger else ours),
-        ]  # fmt: skip
+        ]
 
     secret = {"CLUSTER_SECRET": "of the cluster"}
     async with (

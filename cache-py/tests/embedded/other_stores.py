@@ -75,10 +75,21 @@ async def redis_server(root: Path) -> AsyncIterator[int]:
     assert REDIS is not None
     port = free_port()
     process = subprocess.Popen(  # noqa: ASYNC220 - it takes a millisecond
-        [REDIS, "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(root),
-         "--appendonly", "no"],
+        [
+            REDIS,
+            "--port",
+            str(port),
+            "--bind",
+            "127.0.0.1",
+            "--save",
+            "",
+            "--dir",
+            str(root),
+            "--appendonly",
+            "no",
+        ],
         stdout=subprocess.DEVNULL,
-    )  # fmt: skip
+    )
     try:
 
         async def answers() -> bool:

@@ -31,8 +31,17 @@ class World:
         self._loop = loop
         self._root = root
         self._faults: Sequence[Callable[[int], Coroutine[Any, Any, None]]] = (
-            self._kill, self._pause, self._close, self._reset, self._break, self._silence,
-        ) if faults else ()  # fmt: skip
+            (
+                self._kill,
+                self._pause,
+                self._close,
+                self._reset,
+                self._break,
+                self._silence,
+            )
+            if faults
+            else ()
+        )
         self._addrs = [f"127.0.0.1:{number + 1}" for number in range(NODES)]
         self._running: list[Worker] = []
         self._complaints: list[Exception] = []
@@ -54,9 +63,12 @@ class World:
     async def _start(self, number: int) -> Worker:
         urls = [f"http://{addr}" for addr in self._addrs]
         cache = CacheNode(
-            addr=self._addrs[number], peers=urls, data_dir=self._root / str(number),
-            capacity=self.rng.choice((2, 100)), lease_ms=500,
-        )  # fmt: skip
+            addr=self._addrs[number],
+            peers=urls,
+            data_dir=self._root / str(number),
+            capacity=self.rng.choice((2, 100)),
+            lease_ms=500,
+        )
         worker = await self._workers.start(cache, f"worker {number}")
         for client in range(2):
             self.seen["clients"] += 1

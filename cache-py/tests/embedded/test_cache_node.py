@@ -200,10 +200,13 @@ async def test_it_takes_nothing_that_belongs_to_the_process(tmp_path: Path) -> N
     def belongings() -> tuple[Any, ...]:
         return (
             [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)],
-            list(logging.getLogger().handlers), logging.getLogger().level,
-            logging.getLogger("aiohttp").level, gc.get_threshold(), gc.get_freeze_count(),
+            list(logging.getLogger().handlers),
+            logging.getLogger().level,
+            logging.getLogger("aiohttp").level,
+            gc.get_threshold(),
+            gc.get_freeze_count(),
             asyncio.get_event_loop_policy(),
-        )  # fmt: skip
+        )
 
     before = belongings()
     async with nodes(1, tmp_path) as (a,):

@@ -149,9 +149,11 @@ async def test_what_the_log_holds_is_not_lost_when_the_policy_becomes_unsafe(
         monkey.save = _never  # type: ignore[method-assign]  # so that only the log has it
         await a.set("k", "logged")
     unsafe = CacheNode(
-        addr=str(config.addr), data_dir=config.data_dir, id=config.node_id,
+        addr=str(config.addr),
+        data_dir=config.data_dir,
+        id=config.node_id,
         write_policy="back_unsafe",
-    )  # fmt: skip
+    )
     async with unsafe:
         assert await unsafe.get("k") == "logged"
 

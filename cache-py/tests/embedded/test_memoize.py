@@ -339,8 +339,10 @@ async def test_a_method_is_invalidated_for_its_object(pair: list[CacheNode]) -> 
     loads: list[int] = []
     one, other = Api("one"), Api("other")
     assert [await one.page(2), await one.page(n=2), await other.page(2)] == [
-        ["one", 2], ["one", 2], ["other", 2],
-    ]  # fmt: skip
+        ["one", 2],
+        ["one", 2],
+        ["other", 2],
+    ]
     assert await one.page.invalidate(2) is True
     assert await one.page.invalidate(2) is False
     await one.page(2)

@@ -33,9 +33,12 @@ def workers(monkeypatch: pytest.MonkeyPatch) -> Workers:
 
 def node(root: Path, who: str, port: int, *peers: int, **flags: object) -> CacheNode:
     return CacheNode(
-        addr=f"127.0.0.1:{port}", id=who, data_dir=root / who,
-        peers=[f"http://127.0.0.1:{peer}" for peer in peers], **flags,
-    )  # fmt: skip
+        addr=f"127.0.0.1:{port}",
+        id=who,
+        data_dir=root / who,
+        peers=[f"http://127.0.0.1:{peer}" for peer in peers],
+        **flags,
+    )
 
 
 async def begin(workers: Workers, root: Path, count: int = 3) -> list[Worker]:

@@ -92,10 +92,17 @@ class Picture:
     def _line(self, me: str, line: Line) -> None:
         record = line.record
         self.out += [
-            line.key, line.state, record.value, record.version, record.expires_ms,
-            self._in(_NUMBER, line.home, line.number), self._ms(line.until_ms),
-            self._ms(line.stop_ms), self._ms(line.put_until_ms), line.session.epoch,
-        ]  # fmt: skip
+            line.key,
+            line.state,
+            record.value,
+            record.version,
+            record.expires_ms,
+            self._in(_NUMBER, line.home, line.number),
+            self._ms(line.until_ms),
+            self._ms(line.stop_ms),
+            self._ms(line.put_until_ms),
+            line.session.epoch,
+        ]
         for change in line.changes:
             self._change(me, change)
         if line.request is not None:
@@ -113,10 +120,13 @@ class Picture:
 
     def _request(self, me: str, home: str, request: Request) -> None:
         self.out += [
-            "request", self._in(_REQUEST, me, request.id), self._since(request.first_ms),
-            self._in(_TOKEN, me, request.first_token), self._in(_NUMBER, home, request.killed),
+            "request",
+            self._in(_REQUEST, me, request.id),
+            self._since(request.first_ms),
+            self._in(_TOKEN, me, request.first_token),
+            self._in(_NUMBER, home, request.killed),
             self._in(_TOKEN, me, request.cutoff_token),
-        ]  # fmt: skip
+        ]
         if request.call is not None:
             self._call(me, request.call)
 
@@ -124,10 +134,16 @@ class Picture:
 
     def _call(self, me: str, call: Call) -> None:
         self.out += [
-            self._in(_TOKEN, me, call.token), call.key, repr(call.operation),
-            self._in(_OPERATION, me, call.operation_id), self._since(call.joined_ms), call.missed,
-            call.sent, call.done, repr(call.once),
-        ]  # fmt: skip
+            self._in(_TOKEN, me, call.token),
+            call.key,
+            repr(call.operation),
+            self._in(_OPERATION, me, call.operation_id),
+            self._since(call.joined_ms),
+            call.missed,
+            call.sent,
+            call.done,
+            repr(call.once),
+        ]
 
     def _session(self, me: str, home: str, session: Session) -> None:
         self.out += [self._as[home], session.epoch, session.lines, self._ms(session.until_ms)]
@@ -168,9 +184,14 @@ class Picture:
     def _entry(self, me: str, entry: Entry) -> None:
         record = entry.record
         self.out += [
-            entry.key, entry.state, record.value, record.version, record.expires_ms,
-            self._in(_NUMBER, me, entry.number), "copies",
-        ]  # fmt: skip
+            entry.key,
+            entry.state,
+            record.value,
+            record.version,
+            record.expires_ms,
+            self._in(_NUMBER, me, entry.number),
+            "copies",
+        ]
         for source in sorted(entry.copies, key=self._as.__getitem__):
             self._copy(me, source, entry.copies[source])
         if entry.current is not None:
@@ -186,9 +207,13 @@ class Picture:
 
     def _copy(self, me: str, source: str, copy: Copy) -> None:
         self.out += [
-            self._as[source], self._in(_NUMBER, me, copy.number), self._ms(copy.until_ms),
-            copy.incarnation, self._in(_REQUEST, source, copy.request), copy.state,
-        ]  # fmt: skip
+            self._as[source],
+            self._in(_NUMBER, me, copy.number),
+            self._ms(copy.until_ms),
+            copy.incarnation,
+            self._in(_REQUEST, source, copy.request),
+            copy.state,
+        ]
         self._rest(copy, _COPY)
 
     def _asked(self, asked: Asked) -> None:
@@ -261,9 +286,11 @@ def ranked(machines: Iterable[Flat], letters: Iterable[Flat], more: Flat) -> int
     machines, letters = list(machines), list(letters)
     first = 1 << _SPACE
     names = {
-        leaf for flat in (*machines, *letters, more) for leaf in flat
+        leaf
+        for flat in (*machines, *letters, more)
+        for leaf in flat
         if type(leaf) is int and leaf >= first
-    }  # fmt: skip
+    }
     ranks: dict[int, int] = {}
     space, rank = -1, 0
     for name in sorted(names):

@@ -134,13 +134,18 @@ class World:
         """The same world for one move. Machines that the move does not touch are shared."""
         return replace(
             self,
-            asked_of=dict(self.asked_of), packed=dict(self.packed), letters=list(self.letters),
+            asked_of=dict(self.asked_of),
+            packed=dict(self.packed),
+            letters=list(self.letters),
             memory={home: dict(rows) for home, rows in self.memory.items()},
             logs={home: list(rows) for home, rows in self.logs.items()},
-            waiting=dict(self.waiting), acknowledged=dict(self.acknowledged),
-            told=dict(self.told), members=dict(self.members), taken=dict(self.taken),
+            waiting=dict(self.waiting),
+            acknowledged=dict(self.acknowledged),
+            told=dict(self.told),
+            members=dict(self.members),
+            taken=dict(self.taken),
             machines=dict(machines),
-        )  # fmt: skip
+        )
 
     def _machine(self, name: str, epoch: int) -> Machine:
         log = self.logs[name]
@@ -370,8 +375,10 @@ class World:
                 return
         # What somebody was told is in its home's log, whatever dies now.
         homes = [self.case.placement().home(key)] if not self.case.joins else self.memory
-        logged = max((self.memory[home][key].version for home in homes if key in self.memory[home]),
-                     default=0)  # fmt: skip
+        logged = max(
+            (self.memory[home][key].version for home in homes if key in self.memory[home]),
+            default=0,
+        )
         assert seen <= logged, f"{name} was told {seen}: not logged"
         self.acknowledged[key] = max(seen, self.acknowledged.get(key, 0))
 
@@ -419,9 +426,7 @@ class World:
         for name in in_order:
             more += [self.asked_of[name], *sorted(self.memory[name].items())]
             more += [self.members[name].version, *self.taken[name]]
-            more += sorted(
-                asked for (node, _), asked in self.waiting.items() if node == name
-            )  # fmt: skip
+            more += sorted(asked for (node, _), asked in self.waiting.items() if node == name)
         return [x if isinstance(x, int) else repr(x) for x in more]
 
 

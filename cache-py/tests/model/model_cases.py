@@ -97,11 +97,14 @@ LARGE: dict[str, Case] = {
     ),
     "three nodes, a named change, a crash": Case(
         three_nodes([ONE], [NAMED_CAS], [NAMED_CAS]),
-        Budget(crash=1, drop=1, time=(OVER,)), alike=("b", "c"), most_letters=3,
+        Budget(crash=1, drop=1, time=(OVER,)),
+        alike=("b", "c"),
+        most_letters=3,
     ),
     "a named change, whatever happens": Case(
         two_nodes([NAMED], [MORE, NAMED]),
-        Budget(drop=1, crash=1, evict=1, time=(OVER,)), most_letters=3,
+        Budget(drop=1, crash=1, evict=1, time=(OVER,)),
+        most_letters=3,
     ),
     "three nodes that read and change": Case(
         three_nodes([READ], [MORE, READ], [MORE, READ]), alike=("b", "c"), most_letters=5
@@ -115,11 +118,14 @@ LARGE: dict[str, Case] = {
         most_letters=3,
     ),
     "three nodes, a crash, and leases": Case(
-        three_nodes([], [MORE], [MORE]), Budget(crash=1, time=(OVER, RESENT)), alike=("b", "c"),
+        three_nodes([], [MORE], [MORE]),
+        Budget(crash=1, time=(OVER, RESENT)),
+        alike=("b", "c"),
         most_letters=3,
     ),
     "three nodes, somebody sleeps": Case(
-        three_nodes([], [MORE, READ], [READ, MORE]), Budget(drop=1, sleep=1, time=(LAPSED, OVER)),
+        three_nodes([], [MORE, READ], [READ, MORE]),
+        Budget(drop=1, sleep=1, time=(LAPSED, OVER)),
         most_letters=3,
     ),
     "two keys, evictions and a lost message": Case(
@@ -130,7 +136,7 @@ LARGE: dict[str, Case] = {
         {"a": [(Y3, ONE), (X3, READ)], "b": [(X3, ONE)], "c": [(X3, READ), (Y3, READ)]},
         Budget(evict=1),
     ),
-}  # fmt: skip
+}
 
 
 def _peak_mb() -> int:

@@ -177,10 +177,15 @@ async def on_processes(tests: list[Test], runs: int) -> list[Verdict]:
     def argv(view: NodeView) -> list[str]:
         members = ",".join(f"http://{view.real(other)}" for other in view.others())
         return [
-            sys.executable, str(MAIN), f"--addr={view.bind()}", f"--peers={members}",
-            f"--id=node{view.index}", "--capacity=4", f"--data_dir={view.data_dir}",
+            sys.executable,
+            str(MAIN),
+            f"--addr={view.bind()}",
+            f"--peers={members}",
+            f"--id=node{view.index}",
+            "--capacity=4",
+            f"--data_dir={view.data_dir}",
             "--log_level=warning",
-        ]  # fmt: skip
+        ]
 
     with tempfile.TemporaryDirectory() as root:
         async with Cluster(argv, 3, root=Path(root)) as cluster:

@@ -606,28 +606,59 @@ _SLOW = LinkSettings(delay_ms=(0.1, 30.0), slow=0.1, slow_ms=300.0)
 _LINKS = (PERFECT, LinkSettings(), ROUGH, _SLOW)
 
 _ROUGH_TIMES = Faults(
-    pause=3, partition=2, isolate=2, one_way=3, drift_ppm=4_000, max_down=1,
-    every_ms=(50, 900), pause_ms=(20, 1_500), cut_ms=(20, 1_500),
-)  # fmt: skip
-_POWER_CUTS = Faults(
-    crash=4, power_cut=1, stop=1, pause=1, one_way=1, drift_ppm=4_000, max_down=2,
+    pause=3,
+    partition=2,
+    isolate=2,
+    one_way=3,
+    drift_ppm=4_000,
+    max_down=1,
     every_ms=(50, 900),
-)  # fmt: skip
+    pause_ms=(20, 1_500),
+    cut_ms=(20, 1_500),
+)
+_POWER_CUTS = Faults(
+    crash=4,
+    power_cut=1,
+    stop=1,
+    pause=1,
+    one_way=1,
+    drift_ppm=4_000,
+    max_down=2,
+    every_ms=(50, 900),
+)
 
 _WRONG_CLOCKS = Faults(wall_jump=4, pause=1, one_way=1, isolate=1, drift_ppm=4_000, max_down=1)
 
 MEMBERS = Scenario(
-    "members", MembersHarness.names, MembersHarness, 2_500, 3_500, faults=_ROUGH_TIMES,
-    links=_LINKS, wire=_wire,
-)  # fmt: skip
-FULL_DISKS = Scenario(
-    "full_disks", MembersHarness.names, FullDiskHarness, 2_500, 3_500, faults=_ROUGH_TIMES,
-    links=_LINKS, wire=_wire,
-)  # fmt: skip
-DEADLINES = Scenario(
-    "deadlines", NODES, DeadlineHarness, 2_500, 3_500, faults=_WRONG_CLOCKS, links=_LINKS,
+    "members",
+    MembersHarness.names,
+    MembersHarness,
+    2_500,
+    3_500,
+    faults=_ROUGH_TIMES,
+    links=_LINKS,
     wire=_wire,
-)  # fmt: skip
+)
+FULL_DISKS = Scenario(
+    "full_disks",
+    MembersHarness.names,
+    FullDiskHarness,
+    2_500,
+    3_500,
+    faults=_ROUGH_TIMES,
+    links=_LINKS,
+    wire=_wire,
+)
+DEADLINES = Scenario(
+    "deadlines",
+    NODES,
+    DeadlineHarness,
+    2_500,
+    3_500,
+    faults=_WRONG_CLOCKS,
+    links=_LINKS,
+    wire=_wire,
+)
 RACES = Scenario(
     "races", NODES, CacheHarness, 2_500, 3_500, faults=_ROUGH_TIMES, links=_LINKS, wire=_wire
 )

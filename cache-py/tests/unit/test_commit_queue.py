@@ -37,8 +37,10 @@ def test_an_answer_that_waits_too_long_is_given_without_what_must_not_be_told() 
     assert commit_queue.overdue(PATIENCE_MS - 1) == []
     overdue = commit_queue.overdue(PATIENCE_MS + 1)
     assert [(token, answer.definite) for token, answer in overdue] == [
-        (0, True), (1, False), (2, True),
-    ]  # fmt: skip
+        (0, True),
+        (1, False),
+        (2, True),
+    ]
     assert commit_queue.overdue(PATIENCE_MS + 2) == []  # each is told once
     assert late.send  # what it has for others still goes out when it may
     assert late.answers == []
@@ -68,8 +70,11 @@ def test_behind_a_stalled_log_only_what_tells_of_its_changes_waits() -> None:
     commit_queue.add(1, step(0.0, logs=True))
     free: list[Message] = [grant("other"), RenewAck(1, 100, (), True)]
     held: list[Message] = [
-        grant("k"), grant("new"), BackupAck("k", 1, 1, Outcome("done", 1)), HandedOver(1),
-    ]  # fmt: skip
+        grant("k"),
+        grant("new"),
+        BackupAck("k", 1, 1, Outcome("done", 1)),
+        HandedOver(1),
+    ]
     later = step(1.0, Missing())
     later.log = [Logged("new", Record(b"1", 1))]
     later.send = [("peer", each) for each in (*held, *free)]

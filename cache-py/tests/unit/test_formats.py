@@ -99,9 +99,11 @@ async def _records(settings: Config, keys: Sequence[str]) -> tuple[MainMemory, d
         came.set()
 
     memory.start(
-        on_settled=lambda: None, on_loaded=loaded, applied_rows=list,
+        on_settled=lambda: None,
+        on_loaded=loaded,
+        applied_rows=list,
         failed=lambda error: pytest.fail(str(error)),
-    )  # fmt: skip
+    )
     found.update(memory.load(keys))
     async with asyncio.timeout(20):
         while len(found) < len(keys):

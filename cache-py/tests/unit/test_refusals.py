@@ -49,8 +49,11 @@ def test_who_waits_when_the_connection_breaks_is_told_whether_anything_may_have_
     asked, reads, queued = (net.ask("b", other, o) for o in (Write(b"1"), None, Write(b"3")))
     out_of_reach(net, "b", "a")
     assert [net.answers[call].definite for call in (sent, asked, reads, queued)] == [
-        False, False, True, True,
-    ]  # fmt: skip
+        False,
+        False,
+        True,
+        True,
+    ]
     net.machines["b"].cache.home_in_reach("a")
     net.flow()
     late = net.ask("b", owned)

@@ -64,17 +64,27 @@ def post(path: str, body: str) -> bytes:
 REQUESTS = [
     *(get(f"/read?key={key}") for key in ("hit", "miss", "none", "away", "hit%20a%C3%A9")),
     get("/read?key=hit.-:/@"),
-    get(f"/read?key={'hit' + 'k' * 253}"), get(f"/read?key={'k' * 257}"), get("/read?key="),
-    get("/read"), get("/read?key=a&key=b"), get("/read?key=a%00b"), get("/read?kay=a"),
-    post("/write", '{"key":"k","value":{"a": [1, 2]}}'), post("/write", '{"key":"away","value":1}'),
-    post("/write", '{"key":"k"}'), post("/write", '{"key":"k","value":1,"ttl_ms":0}'),
-    post("/write", '{"key":"k","value":12345678901234567890123}'), post("/write", '{"key":"k"'),
+    get(f"/read?key={'hit' + 'k' * 253}"),
+    get(f"/read?key={'k' * 257}"),
+    get("/read?key="),
+    get("/read"),
+    get("/read?key=a&key=b"),
+    get("/read?key=a%00b"),
+    get("/read?kay=a"),
+    post("/write", '{"key":"k","value":{"a": [1, 2]}}'),
+    post("/write", '{"key":"away","value":1}'),
+    post("/write", '{"key":"k"}'),
+    post("/write", '{"key":"k","value":1,"ttl_ms":0}'),
+    post("/write", '{"key":"k","value":12345678901234567890123}'),
+    post("/write", '{"key":"k"'),
     post("/write", '{"key":"k","value":' + "[" * 70 + "]" * 70 + "}"),
     post("/cas", '{"key":"k","expected_version":2,"value":1,"ttl_ms":5}'),
     post("/cas", '{"key":"other","expected_version":2,"value":1}'),
-    post("/delete", '{"key":"k"}'), post("/incr", '{"key":"k","by":5,"ttl_ms":9}'),
-    post("/incr", '{"key":"text"}'), post("/incr", '{"key":"k","by":1.5}'),
-]  # fmt: skip
+    post("/delete", '{"key":"k"}'),
+    post("/incr", '{"key":"k","by":5,"ttl_ms":9}'),
+    post("/incr", '{"key":"text"}'),
+    post("/incr", '{"key":"k","by":1.5}'),
+]
 
 
 async def _ask(address: tuple[str, int], request: bytes, header: bytes) -> bytes:

@@ -108,8 +108,10 @@ async def test_a_value_written_again_is_not_removed_for_its_old_deadline(kept: S
 async def test_keys_that_no_client_can_name_are_kept_like_others(kept: Store) -> None:
     await save(kept, ("\x00once\x00a", Record(b"1", 1)), ("\x00once\x00b", Record(b"2", 1)))
     assert await kept.load(["\x00once\x00a", "\x00once\x00b", "\x00once\x00"]) == [
-        Record(b"1", 1), Record(b"2", 1), None,
-    ]  # fmt: skip
+        Record(b"1", 1),
+        Record(b"2", 1),
+        None,
+    ]
 
 
 async def test_names_of_changes_are_kept_until_their_time_is_over(
@@ -220,8 +222,10 @@ async def test_what_is_saved_goes_to_the_origin_and_keeps_version_and_deadline(
     await save(kept, ("a", Record(b"1", 4, 99)), ("b", Record(None, 2)), ("\x00r", Record(b"0", 1)))
     assert origin.values == {"a": b"1"}
     assert await kept.load(["a", "b", "\x00r"]) == [
-        Record(b"1", 4, 99), Record(None, 2), Record(b"0", 1),
-    ]  # fmt: skip
+        Record(b"1", 4, 99),
+        Record(None, 2),
+        Record(b"0", 1),
+    ]
     assert "\x00r" not in origin.asked
 
 
@@ -485,8 +489,10 @@ async def test_what_a_read_only_origin_refuses_is_kept_here(
     origin.read_only = True
     await save(kept, ("k", Record(b"1", 2)), ("gone", Record(None, 2)))
     assert await kept.load(["k", "gone", "other"]) == [
-        Record(b"1", 2), Record(None, 2), Record(b"0", 1),
-    ]  # fmt: skip
+        Record(b"1", 2),
+        Record(None, 2),
+        Record(b"0", 1),
+    ]
     origin.read_only = False
     await save(kept, ("k", Record(b"3", 3)))
     assert origin.values["k"] == b"3"

@@ -34,30 +34,39 @@ class Config(settings.Node):
     raft_addr: Address = setting(read_address, "host:port for the other nodes")
     http_addr: Address = setting(read_address, "host:port for clients")
     peers: tuple[Address, ...] = setting(
-        read_addresses, "raft_addr of every node, this one included, comma-separated and in the "
+        read_addresses,
+        "raft_addr of every node, this one included, comma-separated and in the "
         "same order on every node: the place in the list is the node's identity",
-    )  # fmt: skip
+    )
     peer_http_addrs: tuple[Address, ...] = setting(
         read_addresses, "http_addr of every node, in the order of --peers"
     )
     advertise_raft_addr: Address | None = setting(
-        read_reachable, "where the other nodes reach --raft_addr, if that is elsewhere (NAT, "
-        "published ports)", default=None, shown="--raft_addr",
-    )  # fmt: skip
+        read_reachable,
+        "where the other nodes reach --raft_addr, if that is elsewhere (NAT, published ports)",
+        default=None,
+        shown="--raft_addr",
+    )
     advertise_http_addr: Address | None = setting(
-        read_reachable, "where clients reach --http_addr, if that is elsewhere", default=None,
+        read_reachable,
+        "where clients reach --http_addr, if that is elsewhere",
+        default=None,
         shown="--http_addr",
-    )  # fmt: skip
+    )
     join: bool = setting(
-        yes_or_no, "start without a vote and wait until a running cluster adds this node (POST "
-        "/admin/members)", default=False,
-    )  # fmt: skip
+        yes_or_no,
+        "start without a vote and wait until a running cluster adds this node (POST "
+        "/admin/members)",
+        default=False,
+    )
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     heartbeat_ms: int = setting(positive, "a leader's sign of life", default=50, in_class=2000)
     election_timeout_ms: int = setting(
-        positive, "silence after which a follower asks for votes, drawn from [this, 2 x this)",
-        default=300, in_class=6000,
-    )  # fmt: skip
+        positive,
+        "silence after which a follower asks for votes, drawn from [this, 2 x this)",
+        default=300,
+        in_class=6000,
+    )
     lock_delay_ms: int = setting(
         whole(), "how long a lock stays free after a lease on it expired", default=0
     )

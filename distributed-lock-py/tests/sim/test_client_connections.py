@@ -63,11 +63,14 @@ async def ask(pool: Pool) -> Answer | None:
     [
         (WHOLE, True),
         (b"HTTP/1.1 100 Continue\r\n\r\n" + WHOLE, True),
-        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-         b"8\r\n" + GRANTED[:8] + b"\r\nd\r\n" + GRANTED[8:] + b"\r\n0\r\n\r\n", False),
+        (
+            b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+            b"8\r\n" + GRANTED[:8] + b"\r\nd\r\n" + GRANTED[8:] + b"\r\n0\r\n\r\n",
+            False,
+        ),
     ],
     ids=["with its length", "announced", "in chunks"],
-)  # fmt: skip
+)
 def test_an_answer_is_read_to_its_end_and_the_connection_is_used_again(
     answer: bytes, own: bool
 ) -> None:

@@ -216,8 +216,11 @@ def answer(cid: Cid | None, reply: Answer) -> bytes:
     name = _json.encode(cid)
     if reply.retry_after_s:
         return b'{"cid":%b,"status":%d,"retry_after_s":%d,"body":%b}' % (
-            name, reply.status, reply.retry_after_s, reply.body or b"{}",
-        )  # fmt: skip
+            name,
+            reply.status,
+            reply.retry_after_s,
+            reply.body or b"{}",
+        )
     return b'{"cid":%b,"status":%d,"body":%b}' % (name, reply.status, reply.body or b"{}")
 
 
@@ -242,5 +245,7 @@ def delivery(subscription: Cid, reply: Answer) -> bytes:
 def trouble(subscription: Cid, reply: Answer) -> bytes:
     """Why a subscription gets nothing for the moment; it goes on by itself."""
     return b'{"subscription":%b,"status":%d,"body":%b}' % (
-        _json.encode(subscription), reply.status, reply.body,
-    )  # fmt: skip
+        _json.encode(subscription),
+        reply.status,
+        reply.body,
+    )

@@ -90,9 +90,14 @@ class Overviews:
 
     def route(self) -> Route:
         return Route(
-            "GET", "/overview", self.answer, "Of all queues those that matter first",
-            query=OverviewQuery, gives=(Overview,), answers={200: "OK", 400: "Bad input"},
-        )  # fmt: skip
+            "GET",
+            "/overview",
+            self.answer,
+            "Of all queues those that matter first",
+            query=OverviewQuery,
+            gives=(Overview,),
+            answers={200: "OK", 400: "Bad input"},
+        )
 
     async def answer(self, call: Call) -> None:
         query = read_query(call.target, OverviewQuery)
@@ -133,9 +138,14 @@ class Overviews:
     def _brief(self, figures: dict[str, Any]) -> QueueInBrief:
         name = figures["queue"]
         return QueueInBrief(
-            name, figures["ready"], figures["in_flight"], figures["delayed"],
-            figures["oldest_age_ms"], self._rates.get(name), self._name,
-        )  # fmt: skip
+            name,
+            figures["ready"],
+            figures["in_flight"],
+            figures["delayed"],
+            figures["oldest_age_ms"],
+            self._rates.get(name),
+            self._name,
+        )
 
     def _count(self, arrived: dict[str, int]) -> None:
         """Messages a second, for whoever looks again."""

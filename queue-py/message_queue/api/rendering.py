@@ -50,9 +50,18 @@ class Slice(msgspec.Struct, frozen=True, gc=False):
 def slice_of(entry: Entry, body: bytes) -> Slice:
     """A single message."""
     return Slice(
-        entry.lsn, entry.queue, entry.epoch, entry.attempt, entry.seen, entry.wall_ms,
-        entry.headers, entry.origin, (body,), entry.suspect, entry.group,
-    )  # fmt: skip
+        entry.lsn,
+        entry.queue,
+        entry.epoch,
+        entry.attempt,
+        entry.seen,
+        entry.wall_ms,
+        entry.headers,
+        entry.origin,
+        (body,),
+        entry.suspect,
+        entry.group,
+    )
 
 
 def message(partition: int, its: Slice, receipt: bool) -> bytes:

@@ -105,10 +105,19 @@ def _ask(work: Coroutine[Any, Any, int]) -> int:
 @click.argument("queue")
 @click.argument("body", required=False)
 def send(
-    url: tuple[str, ...], token: str | None, as_json: bool, lines: bool, headers: tuple[str, ...],
-    delay_s: float, ttl_s: float | None, priority: int, group: str | None, dedupe_id: str | None,
-    queue: str, body: str | None,
-) -> None:  # fmt: skip
+    url: tuple[str, ...],
+    token: str | None,
+    as_json: bool,
+    lines: bool,
+    headers: tuple[str, ...],
+    delay_s: float,
+    ttl_s: float | None,
+    priority: int,
+    group: str | None,
+    dedupe_id: str | None,
+    queue: str,
+    body: str | None,
+) -> None:
     """Put BODY (or the standard input) into QUEUE; prints the message's id.
 
     \b
@@ -171,8 +180,14 @@ def _batches(bodies: Iterable[Any]) -> Iterator[list[Any]]:
 @click.option(
     "--max", "count", type=click.IntRange(1), default=1, show_default=True, help="How many at most."
 )
-@click.option("--wait", "wait_s", type=click.FloatRange(0.1), default=1.0, show_default=True,
-              help="Seconds to wait for the next one.")  # fmt: skip
+@click.option(
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(0.1),
+    default=1.0,
+    show_default=True,
+    help="Seconds to wait for the next one.",
+)
 @click.argument("queue")
 def receive(
     url: tuple[str, ...], token: str | None, as_json: bool, count: int, wait_s: float, queue: str
@@ -206,8 +221,13 @@ async def _next(messages: AsyncGenerator[Message, None], wait_s: float) -> Messa
 
 def _print(message: Message, as_json: bool) -> None:
     if as_json:
-        row = {"id": message.id, "queue": message.queue, "attempt": message.attempt,
-               "enqueued_at": message.enqueued_at, "headers": message.headers}  # fmt: skip
+        row = {
+            "id": message.id,
+            "queue": message.queue,
+            "attempt": message.attempt,
+            "enqueued_at": message.enqueued_at,
+            "headers": message.headers,
+        }
         terminal.put({**row, "body": msgspec.Raw(message.text.encode())}, always_json=True)
     else:
         terminal.put(_text(message))
@@ -226,8 +246,14 @@ def _text(message: Message) -> str:
 @click.option(
     "--jobs", type=click.IntRange(1, 1000), default=1, show_default=True, help="How many at once."
 )
-@click.option("--retry", "retry_s", type=click.FloatRange(0), default=1.0, show_default=True,
-              help="Seconds until what failed comes again; then twice as long.")  # fmt: skip
+@click.option(
+    "--retry",
+    "retry_s",
+    type=click.FloatRange(0),
+    default=1.0,
+    show_default=True,
+    help="Seconds until what failed comes again; then twice as long.",
+)
 @click.option(
     "--idle",
     "idle_s",
@@ -237,9 +263,14 @@ def _text(message: Message) -> str:
 @click.argument("queue")
 @click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="COMMAND...")
 def work(
-    url: tuple[str, ...], token: str | None, jobs: int, retry_s: float, idle_s: float | None,
-    queue: str, words: tuple[str, ...],
-) -> None:  # fmt: skip
+    url: tuple[str, ...],
+    token: str | None,
+    jobs: int,
+    retry_s: float,
+    idle_s: float | None,
+    queue: str,
+    words: tuple[str, ...],
+) -> None:
     """Run COMMAND for each message of QUEUE: its body is the standard input.
 
     \b
@@ -297,9 +328,11 @@ class _Worker:
             stopping.cancel()
 
     async def _take(
-        self, messages: AsyncGenerator[Message, None], idle_s: float | None,
+        self,
+        messages: AsyncGenerator[Message, None],
+        idle_s: float | None,
         begin: Callable[[Coroutine[Any, Any, None]], object],
-    ) -> None:  # fmt: skip
+    ) -> None:
         while (message := await _next(messages, idle_s or 1e9)) is not None:
             begin(self._one(message))
 

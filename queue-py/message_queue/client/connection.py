@@ -315,9 +315,12 @@ class Link:
         assert self._session is not None  # noqa: S101 - start() made it
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             ws = await self._session.ws_connect(
-                f"{url}/stream", heartbeat=HEARTBEAT_S, compress=0, max_msg_size=MAX_ANSWER_BYTES,
+                f"{url}/stream",
+                heartbeat=HEARTBEAT_S,
+                compress=0,
+                max_msg_size=MAX_ANSWER_BYTES,
                 headers=self._headers,
-            )  # fmt: skip
+            )
         self._shut_out.clear()
         self._ws = ws
         self.connections += 1

@@ -359,11 +359,16 @@ class Subscription:
     def subscribing(self) -> bytes:
         """The item that makes it (again), with the credit that is free."""
         self._owed = 0
-        return encode({
-            "op": "subscribe", "cid": self.cid, "queue": self._queue, "prefetch": True,
-            "credit": max(0, self._prefetch - self._unsettled),
-            "visibility_ms": self._own_visibility_ms,
-        })  # fmt: skip
+        return encode(
+            {
+                "op": "subscribe",
+                "cid": self.cid,
+                "queue": self._queue,
+                "prefetch": True,
+                "credit": max(0, self._prefetch - self._unsettled),
+                "visibility_ms": self._own_visibility_ms,
+            }
+        )
 
     def crediting(self) -> bytes | None:
         """What became free since last asked."""

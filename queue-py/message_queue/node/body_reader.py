@@ -58,10 +58,17 @@ class Reader:
                     return None
                 slices.append(
                     Slice(
-                        its.first, its.queue, its.epoch, 1, 1, meta.wall_ms, meta.headers,
-                        meta.origin, bodies,
+                        its.first,
+                        its.queue,
+                        its.epoch,
+                        1,
+                        1,
+                        meta.wall_ms,
+                        meta.headers,
+                        meta.origin,
+                        bodies,
                     )
-                )  # fmt: skip
+                )
             elif its.body is None:
                 self.at_hand = False
                 return None
@@ -221,10 +228,17 @@ def _of_batch(batch: InFlightBatch, read: StoredPuts) -> list[Slice]:
         meta = _meta(raw)
         slices.append(
             Slice(
-                first, batch.queue, batch.epoch, 1, 1, meta.wall_ms, meta.headers, meta.origin,
+                first,
+                batch.queue,
+                batch.epoch,
+                1,
+                1,
+                meta.wall_ms,
+                meta.headers,
+                meta.origin,
                 bodies,
             )
-        )  # fmt: skip
+        )
         first += len(bodies)
     return slices
 

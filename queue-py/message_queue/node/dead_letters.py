@@ -185,8 +185,9 @@ class Mover:
             )
         answer = await self._node.ask(Produce(target, tuple(letters), batch=True))
         if answer.status not in _STORED:
-            log.warning("%d dead letters not stored at %s yet: %d", len(letters), target,
-                        answer.status)  # fmt: skip
+            log.warning(
+                "%d dead letters not stored at %s yet: %d", len(letters), target, answer.status
+            )
         return answer.status
 
     # ── and back ────────────────────────────────────────────────────────────────────────────────
@@ -209,9 +210,7 @@ class Mover:
         await asyncio.wait({done}, timeout=_ANSWER_WITHIN_S)
         word = "redriven" if done.done() and not leader.ended else "redriving"
         left = leader.machine.queues.length(op.queue)
-        body = {
-            "status": word, "queue": op.queue, "messages": progress.moved, "remaining": left
-        }  # fmt: skip
+        body = {"status": word, "queue": op.queue, "messages": progress.moved, "remaining": left}
         return Answer(200, _json.encode(body))
 
     def resume(self, notes: Mapping[str, bytes]) -> None:

@@ -29,8 +29,14 @@ class Notes:
         told = (note.name, note.partition)
         level = logging.WARNING if note.name in _LOUD and told not in self._told else logging.DEBUG
         self._told.add(told)
-        log.log(level, "partition %d epoch %d: %s %s", note.partition, note.epoch, note.name,
-                note.detail)  # fmt: skip
+        log.log(
+            level,
+            "partition %d epoch %d: %s %s",
+            note.partition,
+            note.epoch,
+            note.name,
+            note.detail,
+        )
         self._metrics.notes[note.name] = self._metrics.notes.get(note.name, 0) + 1
         self._events.publish(
             note.name, partition=note.partition, epoch=note.epoch, detail=note.detail

@@ -202,8 +202,10 @@ class Node:
             log.warning("cut a torn write of %d bytes off the log's end", recovered.cut_bytes)
         log.info(
             "recovered %d puts from the snapshot and %d records behind it, incarnation %d",
-            recovered.from_snapshot, recovered.frames, node.incarnation,
-        )  # fmt: skip
+            recovered.from_snapshot,
+            recovered.frames,
+            node.incarnation,
+        )
         return node
 
     def attach(self, links: Links[AnyMessage]) -> None:

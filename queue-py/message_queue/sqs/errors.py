@@ -16,12 +16,17 @@ _CODES: Mapping[str, str] = {
     **{
         shape: _PREFIX + shape
         for shape in (
-            "BatchEntryIdsNotDistinct", "BatchRequestTooLong", "EmptyBatchRequest",
-            "InvalidBatchEntryId", "MessageNotInflight", "PurgeQueueInProgress",
-            "TooManyEntriesInBatchRequest", "UnsupportedOperation",
+            "BatchEntryIdsNotDistinct",
+            "BatchRequestTooLong",
+            "EmptyBatchRequest",
+            "InvalidBatchEntryId",
+            "MessageNotInflight",
+            "PurgeQueueInProgress",
+            "TooManyEntriesInBatchRequest",
+            "UnsupportedOperation",
         )
     },
-}  # fmt: skip
+}
 
 
 class SqsError(Exception):

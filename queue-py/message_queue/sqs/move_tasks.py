@@ -199,11 +199,14 @@ class Moving:
         found = deliveries(taken.answer.body).messages
         letters = tuple(
             NewMessage(
-                bytes(each.body), encode(each.headers) if each.headers else None,
-                dedupe_id=f"move/{each.id}", group_id=each.group_id or None, moved=True,
+                bytes(each.body),
+                encode(each.headers) if each.headers else None,
+                dedupe_id=f"move/{each.id}",
+                group_id=each.group_id or None,
+                moved=True,
             )
             for each in found
-        )  # fmt: skip
+        )
         stored: Answer = await self._service.ask(Produce(target, letters, batch=True))
         if stored.status not in (200, 201):
             taken.undo()

@@ -89,12 +89,22 @@ class Links(Generic[M]):
         self._together = False
         self._dials = False
         self._links: connections.Links[int, Hello, M] = connections.Links(
-            "message_queue", me, path=LINK_PATH, message_type=message_type,
-            key_of=lambda hello: hello.position, admit=lambda hello, _: self._refusal(hello),
-            on_batch=self._take, on_up=self._up, on_down=self._down, on_refused=self._refused,
-            secret=secret, client_ssl=client_ssl, versions=VERSIONS, at_end=self._write_later,
+            "message_queue",
+            me,
+            path=LINK_PATH,
+            message_type=message_type,
+            key_of=lambda hello: hello.position,
+            admit=lambda hello, _: self._refusal(hello),
+            on_batch=self._take,
+            on_up=self._up,
+            on_down=self._down,
+            on_refused=self._refused,
+            secret=secret,
+            client_ssl=client_ssl,
+            versions=VERSIONS,
+            at_end=self._write_later,
             slow_motion=slow_motion,
-        )  # fmt: skip
+        )
 
     # --- sending -------------------------------------------------------------------------------
 

@@ -23,9 +23,13 @@ _encode = msgspec.msgpack.Encoder().encode
 def later(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
     """The same message with one more field at its end."""
     return msgspec.defstruct(
-        kind.__name__, [("more", str, "of a later release")], bases=(kind,), frozen=True,
-        array_like=True, tag=kind.__struct_config__.tag,
-    )  # fmt: skip
+        kind.__name__,
+        [("more", str, "of a later release")],
+        bases=(kind,),
+        frozen=True,
+        array_like=True,
+        tag=kind.__struct_config__.tag,
+    )
 
 
 def encode(_: object, message: Any) -> bytes:

@@ -46,5 +46,7 @@ def get_request(path: str) -> bytes:
 def post_request(path: str, body: object) -> bytes:
     text = msgspec.json.encode(body)
     return b"POST %b HTTP/1.1\r\nHost: q\r\nContent-Length: %d\r\n\r\n%b" % (
-        path.encode(), len(text), text,
-    )  # fmt: skip
+        path.encode(),
+        len(text),
+        text,
+    )

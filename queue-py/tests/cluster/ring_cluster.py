@@ -20,9 +20,14 @@ def argv(view: NodeView) -> list[str]:
     founders = view.reals()[:FOUNDERS]
     place = f"--peers={','.join(founders)}" if view.index < FOUNDERS else f"--join={founders[1]}"
     return [
-        sys.executable, *rerouted(view), str(MAIN),
-        f"--id=node{view.index}", f"--addr={view.bind()}", place, f"--dataDir={view.data_dir}",
-    ]  # fmt: skip
+        sys.executable,
+        *rerouted(view),
+        str(MAIN),
+        f"--id=node{view.index}",
+        f"--addr={view.bind()}",
+        place,
+        f"--dataDir={view.data_dir}",
+    ]
 
 
 @asynccontextmanager

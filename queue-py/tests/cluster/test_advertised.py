@@ -24,9 +24,13 @@ async def test_nodes_are_named_as_they_advertise(tmp_path: Path) -> None:
         for name, listens, advertised in zip("ab", inside, outside, strict=True):
             stack.callback(listens.release)
             argv = [
-                sys.executable, str(MAIN), f"--id={name}", f"--addr={listens.address}",
-                f"--advertise_addr={advertised}", f"--peers={','.join(outside)}",
-            ]  # fmt: skip
+                sys.executable,
+                str(MAIN),
+                f"--id={name}",
+                f"--addr={listens.address}",
+                f"--advertise_addr={advertised}",
+                f"--peers={','.join(outside)}",
+            ]
             node = NodeProcess(name, argv, log=tmp_path / f"{name}.log", cwd=tmp_path, fork=True)
             nodes.append(stack.enter_context(node))
         for node, listens in zip(nodes, inside, strict=True):
@@ -39,9 +43,11 @@ async def test_nodes_are_named_as_they_advertise(tmp_path: Path) -> None:
                 async with HttpClient("127.0.0.1", int(address.partition(":")[2])) as client:
                     ring = await client.get("/ring")
                     reply = await client.request(
-                        "POST", "/produce?forward=false", body=b'{"queue": "q", "body": 1}',
+                        "POST",
+                        "/produce?forward=false",
+                        body=b'{"queue": "q", "body": 1}',
                         headers={"Origin": f"http://{address}"},
-                    )  # fmt: skip
+                    )
                 assert isinstance(ring, Reply)
                 assert isinstance(reply, Reply)
                 assert [each["addr"] for each in ring.json["nodes"]] == outside

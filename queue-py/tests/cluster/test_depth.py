@@ -49,8 +49,10 @@ async def test_messages_beyond_the_memory_keep_their_order_through_a_power_cut(
             first = {"queue": "deep", "body": "0/", "headers": {"k": "v"}}
             assert (await ask(client, "POST", "/produce", first)).status == 201
             for start in range(1, 2501, 500):
-                messages = [{"body": f"{n}/" + "x" * 2000, "headers": {"n": n}}
-                            for n in range(start, start + 500)]  # fmt: skip
+                messages = [
+                    {"body": f"{n}/" + "x" * 2000, "headers": {"n": n}}
+                    for n in range(start, start + 500)
+                ]
                 made = await ask(
                     client, "POST", "/produce", {"queue": "deep", "messages": messages}
                 )

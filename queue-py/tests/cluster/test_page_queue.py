@@ -156,10 +156,14 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
 
     def argv(view: NodeView) -> list[str]:
         return [
-            sys.executable, str(MAIN), "--id=alone", f"--addr={view.bind()}",
-            f"--peers={view.bind()}", f"--dataDir={view.data_dir}",
+            sys.executable,
+            str(MAIN),
+            "--id=alone",
+            f"--addr={view.bind()}",
+            f"--peers={view.bind()}",
+            f"--dataDir={view.data_dir}",
             tokens_file(tmp_path, looks="read", works="write"),
-        ]  # fmt: skip
+        ]
 
     async def fill(names: range, dedupe_id: str = "first") -> None:
         async with alone.client(0, {"Authorization": "Bearer works"}) as client:

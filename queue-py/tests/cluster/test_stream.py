@@ -71,8 +71,10 @@ async def test_items_are_answered_like_http_by_any_node(cluster: Cluster, shift:
         receipts = [two_again["receipt"], three["receipt"], None]
         batch = await stream.ask("ack", message_ids=ids, receipts=receipts)
         assert [r["status"] for r in batch["body"]["results"]] == [
-            "acknowledged", "acknowledged", "not found",
-        ]  # fmt: skip
+            "acknowledged",
+            "acknowledged",
+            "not found",
+        ]
     counts = await figures(cluster, queue)
     assert (counts["ready"], counts["in_flight"]) == (1, 0)
 
@@ -96,10 +98,12 @@ async def test_many_items_are_under_way_at_once_and_keep_their_order(cluster: Cl
             break
         else:
             pytest.fail("five queues in a row changed hands meanwhile")
-        await stream.send(*(
-            {"op": "ack", "cid": f"a{n}", "message_id": m["id"], "receipt": m["receipt"]}
-            for n, m in enumerate(got)
-        ))  # fmt: skip
+        await stream.send(
+            *(
+                {"op": "ack", "cid": f"a{n}", "message_id": m["id"], "receipt": m["receipt"]}
+                for n, m in enumerate(got)
+            )
+        )
         assert {(await stream.answer(f"a{n}"))["status"] for n in range(600)} == {200}
 
 

@@ -158,9 +158,12 @@ class DeliveryMachine(RuleBasedStateMachine):
         self.lagging.clear()
 
     @rule(
-        queue=st.sampled_from(QUEUES), messages=MESSAGES, memory_full=st.booleans(),
-        on_disk=st.booleans(), sizes=st.lists(SIZES, min_size=5, max_size=5),
-    )  # fmt: skip
+        queue=st.sampled_from(QUEUES),
+        messages=MESSAGES,
+        memory_full=st.booleans(),
+        on_disk=st.booleans(),
+        sizes=st.lists(SIZES, min_size=5, max_size=5),
+    )
     def put(
         self,
         queue: str,

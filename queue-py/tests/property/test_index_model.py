@@ -42,9 +42,11 @@ class IndexMachine(RuleBasedStateMachine):
         self.model: dict[int, tuple[int, bytes, int]] = {}
 
     @rule(
-        lsns=st.lists(LSNS, min_size=1, max_size=30), segment=st.integers(1, 4), meta=METAS,
+        lsns=st.lists(LSNS, min_size=1, max_size=30),
+        segment=st.integers(1, 4),
+        meta=METAS,
         size=st.integers(0, 5000),
-    )  # fmt: skip
+    )
     def put(self, lsns: list[int], segment: int, meta: bytes, size: int) -> None:
         for lsn in lsns:
             locator = locate(segment, lsn % 1000, size + 50)
@@ -52,9 +54,11 @@ class IndexMachine(RuleBasedStateMachine):
             self.model[lsn] = locator, meta, size
 
     @rule(
-        lsn=LSNS, segment=st.integers(1, 3), meta=METAS,
+        lsn=LSNS,
+        segment=st.integers(1, 3),
+        meta=METAS,
         sizes=st.lists(st.integers(0, 5000), min_size=1, max_size=40),
-    )  # fmt: skip
+    )
     def put_run(self, lsn: int, segment: int, meta: bytes, sizes: list[int]) -> None:
         locator = locate(segment, lsn % 1000, sum(sizes) + 50)
         self.sut.put_run(7, lsn, locator, meta, array("I", sizes))
@@ -95,8 +99,7 @@ class IndexMachine(RuleBasedStateMachine):
             puts, total = live.get(segment_of(locator), (0, 0))
             live[segment_of(locator)] = puts + 1, total + size + FRAME_BYTES
         assert {s: (found.puts, found.bytes) for s, found in sut.live.items()} == live
-        used = {c.queue for _, m, _ in self.model.values()
-                if isinstance(c := digest(m), Plain)}  # fmt: skip
+        used = {c.queue for _, m, _ in self.model.values() if isinstance(c := digest(m), Plain)}
         assert len(sut.names) == len(used), "names outlive their use"
 
     @invariant()

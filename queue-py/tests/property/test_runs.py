@@ -65,8 +65,9 @@ def test_a_run_means_what_its_puts_mean_in_any_order_and_twice(data: st.DataObje
 def test_every_body_of_a_record_is_found_by_its_lsn(history: list[LogEntry]) -> None:
     record = decode(encode(AppendRecord(3, EPOCH, tuple(history))))
     bodies = Bodies(record)
-    wanted = {EPOCH << 40 | e.seq: (e.meta, e.body) for e in one_by_one(history)
-              if isinstance(e, Put)}  # fmt: skip
+    wanted = {
+        EPOCH << 40 | e.seq: (e.meta, e.body) for e in one_by_one(history) if isinstance(e, Put)
+    }
     for lsn in range((EPOCH << 40) + history[0].seq - 1, (EPOCH << 40) + last_seq(history[-1]) + 2):
         try:
             assert bodies.find(lsn) == wanted.pop(lsn)

@@ -319,13 +319,24 @@ MOVES = Scenario(
     duration_ms=5_000,
     settle_ms=9_000,
     faults=Faults(
-        crash=4, pause=2, partition=1, isolate=2, one_way=1, power_cut=1, sync_failure=1, stop=1,
-        drift_ppm=2_000, max_down=1, every_ms=(300, 2_000), down_ms=(20, 800), pause_ms=(20, 1_200),
+        crash=4,
+        pause=2,
+        partition=1,
+        isolate=2,
+        one_way=1,
+        power_cut=1,
+        sync_failure=1,
+        stop=1,
+        drift_ppm=2_000,
+        max_down=1,
+        every_ms=(300, 2_000),
+        down_ms=(20, 800),
+        pause_ms=(20, 1_200),
         cut_ms=(20, 800),
     ),
     links=(PERFECT, LinkSettings(), ROUGH),
     wire=wire,
-)  # fmt: skip
+)
 
 
 class Redundant(Moving):

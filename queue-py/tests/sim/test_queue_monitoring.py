@@ -39,9 +39,13 @@ def test_the_deepest_queues_have_depth_and_age_among_the_metrics(
     families = text_string_to_metric_families(play(1, tmp_path, what))
     found = {f.name: {tuple(s.labels.values()): s.value for s in f.samples} for f in families}
     assert found["queue_depth"] == {
-        ("jobs", "ready"): 3, ("jobs", "in_flight"): 2, ("jobs", "delayed"): 1,
-        (ODD, "ready"): 3, (ODD, "in_flight"): 0, (ODD, "delayed"): 0,
-    }  # fmt: skip
+        ("jobs", "ready"): 3,
+        ("jobs", "in_flight"): 2,
+        ("jobs", "delayed"): 1,
+        (ODD, "ready"): 3,
+        (ODD, "in_flight"): 0,
+        (ODD, "delayed"): 0,
+    }
     assert found["queue_oldest_age_seconds"] == pytest.approx({("jobs",): 3, (ODD,): 3}, abs=0.9)
     assert found["queue_queues_led"] == {(): 3}
 

@@ -38,8 +38,20 @@ def test_whole_nodes_lose_and_double_nothing_and_keep_the_order_of_streams(tmp_p
         total.require(name, SEEDS)
     if SEEDS >= 10:
         for name in (
-            "sessions_across_owners", "acked_as_a_run", "overtaken", "redriven", "frames_lost",
-            "produce_unknown", "fault_kill", "fault_power", "fault_stop", "fault_pause",
-            "fault_swallow", "fault_wipe", "join", "leave", "departed",
-        ):  # fmt: skip
+            "sessions_across_owners",
+            "acked_as_a_run",
+            "overtaken",
+            "redriven",
+            "frames_lost",
+            "produce_unknown",
+            "fault_kill",
+            "fault_power",
+            "fault_stop",
+            "fault_pause",
+            "fault_swallow",
+            "fault_wipe",
+            "join",
+            "leave",
+            "departed",
+        ):
             total.require(name, 1)

@@ -304,8 +304,21 @@ class Whole:
             await cluster.sleep(rng.uniform(0.05, 1.2))
             victim, other = rng.sample(cluster.machines, 2)
             down = [m for m in cluster.machines if m.process is None or m.process.paused]
-            kind = rng.choice(("kill", "kill", "power", "stop", "pause", "reset", "reset", "cut",
-                               "swallow", "isolate", "wipe"))  # fmt: skip
+            kind = rng.choice(
+                (
+                    "kill",
+                    "kill",
+                    "power",
+                    "stop",
+                    "pause",
+                    "reset",
+                    "reset",
+                    "cut",
+                    "swallow",
+                    "isolate",
+                    "wipe",
+                )
+            )
             if down and kind in ("kill", "stop", "pause", "wipe"):
                 continue
             self.coverage.hit(f"fault_{kind}")

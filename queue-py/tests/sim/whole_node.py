@@ -137,10 +137,13 @@ class Machine:
         """As `server.py` does."""
         founders = ",".join(f"127.0.0.1:{1 + n}" for n in range(self.cluster.founders))
         argv = [
-            f"--id=n{self.index}", f"--addr={self.addr}",
+            f"--id=n{self.index}",
+            f"--addr={self.addr}",
             f"--join={founders}" if self.joins else f"--peers={founders}",
-            f"--dataDir={self.directory}", "--segment_bytes=300000", "--memory_bytes=1000000",
-        ]  # fmt: skip
+            f"--dataDir={self.directory}",
+            "--segment_bytes=300000",
+            "--memory_bytes=1000000",
+        ]
         config = configuration.parse(argv, {})
         place = place_at_start(config)
         while place is None:

@@ -33,9 +33,14 @@ ENVIRONMENT = {
 def sqs_cluster(root: Path, size: int, *flags: str) -> Iterator[Cluster]:
     def argv(view: NodeView) -> list[str]:
         return [
-            sys.executable, str(MAIN), f"--id=node{view.index}", f"--addr={view.bind()}",
-            f"--peers={','.join(view.reals())}", f"--dataDir={view.data_dir}", *flags,
-        ]  # fmt: skip
+            sys.executable,
+            str(MAIN),
+            f"--id=node{view.index}",
+            f"--addr={view.bind()}",
+            f"--peers={','.join(view.reals())}",
+            f"--dataDir={view.data_dir}",
+            *flags,
+        ]
 
     cluster = Cluster(argv, size, root=root, cwd=root, env={"CLUSTER_SECRET": ""})
     with pytest.MonkeyPatch.context() as patch:

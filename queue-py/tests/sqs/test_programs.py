@@ -196,9 +196,12 @@ def test_a_fifo_queue_keeps_its_groups_in_order_and_repeats_nothing(nodes: list[
     sent = [
         sender.send_message(QueueUrl=url, MessageBody=body, MessageGroupId=group)
         for sender, body, group in (
-            (one, "1", "a"), (two, "2", "a"), (three, "1", "a"), (one, "3", "b")
+            (one, "1", "a"),
+            (two, "2", "a"),
+            (three, "1", "a"),
+            (one, "3", "b"),
         )
-    ]  # fmt: skip
+    ]
     assert sent[2]["MessageId"] == sent[0]["MessageId"]
     first, second, _, last = (s["SequenceNumber"] for s in sent)
     assert first < second < last
@@ -327,8 +330,10 @@ def test_celery_works_with_the_queue_as_its_broker(cluster: Cluster, tmp_path: P
     with (tmp_path / "log").open("w") as log:
         worker = subprocess.Popen(
             [sys.executable, "-m", "celery", "-A", "worker", "worker", "--pool", "solo"],
-            cwd=tmp_path, stdout=log, stderr=log,
-        )  # fmt: skip
+            cwd=tmp_path,
+            stdout=log,
+            stderr=log,
+        )
     try:
         expected = {"é 0", "again 0", "again 1"}
         asyncio.run(

@@ -71,11 +71,17 @@ def test_what_identifies_a_message_of_a_fifo_queue() -> None:
 @pytest.mark.parametrize(
     "value",
     [
-        Value("Number", "nan"), Value("Number", "1_000"), Value("Number", " 1"),
-        Value("String", "\x00"), Value("String", "\uffff"), Value("String", "a", "YQ=="),
-        Value("Binary", BinaryValue="é"), Value("Text", "a"), Value("String", ""),
+        Value("Number", "nan"),
+        Value("Number", "1_000"),
+        Value("Number", " 1"),
+        Value("String", "\x00"),
+        Value("String", "\uffff"),
+        Value("String", "a", "YQ=="),
+        Value("Binary", BinaryValue="é"),
+        Value("Text", "a"),
+        Value("String", ""),
     ],
-)  # fmt: skip
+)
 def test_a_value_that_sqs_does_not_have_is_refused(value: Value) -> None:
     with pytest.raises(SqsError):
         outgoing(SendMessage(MessageBody="a", MessageAttributes={"n": value}), Traits())

@@ -161,8 +161,9 @@ class FakeNode:
     def _delivered(self, operation: Consume) -> Delivered:
         self.leased += 1
         one = b'{"id":"i","queue":%b,"body":%b}' % (
-            msgspec.json.encode(operation.queue), self.body,
-        )  # fmt: skip
+            msgspec.json.encode(operation.queue),
+            self.body,
+        )
         body = b'{"messages":[%b]}' % one if operation.batch else one
         return Delivered(Answer(200, body, messages=1), self._undo)
 
@@ -225,9 +226,14 @@ class Served(Front):
 @asynccontextmanager
 async def serving(tmp_path: Path, tokens: Tokens | None = None) -> AsyncIterator[Served]:
     config = configuration.parse(
-        ["--id=a", "--addr=127.0.0.1:8000", "--peers=127.0.0.1:8000", f"--dataDir={tmp_path}",
-         "--max_body_bytes=2000"]
-    )  # fmt: skip
+        [
+            "--id=a",
+            "--addr=127.0.0.1:8000",
+            "--peers=127.0.0.1:8000",
+            f"--dataDir={tmp_path}",
+            "--max_body_bytes=2000",
+        ]
+    )
     node = FakeNode()
     service = cast("Service", node)
     served = Served(node)

@@ -47,8 +47,9 @@ NEXT = {"queue": "ready", "max": 3, "wait_ms": 5}
 PLAIN = {
     "produce": produce("q"),
     "batch": post(b"/produce", {"queue": "q", "messages": [{"body": 1}, {"body": {"a": []}}]}),
-    "all fields": produce("q", headers={"a": 1}, delay_ms=5, priority=9, ttl_ms=7,
-                          dedupe_id="d", group_id="g"),
+    "all fields": produce(
+        "q", headers={"a": 1}, delay_ms=5, priority=9, ttl_ms=7, dedupe_id="d", group_id="g"
+    ),
     "duplicate": produce("dup"),
     "unknown outcome": produce("gone"),
     "no quorum": produce("none"),
@@ -106,7 +107,7 @@ PLAIN = {
     "extend": post(b"/extend", {"message_id": name(1, 1), "visibility_ms": 9}),
     "extend, no id": post(b"/extend", {"message_id": "nobody", "visibility_ms": 9}),
     "extend, no time": post(b"/extend", {"message_id": name(1, 1)}),
-}  # fmt: skip
+}
 """What the front answers without aiohttp."""
 
 UNUSUAL = {
@@ -143,11 +144,11 @@ UNUSUAL = {
     "empty body": post(b"/produce", b""),
     "too big": post(b"/produce", b'{"queue":"q","body":"%b"}' % (b"x" * 2000)),
     "chunked": b"POST /produce HTTP/1.1\r\n%sTransfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n"
-               % (HEAD, b'12\r\n{"queue":"q","body\r\n4\r\n":1}\r\n'),
+    % (HEAD, b'12\r\n{"queue":"q","body\r\n4\r\n":1}\r\n'),
     "no host": post(b"/produce", {"queue": "q", "body": 1}, b""),
     "two lengths": produce("q", HEAD + b"Content-Length: 3\r\n"),
     "stream": get(b"/stream", HEAD + b"Connection: upgrade\r\nUpgrade: websocket\r\n"),
-}  # fmt: skip
+}
 
 ANSWERED = {
     100: ("waits for its go",),

@@ -83,9 +83,13 @@ class SoloNode:
 
     async def open(self, directory: Path) -> None:
         self.store = await Store.open(
-            directory, segment_bytes=1 << 20, fsync=Fsync.NEVER, on_durable=self.durable,
-            on_halt=pytest.fail, on_trouble=lambda _: None,
-        )  # fmt: skip
+            directory,
+            segment_bytes=1 << 20,
+            fsync=Fsync.NEVER,
+            on_durable=self.durable,
+            on_halt=pytest.fail,
+            on_trouble=lambda _: None,
+        )
 
     async def leader(self, queue: str) -> PartitionLeader:
         """The owner of a queue's partition, made as `Node._gained` makes it."""

@@ -75,8 +75,10 @@ def test_a_founder_stands_where_peers_names_it(tmp_path: Path) -> None:
     assert place.position == 1
     assert place.ring.version == 1
     assert [member.addr for _, member in place.ring.members] == [
-        "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3",
-    ]  # fmt: skip
+        "127.0.0.1:1",
+        "127.0.0.1:2",
+        "127.0.0.1:3",
+    ]
 
 
 def test_a_joiner_has_to_be_admitted(tmp_path: Path) -> None:

@@ -45,8 +45,12 @@ async def test_what_comes_while_a_request_waits_is_asked_after_its_answer(tmp_pa
         # An owner in the middle of telling its answers is not asked the next thing.
         assert len(served.node.asked) == 1
         heads = [(await wire.answer())[0] for _ in range(4)]
-        assert heads == [b"HTTP/1.1 201 Created", b"HTTP/1.1 200 OK", b"HTTP/1.1 201 Created",
-                         b"HTTP/1.1 200 OK"]  # fmt: skip
+        assert heads == [
+            b"HTTP/1.1 201 Created",
+            b"HTTP/1.1 200 OK",
+            b"HTTP/1.1 201 Created",
+            b"HTTP/1.1 200 OK",
+        ]
 
 
 async def test_a_body_in_pieces_is_asked_when_it_is_whole_and_no_piece_is_a_request(
@@ -150,8 +154,14 @@ async def test_an_unexpected_exception_is_a_logged_500_and_the_connection_goes_o
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving(tmp_path) as served, connected(served) as wire:
-        for request in ("a crash", "consume crashes", "ack and fetch crashes", "ack, nonsense",
-                        "acks, one nonsense", "an owner that answers nonsense"):  # fmt: skip
+        for request in (
+            "a crash",
+            "consume crashes",
+            "ack and fetch crashes",
+            "ack, nonsense",
+            "acks, one nonsense",
+            "an owner that answers nonsense",
+        ):
             caplog.clear()
             first, headers, body = await wire.ask(PLAIN[request])
             assert first == b"HTTP/1.1 500 Internal Server Error"

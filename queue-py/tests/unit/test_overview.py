@@ -28,25 +28,36 @@ class Others(Neighbours):
 
 def figures(queue: str, ready: int, age_ms: int | None) -> dict[str, Any]:
     return {
-        "queue": queue, "ready": ready, "in_flight": 1, "delayed": 0, "oldest_age_ms": age_ms,
+        "queue": queue,
+        "ready": ready,
+        "in_flight": 1,
+        "delayed": 0,
+        "oldest_age_ms": age_ms,
         "arrived": ready,
-    }  # fmt: skip
+    }
 
 
 async def overview(here: list[dict[str, Any]], others: Others, query: str) -> Overview:
     answers: list[bytes] = []
     call = Call(
-        "GET", f"/overview?{query}", {}, b"", "1", NO_HEADERS, "",
+        "GET",
+        f"/overview?{query}",
+        {},
+        b"",
+        "1",
+        NO_HEADERS,
+        "",
         lambda status, headers, kind, body: answers.append(body),
-    )  # fmt: skip
+    )
     await Overviews("a", lambda: here, others).answer(call)
     return msgspec.json.decode(answers[0], type=Overview)
 
 
 async def test_the_fullest_queues_of_all_nodes_come_first() -> None:
     mine = [figures(f"jobs{n:03}", n, 5) for n in range(250)]
-    theirs = await overview([figures("Jobs of b", 1000, 9), figures("mail", 0, None)],
-                            Others(Overview([])), "here=true")  # fmt: skip
+    theirs = await overview(
+        [figures("Jobs of b", 1000, 9), figures("mail", 0, None)], Others(Overview([])), "here=true"
+    )
     others = Others(theirs)
     found = await overview(mine, others, "search=JOBS&most=3")
     assert [queue.queue for queue in found.queues] == ["Jobs of b", "jobs249", "jobs248"]

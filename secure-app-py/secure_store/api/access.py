@@ -149,9 +149,15 @@ def note(asked: Asked, status: int, *, is_write: bool = False) -> asyncio.Future
         return None
     outcome = outcome_of(status)
     return service.audit.note(
-        asked.action, addr=asked.remote, outcome=outcome, request_id=asked.request_id,
-        status=status, who=who, key=key, urgent=is_write or outcome == "denied",
-    )  # fmt: skip
+        asked.action,
+        addr=asked.remote,
+        outcome=outcome,
+        request_id=asked.request_id,
+        status=status,
+        who=who,
+        key=key,
+        urgent=is_write or outcome == "denied",
+    )
 
 
 async def until_durable(asked: Asked, durable: asyncio.Future[None], status: int) -> None:
@@ -186,6 +192,11 @@ def note_hang_up(asked: Asked) -> None:
         return
     asked.is_noted = True
     asked.service.audit.note(
-        asked.action, addr=asked.remote, outcome="unknown", request_id=asked.request_id, status=499,
-        who=asked.principal.name, key=asked.service.audit_key(asked.key),
-    )  # fmt: skip
+        asked.action,
+        addr=asked.remote,
+        outcome="unknown",
+        request_id=asked.request_id,
+        status=499,
+        who=asked.principal.name,
+        key=asked.service.audit_key(asked.key),
+    )

@@ -131,8 +131,9 @@ async def create_token(asked: Asked) -> Answer:
         principal.accessor or principal.name,
         ceilings,
     )
-    answer = _encode({"status": "ok", "token": token, "accessor": accessor,
-                      "expires_ms": expires_ms or None})  # fmt: skip
+    answer = _encode(
+        {"status": "ok", "token": token, "accessor": accessor, "expires_ms": expires_ms or None}
+    )
     # No Idempotency-Key here: a remembered answer would store the token itself.
     try:
         return await write(asked, (AddOp(change),), lambda _: answer, remember=False)

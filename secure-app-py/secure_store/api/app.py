@@ -41,10 +41,13 @@ class SecureApi(Api):
         rows = (*ROUTES, *peer_routes)
         own = (config.addr, read_address(config.url.removeprefix("https://")))
         super().__init__(
-            "secure-store", [self._row(row) for row in rows], service.metrics,
-            origins=Origins("https", *own), max_body_bytes=config.max_body_bytes,
+            "secure-store",
+            [self._row(row) for row in rows],
+            service.metrics,
+            origins=Origins("https", *own),
+            max_body_bytes=config.max_body_bytes,
             headers=SAFE_HEADERS,
-        )  # fmt: skip
+        )
         self._service = service
         self._rows = {(row.method, row.path): row for row in rows}
 
@@ -75,9 +78,14 @@ class SecureApi(Api):
         """Answer, or give what will."""
         began_ns = time.perf_counter_ns()
         asked = Asked(
-            self._service, route.action, call.target, call.headers, call.remote, call.request_id,
+            self._service,
+            route.action,
+            call.target,
+            call.headers,
+            call.remote,
+            call.request_id,
             route.dialect,
-        )  # fmt: skip
+        )
         asked.names, asked.body = call.names, call.body
         found: Answer | ApiError | Awaitable[Answer]
         try:
@@ -114,9 +122,13 @@ class SecureApi(Api):
         await self._tell(call, asked, found, durable, began_ns)
 
     async def _tell(
-        self, call: Call, asked: Asked, found: Answer | ApiError,
-        durable: asyncio.Future[None] | None, began_ns: int,
-    ) -> None:  # fmt: skip
+        self,
+        call: Call,
+        asked: Asked,
+        found: Answer | ApiError,
+        durable: asyncio.Future[None] | None,
+        began_ns: int,
+    ) -> None:
         """Answer when the audit line is durable."""
         if durable is not None:
             try:
@@ -151,9 +163,14 @@ class SecureApi(Api):
         request_id = clean_request_id(request.headers.get("X-Request-Id"))
         route = self._find(request)
         asked = request[ASKED] = Asked(
-            self._service, route.action, request.raw_path, request.headers, request.remote or "",
-            request_id, route.dialect,
-        )  # fmt: skip
+            self._service,
+            route.action,
+            request.raw_path,
+            request.headers,
+            request.remote or "",
+            request_id,
+            route.dialect,
+        )
         try:
             try:
                 access.check_one_token(request.headers.getall("Authorization", []))

@@ -86,12 +86,19 @@ def _described(route: Route) -> table.Route:
     answers = {status: _SENTENCES[status] for status in statuses(route)}
     headers = {**_HEADERS, 200: dict.fromkeys(route.headers, False)}
     return table.Route(
-        route.method, route.path, cast("Any", route.handler), route.summary, body=route.body,
-        query=route.query, gives=(route.answer,) if route.answer else (), answers=answers,
+        route.method,
+        route.path,
+        cast("Any", route.handler),
+        route.summary,
+        body=route.body,
+        query=route.query,
+        gives=(route.answer,) if route.answer else (),
+        answers=answers,
         answer_headers={s: {"X-Request-Id": True, **headers.get(s, {})} for s in answers},
-        media_type=route.media_types[0], other_media_types=route.media_types[1:],
+        media_type=route.media_types[0],
+        other_media_types=route.media_types[1:],
         name_schema=ROLE_SCHEMA,
-    )  # fmt: skip
+    )
 
 
 def statuses(route: Route) -> list[int]:

@@ -35,13 +35,31 @@ def as_json(value: object, headers: Headers = ()) -> Answer:
 class Asked:
     """A request that somebody may make: who he is, and what its audit line will say."""
 
-    __slots__ = ("action", "body", "dialect", "headers", "is_noted", "key", "names", "principal",
-                 "remote", "request_id", "service", "target")  # fmt: skip
+    __slots__ = (
+        "action",
+        "body",
+        "dialect",
+        "headers",
+        "is_noted",
+        "key",
+        "names",
+        "principal",
+        "remote",
+        "request_id",
+        "service",
+        "target",
+    )
 
     def __init__(
-        self, service: Service, action: str, target: str, headers: Mapping[str, str], remote: str,
-        request_id: str, dialect: Dialect | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        service: Service,
+        action: str,
+        target: str,
+        headers: Mapping[str, str],
+        remote: str,
+        request_id: str,
+        dialect: Dialect | None = None,
+    ) -> None:
         self.service = service
         self.action = action  # what the audit log calls it
         self.target = target  # path and query, as they came

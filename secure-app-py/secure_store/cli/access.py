@@ -50,56 +50,71 @@ def add(commands: Any) -> None:
         ],
     )
     add_connection(promote, one_node=True)
-    promote.add_argument("--force", action="store_true",
-                         help="the old primary is stopped: go ahead without it")  # fmt: skip
+    promote.add_argument(
+        "--force", action="store_true", help="the old primary is stopped: go ahead without it"
+    )
     promote.set_defaults(run=_promote)
 
 
 def _add_token(commands: Any) -> None:
     token = commands.add_parser(
-        "token", help="make, list and revoke tokens",
-        examples=[f"export {TOKEN_VARIABLE}=…   # an admin's", "main.py token list",
-                  "main.py token create --role billing --ttl 12h --name ci",
-                  "main.py token revoke 1f3a9c0d5e7b2468",
-                  "main.py token bootstrap tokens.json --role admin"],
-    )  # fmt: skip
+        "token",
+        help="make, list and revoke tokens",
+        examples=[
+            f"export {TOKEN_VARIABLE}=…   # an admin's",
+            "main.py token list",
+            "main.py token create --role billing --ttl 12h --name ci",
+            "main.py token revoke 1f3a9c0d5e7b2468",
+            "main.py token bootstrap tokens.json --role admin",
+        ],
+    )
     actions = token.add_subparsers(dest="action", required=True)
     create = actions.add_parser(
-        "create", help="make a token; it is shown once",
+        "create",
+        help="make a token; it is shown once",
         description="Make a token and show it, once, on standard output (or write it to --out).",
-        examples=["main.py token create --role user",
-                  "main.py token create --role billing --ttl 90m --uses 10 --out ci.token"],
-    )  # fmt: skip
+        examples=[
+            "main.py token create --role user",
+            "main.py token create --role billing --ttl 90m --uses 10 --out ci.token",
+        ],
+    )
     create.add_argument("--role", action="append", required=True, help="many times")
-    create.add_argument("--ttl", type=_duration, help="how long it lives: 90s, 15m, 12h, 30d "
-                        "(default: as long as the token that makes it)")  # fmt: skip
+    create.add_argument(
+        "--ttl",
+        type=_duration,
+        help="how long it lives: 90s, 15m, 12h, 30d (default: as long as the token that makes it)",
+    )
     create.add_argument("--uses", type=int, help="how often it may be used (default: without end)")
     create.add_argument("--name", default="", help="for the list")
     create.add_argument("--out", help="new file for the token (mode 0600)")
     add_connection(create)
     create.set_defaults(run=_create_token)
-    listing = actions.add_parser("list", help="every token by its accessor, never the secrets",
-                                 examples=["main.py token list",
-                                           "main.py token list --json"])  # fmt: skip
+    listing = actions.add_parser(
+        "list",
+        help="every token by its accessor, never the secrets",
+        examples=["main.py token list", "main.py token list --json"],
+    )
     listing.add_argument("--json", action="store_true", help="one JSON object a line")
     add_connection(listing)
     listing.set_defaults(run=_list_tokens)
     revoke = actions.add_parser(
-        "revoke", help="revoke a token and all that was made with it",
+        "revoke",
+        help="revoke a token and all that was made with it",
         description="Revoke a token, by its accessor, and every token made with it. A static "
         "token's name\n(file:ops, demo:admin) revokes what was made with that one. Both nodes know "
         "when this\nreturns with code 0; code 3: the replica is away, and learns it later.",
         examples=["main.py token revoke 1f3a9c0d5e7b2468", "main.py token revoke file:ops"],
-    )  # fmt: skip
+    )
     revoke.add_argument("accessor")
     add_connection(revoke)
     revoke.set_defaults(run=_revoke_token)
     bootstrap = actions.add_parser(
-        "bootstrap", help="the first token, for a tokens file; no node is asked",
+        "bootstrap",
+        help="the first token, for a tokens file; no node is asked",
         description="Make a random token, add its SHA-256 to a tokens file (for --tokens_file; "
         "made if absent)\nand show the token, once.",
         examples=["main.py token bootstrap tokens.json --role admin --name ops > ops.token"],
-    )  # fmt: skip
+    )
     bootstrap.add_argument("file", help="the tokens file")
     bootstrap.add_argument("--role", action="append", help="many times (default admin)")
     bootstrap.add_argument("--name", default="admin", help="its name in the audit log")
@@ -108,40 +123,50 @@ def _add_token(commands: Any) -> None:
 
 def _add_policy(commands: Any) -> None:
     policy = commands.add_parser(
-        "policy", help="show, change and try policies",
-        examples=["main.py policy list", "main.py policy get user",
-                  "main.py policy put billing billing.json",
-                  "main.py policy check billing read billing/keys/1"],
-    )  # fmt: skip
+        "policy",
+        help="show, change and try policies",
+        examples=[
+            "main.py policy list",
+            "main.py policy get user",
+            "main.py policy put billing billing.json",
+            "main.py policy check billing read billing/keys/1",
+        ],
+    )
     actions = policy.add_subparsers(dest="action", required=True)
-    get = actions.add_parser("get", help="one role's rules",
-                             examples=["main.py policy get user"])  # fmt: skip
+    get = actions.add_parser("get", help="one role's rules", examples=["main.py policy get user"])
     get.add_argument("role")
     add_connection(get)
     get.set_defaults(run=_get_policy)
-    listing = actions.add_parser("list", help="every role and its rules",
-                                 examples=["main.py policy list"])  # fmt: skip
+    listing = actions.add_parser(
+        "list", help="every role and its rules", examples=["main.py policy list"]
+    )
     add_connection(listing)
     listing.set_defaults(run=_list_policies)
     put = actions.add_parser(
-        "put", help="replace a role's rules",
+        "put",
+        help="replace a role's rules",
         description='Replace a role\'s rules by those in a JSON file: [{"pattern","verbs",'
         '"effect"?}] or {"rules":[…]}.',
-        examples=["main.py policy put billing billing.json",
-                  'echo \'[{"pattern":"a/*","verbs":["read"]}]\' | main.py policy put reader -'],
-    )  # fmt: skip
+        examples=[
+            "main.py policy put billing billing.json",
+            'echo \'[{"pattern":"a/*","verbs":["read"]}]\' | main.py policy put reader -',
+        ],
+    )
     put.add_argument("role")
     put.add_argument("file", help="JSON, - for standard input")
     add_connection(put)
     put.set_defaults(run=_put_policy)
     check = actions.add_parser(
-        "check", help="would this role be allowed this, and by which rule",
+        "check",
+        help="would this role be allowed this, and by which rule",
         description="Would ROLE be allowed VERB on KEY, and which rule decides. Exit code 0 yes, "
         "1 no.\nWith --file nothing is asked: the rules come from a policies file "
         "(--policies_file) or\na list of rules.",
-        examples=["main.py policy check billing read billing/keys/1",
-                  "main.py policy check billing read billing/keys/1 --file policies.json"],
-    )  # fmt: skip
+        examples=[
+            "main.py policy check billing read billing/keys/1",
+            "main.py policy check billing read billing/keys/1 --file policies.json",
+        ],
+    )
     check.add_argument("role")
     check.add_argument("verb", choices=VERBS)
     check.add_argument("key")
@@ -210,8 +235,16 @@ def _list_tokens(args: argparse.Namespace) -> int:
     table = [("ACCESSOR", "ROLES", "EXPIRES", "USES LEFT", "MADE WITH", "NAME")]
     for row in rows:
         uses = "" if row["uses_left"] is None else str(row["uses_left"])
-        table.append((row["accessor"], ",".join(row["roles"]), _time(row["expires_ms"]), uses,
-                      row["parent"] or "", row["name"]))  # fmt: skip
+        table.append(
+            (
+                row["accessor"],
+                ",".join(row["roles"]),
+                _time(row["expires_ms"]),
+                uses,
+                row["parent"] or "",
+                row["name"],
+            )
+        )
     widths = [max(len(line[i]) for line in table) for i in range(len(table[0]))]
     for line in table:
         say("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())

@@ -26,9 +26,10 @@ from secure_store.vendor.nodekit.config.tls import load_trusted
 def add(commands: Any) -> None:
     """Add `audit` to main.py's commands."""
     audit = commands.add_parser(
-        "audit", help="check an audit log",
+        "audit",
+        help="check an audit log",
         examples=["main.py audit verify --id nodeA --anchors data/nodeB/audit/anchors-nodeA.jsonl"],
-    )  # fmt: skip
+    )
     actions = audit.add_subparsers(dest="action", required=True)
     check = actions.add_parser(
         "verify",
@@ -44,10 +45,17 @@ def add(commands: Any) -> None:
     )
     add_node(check)
     check.add_argument("--audit_file", help="the log (default <data_dir>/audit/audit.log)")
-    check.add_argument("--anchors", action="append", default=[],
-                       help="a file of heads kept by the other node; many times")  # fmt: skip
-    check.add_argument("--peer", help="https://host:port of the other node, asked for its anchors "
-                       f"with the token in {TOKEN_VARIABLE}")  # fmt: skip
+    check.add_argument(
+        "--anchors",
+        action="append",
+        default=[],
+        help="a file of heads kept by the other node; many times",
+    )
+    check.add_argument(
+        "--peer",
+        help="https://host:port of the other node, asked for its anchors "
+        f"with the token in {TOKEN_VARIABLE}",
+    )
     check.add_argument("--peer_cert", default="server.crt", help="certificate of --peer")
     check.set_defaults(run=_verify)
     _add_archive(actions)
@@ -66,11 +74,19 @@ def _add_archive(actions: Any) -> None:
         ],
     )
     add_node(away)
-    away.add_argument("--audit_file", action="append", default=[],
-                      help="the log (default <data_dir>/audit/audit.log); many times")  # fmt: skip
+    away.add_argument(
+        "--audit_file",
+        action="append",
+        default=[],
+        help="the log (default <data_dir>/audit/audit.log); many times",
+    )
     away.add_argument("--to", required=True, help="the folder, made if absent")
-    away.add_argument("--accept", metavar="REASON", help="entries are missing or damaged, and why "
-                      "is known: kept beside the log, which is whole from then on")  # fmt: skip
+    away.add_argument(
+        "--accept",
+        metavar="REASON",
+        help="entries are missing or damaged, and why "
+        "is known: kept beside the log, which is whole from then on",
+    )
     away.set_defaults(run=_archive)
 
 

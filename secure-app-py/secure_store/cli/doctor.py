@@ -69,33 +69,53 @@ class Patient:
 def add(commands: Any) -> None:
     """Add `doctor` to main.py's commands."""
     p = commands.add_parser(
-        "doctor", help="open everything a node has stored; --production: the production checklist",
+        "doctor",
+        help="open everything a node has stored; --production: the production checklist",
         description="Open everything that a node has stored and say what is wrong. With "
         "--production: go\nthrough the production checklist instead, one line an item; give it the "
         "node's own flags. Exit\ncode 1 if anything is wrong. Items: " + ", ".join(CHECKS),
-        examples=["main.py doctor --id nodeA",
-                  "main.py doctor --production --id nodeA --master_key_file /secure/a.key \\",
-                  "    --tokens_file tokens.json --audit_file /a/audit.log "
-                  "--audit_file /b/audit.log --backups /backups",
-                  "main.py doctor --only certificate --id nodeA --cert a.crt --key a.key"],
-    )  # fmt: skip
+        examples=[
+            "main.py doctor --id nodeA",
+            "main.py doctor --production --id nodeA --master_key_file /secure/a.key \\",
+            "    --tokens_file tokens.json --audit_file /a/audit.log "
+            "--audit_file /b/audit.log --backups /backups",
+            "main.py doctor --only certificate --id nodeA --cert a.crt --key a.key",
+        ],
+    )
     add_node(p)
     p.add_argument("--production", action="store_true", help="the checklist")
-    p.add_argument("--only", action="append", choices=tuple(CHECKS), default=[],
-                   help="these items of the checklist; many times")  # fmt: skip
+    p.add_argument(
+        "--only",
+        action="append",
+        choices=tuple(CHECKS),
+        default=[],
+        help="these items of the checklist; many times",
+    )
     p.add_argument("--cert", default=DEFAULT_CERT, help="the node's certificate")
     p.add_argument("--key", default=DEFAULT_KEY, help="its key")
     p.add_argument("--peer_cert", action="append", default=[], help="pinned; many times")
     p.add_argument("--tokens_file", help="the node's static tokens")
     p.add_argument("--audit_file", action="append", default=[], help="the node's; many times")
     p.add_argument("--tls_min", choices=("1.2", "1.3"), default="1.2", help="the node's")
-    for flag in ("addr", "replica", "primary", "replication", "policies_file", "audit_keys",
-                 "advertise_url", "max_body_bytes", "log_format", "log_level"):  # fmt: skip
+    for flag in (
+        "addr",
+        "replica",
+        "primary",
+        "replication",
+        "policies_file",
+        "audit_keys",
+        "advertise_url",
+        "max_body_bytes",
+        "log_format",
+        "log_level",
+    ):
         p.add_argument(f"--{flag}", help=argparse.SUPPRESS)  # a node's line can be given as it is
     p.add_argument("--classroom", nargs="?", help=argparse.SUPPRESS)
     p.add_argument("--backups", help="the folder where its backups are kept")
-    p.add_argument("--url", help="https://host:port of the running node, asked with the token in "
-                   f"{TOKEN_VARIABLE}")  # fmt: skip
+    p.add_argument(
+        "--url",
+        help=f"https://host:port of the running node, asked with the token in {TOKEN_VARIABLE}",
+    )
     p.set_defaults(run=_doctor)
 
 
@@ -209,8 +229,11 @@ def _tokens(patient: Patient) -> list[str]:
         problems = [f"no --tokens_file: the demo tokens are on ({typed('token bootstrap')})"]
     else:
         entries = read_tokens_file(given_path(patient.args.tokens_file))
-        problems = [f"static token {e.name!r} stands there in the clear: use sha256"
-                    for e in entries if e.token]  # fmt: skip
+        problems = [
+            f"static token {e.name!r} stands there in the clear: use sha256"
+            for e in entries
+            if e.token
+        ]
         if not entries:
             problems.append(f"{patient.args.tokens_file} holds no token")
     for token in patient.tokens:

@@ -44,12 +44,15 @@ POLL_S = 0.2
 def add(commands: Any) -> None:
     """Add `cert`, `key`, `backup` and `restore` to main.py's commands."""
     cert = commands.add_parser(
-        "cert", help="make a self-signed P-256 certificate and its key",
+        "cert",
+        help="make a self-signed P-256 certificate and its key",
         description="Make a self-signed P-256 certificate and its key (mode 0600). Nothing is "
         "overwritten.",
-        examples=["main.py cert", "main.py cert --host store-a.example --host 10.0.0.1 "
-                  "--cert a.crt --key a.key"],
-    )  # fmt: skip
+        examples=[
+            "main.py cert",
+            "main.py cert --host store-a.example --host 10.0.0.1 --cert a.crt --key a.key",
+        ],
+    )
     cert.add_argument("--cert", default="server.crt")
     cert.add_argument("--key", default="server.key")
     cert.add_argument("--host", action="append", default=[], help="a name or address; many times")
@@ -57,28 +60,33 @@ def add(commands: Any) -> None:
     cert.set_defaults(run=_cert)
     _add_key(commands)
     backup = commands.add_parser(
-        "backup", help="one file with all that a node stores",
+        "backup",
+        help="one file with all that a node stores",
         description="Write a consistent copy of a node's store to one new file (mode 0600), sealed "
         "as at rest; the\nnode may be running. Every row is opened before the file gets its name. "
         "The file opens only\nwith the master key of its time: keep that elsewhere.",
-        examples=["main.py backup --id nodeA --out /backups/nodeA-2030-01-31",
-                  "main.py backup --verify /backups/nodeA-2030-01-31 --master_key_file a.key"],
-    )  # fmt: skip
+        examples=[
+            "main.py backup --id nodeA --out /backups/nodeA-2030-01-31",
+            "main.py backup --verify /backups/nodeA-2030-01-31 --master_key_file a.key",
+        ],
+    )
     add_node(backup)
     what = backup.add_mutually_exclusive_group(required=True)
     what.add_argument("--out", help="the file to make")
     what.add_argument("--verify", help="a backup to check instead: every byte, every row")
     backup.set_defaults(run=_backup)
     back = commands.add_parser(
-        "restore", help="make a node's data directory from a backup",
+        "restore",
+        help="make a node's data directory from a backup",
         description="Make an empty (or absent) data directory from a backup, after checking all of "
         "it. The result is\na cluster of its own, a lone primary in the next epoch: nodes of the "
         "old cluster refuse it. Tokens\nthat were revoked after the backup are valid again; "
         "--without_tokens forgets them all.",
-        examples=["main.py restore --id nodeA --from /backups/nodeA-2030-01-31 "
-                  "--master_key_file a.key",
-                  "main.py restore --id nodeA --from b --master_key_file a.key --without_tokens"],
-    )  # fmt: skip
+        examples=[
+            "main.py restore --id nodeA --from /backups/nodeA-2030-01-31 --master_key_file a.key",
+            "main.py restore --id nodeA --from b --master_key_file a.key --without_tokens",
+        ],
+    )
     add_node(back)
     back.add_argument("--from", dest="source", required=True, help="the backup")
     back.add_argument("--without_tokens", action="store_true", help="forget every token in it")
@@ -87,31 +95,42 @@ def add(commands: Any) -> None:
 
 def _add_key(commands: Any) -> None:
     key = commands.add_parser(
-        "key", help="make a master key, or rotate keys",
-        examples=["main.py key make /secure/a.key   # also: main.py key /secure/a.key",
-                  "main.py key rotate --url https://127.0.0.1:8000",
-                  "main.py key rotate --url https://127.0.0.1:8000 --master"],
-    )  # fmt: skip
+        "key",
+        help="make a master key, or rotate keys",
+        examples=[
+            "main.py key make /secure/a.key   # also: main.py key /secure/a.key",
+            "main.py key rotate --url https://127.0.0.1:8000",
+            "main.py key rotate --url https://127.0.0.1:8000 --master",
+        ],
+    )
     actions = key.add_subparsers(dest="action", required=True)
-    make = actions.add_parser("make", help="make a master key",
-                              examples=["main.py key make /secure/a.key"])  # fmt: skip
+    make = actions.add_parser(
+        "make", help="make a master key", examples=["main.py key make /secure/a.key"]
+    )
     make.add_argument("file", help="the file to make (mode 0600)")
     make.set_defaults(run=_make_key)
     rotate = actions.add_parser(
-        "rotate", help="a new data key (and master key) for one node, while it serves",
+        "rotate",
+        help="a new data key (and master key) for one node, while it serves",
         description="A new data key for one node: every stored row is sealed anew under it, in the "
         "background, and\nthen the old one is forgotten. --master: also a new master key, taken "
         "from <master key>.next on\nthe node's machine (made if absent); the old one is kept "
         "beside it as .old, and may be deleted\nwhen this has returned with code 0 (older backups "
         "still need it). Tokens are not affected. With\n--id instead of --url: of a stopped node, "
         "by its files. Each node has keys of its own: rotate both.",
-        examples=["main.py key rotate --url https://127.0.0.1:8000",
-                  "main.py key rotate --url https://127.0.0.1:8001 --master",
-                  "main.py key rotate --id nodeA --master"],
-    )  # fmt: skip
+        examples=[
+            "main.py key rotate --url https://127.0.0.1:8000",
+            "main.py key rotate --url https://127.0.0.1:8001 --master",
+            "main.py key rotate --id nodeA --master",
+        ],
+    )
     rotate.add_argument("--master", action="store_true", help="the master key too")
-    rotate.add_argument("--wait", type=float, default=600.0,
-                        help="seconds to wait for the end (default 600; 0: do not)")  # fmt: skip
+    rotate.add_argument(
+        "--wait",
+        type=float,
+        default=600.0,
+        help="seconds to wait for the end (default 600; 0: do not)",
+    )
     add_node(rotate)
     add_connection(rotate, one_node=True)
     rotate.set_defaults(run=_rotate)
@@ -221,8 +240,10 @@ def _backup(args: argparse.Namespace) -> int:
             raise made
     except (BackupError, OSError) as e:
         raise Failed(e) from None
-    say(f"wrote {args.out}: {made.keys} keys, cluster {made.cluster_id}, epoch {made.epoch}, "
-        f"record {made.seq}, audit line {made.audit_seq}")  # fmt: skip
+    say(
+        f"wrote {args.out}: {made.keys} keys, cluster {made.cluster_id}, epoch {made.epoch}, "
+        f"record {made.seq}, audit line {made.audit_seq}"
+    )
     return 0
 
 
@@ -231,9 +252,12 @@ def _make_backup(args: argparse.Namespace) -> Manifest | BackupError:
     identity = stored_identity(data_dir)
     try:
         return create(
-            data_dir, keyring, given_path(args.out), node=identity.node_id if identity else "",
+            data_dir,
+            keyring,
+            given_path(args.out),
+            node=identity.node_id if identity else "",
             made_at=datetime.now(UTC).isoformat(timespec="seconds"),
-        )  # fmt: skip
+        )
     except BackupError as e:
         return e
 
@@ -248,8 +272,10 @@ def _verify_backup(args: argparse.Namespace) -> int:
     master = _master_of_backup(args)
     with tempfile.TemporaryDirectory(prefix="secure-store-") as folder:
         found, _ = verify(given_path(args.verify), master, Path(folder))
-    say(f"ok: {found.keys} keys of {found.node}, made {found.made_at}, cluster {found.cluster_id}, "
-        f"epoch {found.epoch}, record {found.seq}")  # fmt: skip
+    say(
+        f"ok: {found.keys} keys of {found.node}, made {found.made_at}, cluster {found.cluster_id}, "
+        f"epoch {found.epoch}, record {found.seq}"
+    )
     return 0
 
 
@@ -260,10 +286,14 @@ def _restore(args: argparse.Namespace) -> int:
     master = _master_of_backup(args)
     try:
         made = restore(
-            given_path(args.source), master, data_dir, node=node,
-            fresh_cluster_id=secrets.token_hex(16), keep_tokens=not args.without_tokens,
+            given_path(args.source),
+            master,
+            data_dir,
+            node=node,
+            fresh_cluster_id=secrets.token_hex(16),
+            keep_tokens=not args.without_tokens,
             now_ms=time.time_ns() // 1_000_000,
-        )  # fmt: skip
+        )
     except (BackupError, OSError) as e:
         raise Failed(e) from None
     say(f"restored {data_dir}: {made.keys} keys as of {made.made_at}, a cluster of its own")

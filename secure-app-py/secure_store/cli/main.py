@@ -34,8 +34,11 @@ DEMO_TOKEN = "token-admin-123"  # noqa: S105 - public; taken on loopback only
 def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
     nodes = []
     for place, name in enumerate(("nodeA", "nodeB")[:count]):
-        flags = [f"--id={name}", f"--addr={dev_cluster.HOST}:{port + place}",
-                 f"--data_dir={folder / name}"]  # fmt: skip
+        flags = [
+            f"--id={name}",
+            f"--addr={dev_cluster.HOST}:{port + place}",
+            f"--data_dir={folder / name}",
+        ]
         if place == 0 and count == 2:
             flags.append(f"--replica=https://{dev_cluster.HOST}:{port + 1}")
         nodes.append(dev_cluster.Node(name, (port + place,), tuple(flags)))
@@ -67,17 +70,32 @@ def _connection(function: F) -> F:
     """The options by which a node is reached and trusted, as `connection`."""
     options = (
         commands.urls(main),
-        click.option("--cert", multiple=True, type=click.Path(),
-                     help="The nodes' certificate (PEM), pinned; many times.  "
-                     f"[default: the variable {remote.CERT_VARIABLE}, else {DEFAULT_CERT}]"),
-        click.option("--ca", help="Trust certificates of this authority (PEM) instead.  "
-                     f"[default: the variable {remote.CA_VARIABLE}]"),
+        click.option(
+            "--cert",
+            multiple=True,
+            type=click.Path(),
+            help="The nodes' certificate (PEM), pinned; many times.  "
+            f"[default: the variable {remote.CERT_VARIABLE}, else {DEFAULT_CERT}]",
+        ),
+        click.option(
+            "--ca",
+            help="Trust certificates of this authority (PEM) instead.  "
+            f"[default: the variable {remote.CA_VARIABLE}]",
+        ),
         click.option("--pin", multiple=True, help="SHA-256 of the nodes' certificate, instead."),
-        click.option("--token_file", help="File that holds the token, - for standard input.  "
-                     f"[default: the variable {TOKEN_VARIABLE}]"),
-        click.option("--timeout", type=float, default=10.0, show_default=True,
-                     help="Seconds to go on trying."),
-    )  # fmt: skip
+        click.option(
+            "--token_file",
+            help="File that holds the token, - for standard input.  "
+            f"[default: the variable {TOKEN_VARIABLE}]",
+        ),
+        click.option(
+            "--timeout",
+            type=float,
+            default=10.0,
+            show_default=True,
+            help="Seconds to go on trying.",
+        ),
+    )
     for option in reversed(options):
         function = option(function)
     return function
@@ -143,8 +161,12 @@ def set_(
 
 @main.command(short_help="Run a command with secrets in its environment.")
 @click.option("--env", "named", multiple=True, metavar="NAME=KEY", help="One secret; many times.")
-@click.option("--prefix", "prefixes", multiple=True,
-              help="All keys below it: of app/, app/db-password becomes DB_PASSWORD.")  # fmt: skip
+@click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    help="All keys below it: of app/, app/db-password becomes DB_PASSWORD.",
+)
 @click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="COMMAND...")
 @_connection
 def run(

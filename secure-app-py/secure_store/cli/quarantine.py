@@ -30,13 +30,16 @@ PAGE_BYTES = 8 << 20
 def add(commands: Any) -> None:
     """Add `quarantine` to main.py's commands."""
     p = commands.add_parser(
-        "quarantine", help="show what an old primary had alone before it became a replica",
+        "quarantine",
+        help="show what an old primary had alone before it became a replica",
         description="Read the copies that a node set aside when another history replaced its own: "
         "one JSON object a\nline for each set, delete and destroy that the present store does not "
         "have. Values are shown\nin the clear. Tokens and policies are only counted.",
-        examples=["main.py quarantine --id nodeA",
-                  "main.py quarantine --id nodeA data/nodeA/quarantine-epoch1-seq40.db"],
-    )  # fmt: skip
+        examples=[
+            "main.py quarantine --id nodeA",
+            "main.py quarantine --id nodeA data/nodeA/quarantine-epoch1-seq40.db",
+        ],
+    )
     add_node(p)
     p.add_argument("file", nargs="*", help="copies (default: all in the data directory)")
     p.set_defaults(run=_quarantine)
@@ -84,8 +87,13 @@ def _row(change: Change, present: Database) -> dict[str, Any] | None:
         case PutValue(key, version, value, created_ms):
             if present.value(key, version) == value:
                 return None
-            return {"change": "set", "key": key, "version": version, "created_ms": created_ms,
-                    "value": msgspec.Raw(value)}  # fmt: skip
+            return {
+                "change": "set",
+                "key": key,
+                "version": version,
+                "created_ms": created_ms,
+                "value": msgspec.Raw(value),
+            }
         case MarkDeleted(key, _, _, Settings() as settings):
             return {"change": "settings", "key": key, "notes": settings.notes}
         case MarkDeleted(key, version, deleted_ms):

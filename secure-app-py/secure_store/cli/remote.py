@@ -28,20 +28,36 @@ def add_connection(p: argparse.ArgumentParser, *, one_node: bool = False) -> Non
     """The flags of every command that asks a running node."""
     group = p.add_argument_group("connection")
     which = "the node" if one_node else "a node; many times, the primary is found among them"
-    group.add_argument("--url", action="append", default=[],
-                       help=f"https://host:port of {which} (default: the variable {URL_VARIABLE}, "
-                       f"else {DEFAULT_URL})")  # fmt: skip
-    group.add_argument("--cert", action="append", default=[],
-                       help="the nodes' certificate (PEM), pinned; many times "
-                       f"(without --ca and --pin the default is the variable {CERT_VARIABLE} or "
-                       f"{CA_VARIABLE}, else {DEFAULT_CERT})")  # fmt: skip
+    group.add_argument(
+        "--url",
+        action="append",
+        default=[],
+        help=f"https://host:port of {which} (default: the variable {URL_VARIABLE}, "
+        f"else {DEFAULT_URL})",
+    )
+    group.add_argument(
+        "--cert",
+        action="append",
+        default=[],
+        help="the nodes' certificate (PEM), pinned; many times "
+        f"(without --ca and --pin the default is the variable {CERT_VARIABLE} or "
+        f"{CA_VARIABLE}, else {DEFAULT_CERT})",
+    )
     group.add_argument("--ca", help="trust certificates of this authority (PEM) instead")
-    group.add_argument("--pin", action="append", default=[],
-                       help="SHA-256 of the nodes' certificate, instead; many times")  # fmt: skip
-    group.add_argument("--token_file", help="file that holds the token, - for standard input "
-                       f"(default: the variable {TOKEN_VARIABLE})")  # fmt: skip
-    group.add_argument("--timeout", type=float, default=10.0,
-                       help="seconds to go on trying (default 10)")  # fmt: skip
+    group.add_argument(
+        "--pin",
+        action="append",
+        default=[],
+        help="SHA-256 of the nodes' certificate, instead; many times",
+    )
+    group.add_argument(
+        "--token_file",
+        help="file that holds the token, - for standard input "
+        f"(default: the variable {TOKEN_VARIABLE})",
+    )
+    group.add_argument(
+        "--timeout", type=float, default=10.0, help="seconds to go on trying (default 10)"
+    )
 
 
 def urls_of(args: argparse.Namespace) -> list[str]:

@@ -370,10 +370,15 @@ class SecureClient:
             async with (
                 asyncio.timeout(timeout_s),
                 self._opened.request(
-                    method, url + path, params=_texts(query), data=data, headers=headers,
-                    allow_redirects=False, ssl=self.context(url),
+                    method,
+                    url + path,
+                    params=_texts(query),
+                    data=data,
+                    headers=headers,
+                    allow_redirects=False,
+                    ssl=self.context(url),
                 ) as response,
-            ):  # fmt: skip
+            ):
                 answer = Answer(response, await response.read())
         except aiohttp.ClientConnectorCertificateError as e:
             raise Untrusted(f"{url}: {e.certificate_error}") from None
@@ -416,12 +421,15 @@ class SecureClient:
             url, wait_s = search.url, 0.0
             try:
                 response = await self._opened.get(
-                    url + "/watch", params=_texts({"prefix": prefix}), headers=headers,
-                    allow_redirects=False, ssl=self.context(url),
+                    url + "/watch",
+                    params=_texts({"prefix": prefix}),
+                    headers=headers,
+                    allow_redirects=False,
+                    ssl=self.context(url),
                     timeout=aiohttp.ClientTimeout(
                         total=None, connect=CONNECT_TIMEOUT_S, sock_read=SILENCE_S
                     ),
-                )  # fmt: skip
+                )
                 if response.status == 200 and response.content_type == "text/event-stream":
                     return response
                 async with response:

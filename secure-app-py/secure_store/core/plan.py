@@ -285,9 +285,15 @@ def _plan_op(
             return None, expected
         case SetOp(key, value, expected, ttl_ms, newest):
             put = kv.plan_set(
-                state, key, value, expected=expected, ttl_ms=ttl_ms, now_ms=now_ms, newest=newest,
+                state,
+                key,
+                value,
+                expected=expected,
+                ttl_ms=ttl_ms,
+                now_ms=now_ms,
+                newest=newest,
                 is_expected=is_expected,
-            )  # fmt: skip
+            )
             own[key] = kv.apply(state, put)
             return put, put.version
         case DeleteOp(key, expected, version):

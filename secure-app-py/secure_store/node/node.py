@@ -86,10 +86,14 @@ class Node:
         self.limiter = Limiter()
         self._view = View(open_reader(), base_roles)
         self.audit = audit = AuditLog(
-            config.node_id, log_id_of(keyring), keyring, config.audit_files,
-            on_state=self.on_audit_state, on_lost=self.on_audit_lost,
+            config.node_id,
+            log_id_of(keyring),
+            keyring,
+            config.audit_files,
+            on_state=self.on_audit_state,
+            on_lost=self.on_audit_lost,
             known_seq=database.load_told().line,
-        )  # fmt: skip
+        )
         self._keyring = keyring
         self._static = static_tokens
         self.on_fatal = on_fatal
@@ -106,9 +110,13 @@ class Node:
         self.lecture = Lecture(log, lambda *_, **__: None)
         self._known: dict[bytes, Principal] = {}  # by a token's hash; void with any change of one
         self.engine = Engine(
-            state, self, self._view, open_reader,
-            replica_flag=config.replica, slow_motion=config.classroom,
-        )  # fmt: skip
+            state,
+            self,
+            self._view,
+            open_reader,
+            replica_flag=config.replica,
+            slow_motion=config.classroom,
+        )
 
     def begin(self, agreed: AgreedTime) -> None:
         """What goes on by itself, once the engine runs."""
@@ -406,9 +414,14 @@ class Node:
     def _file(self, event: str, details: str = "") -> None:
         """A line of the audit log about the node itself."""
         self.audit.note(
-            f"pair.{event}", addr="", outcome="system", request_id="", status=0,
-            who=f"node:{self._config.node_id}", detail=details[:256],
-        )  # fmt: skip
+            f"pair.{event}",
+            addr="",
+            outcome="system",
+            request_id="",
+            status=0,
+            who=f"node:{self._config.node_id}",
+            detail=details[:256],
+        )
 
     def anchors_path(self) -> Path | None:
         return self.checkpoints.anchors_path()

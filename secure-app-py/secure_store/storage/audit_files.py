@@ -308,8 +308,17 @@ def search_entries(
         if line.seq >= before:
             break
         is_empty = False
-        said = (line.ts, line.who, line.action, line.key, line.addr, line.outcome, str(line.status),
-                line.detail, line.request_id)  # fmt: skip
+        said = (
+            line.ts,
+            line.who,
+            line.action,
+            line.key,
+            line.addr,
+            line.outcome,
+            str(line.status),
+            line.detail,
+            line.request_id,
+        )
         if sought in " ".join(said).lower():
             found.append((line.seq, raw[:-1]))
     lines = [raw for _, raw in reversed(found)]

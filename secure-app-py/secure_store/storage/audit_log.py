@@ -232,9 +232,17 @@ class AuditLog:
         for action, addr, request_id, who, key, at_ms in reads:
             seq += 1
             entry = Entry(
-                action=action, addr=addr, key=key, node=node, outcome="allowed",
-                request_id=request_id, seq=seq, status=200, ts=self.stamp(at_ms), who=who,
-            )  # fmt: skip
+                action=action,
+                addr=addr,
+                key=key,
+                node=node,
+                outcome="allowed",
+                request_id=request_id,
+                seq=seq,
+                status=200,
+                ts=self.stamp(at_ms),
+                who=who,
+            )
             line, mac = chain(mac, entry)
             lines.append(line)
         self._last = end = (seq, mac)

@@ -150,9 +150,17 @@ def _copy(
         Part(PARTS[1], copy.stat().st_size, _sha256(copy)),
     )
     manifest = Manifest(
-        made_at, node, durable.cluster_id, durable.epoch, last.seq, last.hash.hex(), keys,
-        end.seq, end.mac.hex(), parts,
-    )  # fmt: skip
+        made_at,
+        node,
+        durable.cluster_id,
+        durable.epoch,
+        last.seq,
+        last.hash.hex(),
+        keys,
+        end.seq,
+        end.mac.hex(),
+        parts,
+    )
     return manifest, keyring_file
 
 

@@ -61,13 +61,17 @@ _TABLES = (
     _Table("meta", "name", meta_name, meta_name),
     _Table("log", "seq", log_name, None),
     _Table("keys", "key", key_name, key_name),
-    _Table("vals", "id, key, version", lambda _, k, v: value_name(k, v),
-           lambda _, k, v: value_name(k, v)),
+    _Table(
+        "vals",
+        "id, key, version",
+        lambda _, k, v: value_name(k, v),
+        lambda _, k, v: value_name(k, v),
+    ),
     _Table("tokens", "name", _of("tokens"), _of("tokens")),
     _Table("policies", "name", _of("policies"), _of("policies")),
     _Table("remembered", "name, expires_ms", lambda name, _: named("remembered", name), expiring),
     _Table("staged", "id", lambda _: b"staged", None),
-)  # fmt: skip
+)
 
 
 class Reseal:

@@ -107,10 +107,18 @@ class Links:
         self._on_down = on_down
         self._on_frame = on_frame
         self._links: connections.Links[str | None, _Life, Wire | _Closing] = connections.Links(
-            "secure-store", self._life, path=PEER_PATH, message_type=Wire | _Closing,
-            key_of=lambda life: life.name, admit=self._admit, client_ssl=lambda: tls.client,
-            on_up=self._up, on_down=self._down, on_batch=self._take, diagnose=self._diagnose,
-        )  # fmt: skip
+            "secure-store",
+            self._life,
+            path=PEER_PATH,
+            message_type=Wire | _Closing,
+            key_of=lambda life: life.name,
+            admit=self._admit,
+            client_ssl=lambda: tls.client,
+            on_up=self._up,
+            on_down=self._down,
+            on_batch=self._take,
+            diagnose=self._diagnose,
+        )
         self.flush = self._links.flush
         self._open: dict[_Link, _Open] = {}
         self._usable: dict[int, _Link] = {}  # by number: up, and not being closed

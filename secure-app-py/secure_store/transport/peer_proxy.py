@@ -51,10 +51,12 @@ class OtherNode:
         if self._session is None:
             self._session = aiohttp.ClientSession()
         async with self._session.get(
-            self._url() + target, ssl=self._tls.stranger, allow_redirects=False,
+            self._url() + target,
+            ssl=self._tls.stranger,
+            allow_redirects=False,
             headers={"Authorization": authorization},
             timeout=aiohttp.ClientTimeout(total=total_s, connect=ANSWER_S, sock_read=silent_s),
-        ) as answer:  # fmt: skip
+        ) as answer:
             yield answer
 
     async def stop(self) -> None:

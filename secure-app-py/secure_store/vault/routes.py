@@ -9,14 +9,29 @@ from secure_store.vault.dialect import DIALECT
 
 
 def _rows(
-    methods: str, path: str, handler: Handler, action: str, *, dialect: Dialect = DIALECT,
-    is_write: bool = False, is_public: bool = False,
-) -> list[Route]:  # fmt: skip
+    methods: str,
+    path: str,
+    handler: Handler,
+    action: str,
+    *,
+    dialect: Dialect = DIALECT,
+    is_write: bool = False,
+    is_public: bool = False,
+) -> list[Route]:
     return [
-        Route(method, path, handler, "", action=action, dialect=dialect, is_write=is_write,
-              is_public=is_public, is_probe=is_public)
+        Route(
+            method,
+            path,
+            handler,
+            "",
+            action=action,
+            dialect=dialect,
+            is_write=is_write,
+            is_public=is_public,
+            is_probe=is_public,
+        )
         for method in methods.split()
-    ]  # fmt: skip
+    ]
 
 
 def _kv(
@@ -32,9 +47,13 @@ def _ask(path: str, handler: Handler, *, is_public: bool = False) -> list[Route]
 
 def _state(methods: str, handler: Handler, *, is_write: bool = True) -> list[Route]:
     return _rows(
-        methods, "/terraform/{name*}", handler, f"terraform/{handler.__name__}",
-        dialect=terraform.DIALECT, is_write=is_write,
-    )  # fmt: skip
+        methods,
+        "/terraform/{name*}",
+        handler,
+        f"terraform/{handler.__name__}",
+        dialect=terraform.DIALECT,
+        is_write=is_write,
+    )
 
 
 ROUTES = (

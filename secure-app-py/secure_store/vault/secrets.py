@@ -337,9 +337,10 @@ async def undelete_versions(asked: Asked) -> Answer:
     for version in versions:
         if 0 < version.expires_ms <= now_ms:
             raise ApiError(
-                400, f"version {version.number} has outlived its time: this store destroys such a "
+                400,
+                f"version {version.number} has outlived its time: this store destroys such a "
                 "value, it cannot be undeleted",
-            )  # fmt: skip
+            )
     return await _done(asked, key, tuple(UndeleteOp(key, v.number) for v in versions))
 
 
@@ -421,15 +422,18 @@ def _checked_notes(given: dict[str, Any]) -> dict[str, str]:
         for name, note in given.items()
     }
     fits = len(notes) <= MAX_NOTES and all(
-        0 < len(name.encode()) <= MAX_NOTE_NAME and 0 < len(note.encode()) <= MAX_NOTE
-        and name.isprintable() and note.isprintable()
+        0 < len(name.encode()) <= MAX_NOTE_NAME
+        and 0 < len(note.encode()) <= MAX_NOTE
+        and name.isprintable()
+        and note.isprintable()
         for name, note in notes.items()
-    )  # fmt: skip
+    )
     if not fits:
         raise ApiError(
-            400, f"custom_metadata validation failed: at most {MAX_NOTES} printable names of "
+            400,
+            f"custom_metadata validation failed: at most {MAX_NOTES} printable names of "
             f"{MAX_NOTE_NAME} bytes with values of 1 to {MAX_NOTE}",
-        )  # fmt: skip
+        )
     return notes
 
 
@@ -447,6 +451,9 @@ def write_config(asked: Asked) -> Answer:
     asks = read_json(asked, _metadata)
     later = read_duration(asks.delete_version_after or 0)
     if asks.max_versions not in (None, 0, KEPT_VERSIONS) or asks.cas_required or later:
-        raise ApiError(400, f"this store keeps {KEPT_VERSIONS} versions of every key, and has no "
-                            "settings for all of them: write a key's metadata instead")  # fmt: skip
+        raise ApiError(
+            400,
+            f"this store keeps {KEPT_VERSIONS} versions of every key, and has no "
+            "settings for all of them: write a key's metadata instead",
+        )
     return NO_CONTENT

@@ -42,10 +42,16 @@ def health(asked: Asked) -> Answer:
     if wanted.isdecimal() and wanted in ("200", "204", "404", "429", "500", "503"):
         code = int(wanted)
     now_s = int(time.time())
-    state = {"initialized": True, "sealed": is_sealed, "standby": is_standby,
-             "performance_standby": False, "replication_performance_mode": "disabled",
-             "replication_dr_mode": "disabled", "server_time_utc": now_s,
-             "version": VERSION}  # fmt: skip
+    state = {
+        "initialized": True,
+        "sealed": is_sealed,
+        "standby": is_standby,
+        "performance_standby": False,
+        "replication_performance_mode": "disabled",
+        "replication_dr_mode": "disabled",
+        "server_time_utc": now_s,
+        "version": VERSION,
+    }
     return Answer(_encode(state), code, content_type=JSON)
 
 
@@ -72,8 +78,13 @@ async def leader(asked: Asked) -> Answer:
         if asked.principal.uses_left >= 0:
             await access.spend(asked)
         url = service.status()["url"] if is_self else service.primary_url()
-    found = {"ha_enabled": True, "is_self": is_self, "leader_address": url or "",
-             "leader_cluster_address": "", "performance_standby": False}  # fmt: skip
+    found = {
+        "ha_enabled": True,
+        "is_self": is_self,
+        "leader_address": url or "",
+        "leader_cluster_address": "",
+        "performance_standby": False,
+    }
     return Answer(_encode(found), content_type=JSON)
 
 
@@ -127,14 +138,21 @@ def renew_self(asked: Asked) -> Answer:
     holder = asked.principal
     if holder.expires_ms:
         raise ApiError(400, "lease is not renewable: make the next token before this one ends")
-    auth = {"client_token": find_token(asked.headers), "accessor": holder.accessor,
-            "policies": holder.roles, "token_policies": holder.roles, "metadata": None,
-            "lease_duration": 0, "renewable": False}  # fmt: skip
+    auth = {
+        "client_token": find_token(asked.headers),
+        "accessor": holder.accessor,
+        "policies": holder.roles,
+        "token_policies": holder.roles,
+        "metadata": None,
+        "lease_duration": 0,
+        "renewable": False,
+    }
     return Answer(_encode({"request_id": asked.request_id, "auth": auth}), content_type=JSON)
 
 
 def unknown(asked: Asked) -> Answer:
     raise ApiError(
-        404, f'no handler for route "{asked.names["path"]}": this store has KV version 2, and of '
+        404,
+        f'no handler for route "{asked.names["path"]}": this store has KV version 2, and of '
         "sys/ and auth/ what its clients ask",
-    )  # fmt: skip
+    )

@@ -80,9 +80,16 @@ def pair(
         return [*line, *flags]
 
     return Pair(
-        argv, 2, root=root, cwd=root, channels=("http",), proxied=("http",) if proxied else (),
-        scheme="https", headers=headers, env={"CLUSTER_SECRET": ""},
-    )  # fmt: skip
+        argv,
+        2,
+        root=root,
+        cwd=root,
+        channels=("http",),
+        proxied=("http",) if proxied else (),
+        scheme="https",
+        headers=headers,
+        env={"CLUSTER_SECRET": ""},
+    )
 
 
 @contextmanager
@@ -132,8 +139,12 @@ def command(root: Path, *words: str, **environment: str) -> subprocess.Completed
     if words[0].startswith("-"):
         return subprocess.run(
             [sys.executable, str(MAIN), *words],
-            cwd=root, capture_output=True, text=True, timeout=3 * DEADLINE_S, check=False,
-        )  # fmt: skip
+            cwd=root,
+            capture_output=True,
+            text=True,
+            timeout=3 * DEADLINE_S,
+            check=False,
+        )
     out, err = io.StringIO(), io.StringIO()
     with mock.patch.dict(os.environ, environment), chdir(root):
         try:
@@ -160,6 +171,10 @@ def seeds_certificate(path: Path) -> None:
     """server.crt and server.key by the seed's own command, Enter pressed for every question."""
     words = "req -x509 -newkey rsa:4096 -nodes -keyout server.key -out server.crt -days 365"
     subprocess.run(
-        ["openssl", *words.split()], cwd=path, input="\n" * 7, text=True, check=True,
+        ["openssl", *words.split()],
+        cwd=path,
+        input="\n" * 7,
+        text=True,
+        check=True,
         capture_output=True,
-    )  # fmt: skip
+    )

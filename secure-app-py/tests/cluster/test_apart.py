@@ -21,9 +21,12 @@ async def test_writes_go_on_after_a_promotion_of_nodes_that_listen_everywhere(
         kit.command(tmp_path, *words)
     header = {"Authorization": f"Bearer {made.stdout.strip()}"}
     cluster = kit.pair(
-        tmp_path, "--tokens_file=tokens.json", "--master_key_file=m.key", headers=header,
+        tmp_path,
+        "--tokens_file=tokens.json",
+        "--master_key_file=m.key",
+        headers=header,
         everywhere=True,
-    )  # fmt: skip
+    )
     async with cluster, cluster.client(1) as admin:
         assert (await kit.call(admin, "POST", "/admin/promote", {})).status == 200
         await cluster.linked(1)

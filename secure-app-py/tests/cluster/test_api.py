@@ -81,15 +81,21 @@ async def test_a_numbers_text_comes_back_as_it_was(
 async def test_bodies_are_read_as_people_send_them(admin: HttpClient) -> None:
     text = '{"key":"café","value":"é"}'
     latin = {"Content-Type": "application/json; charset=iso-8859-1"}
-    for body, headers in ((b"\xef\xbb\xbf" + text.encode(), {}), (text.encode("utf-16"), {}),
-                          (text.encode("latin-1"), latin)):  # fmt: skip
+    for body, headers in (
+        (b"\xef\xbb\xbf" + text.encode(), {}),
+        (text.encode("utf-16"), {}),
+        (text.encode("latin-1"), latin),
+    ):
         done = await admin.request("POST", "/set", body=body, headers=headers)
         assert (done.status, done.json["key"], done.json["value"]) == (200, "café", "é")
     wrongs = {
-        text.encode("latin-1"): "UTF-8", b"": "empty", b"key=a&value=b": "form",
-        b'{"key":"a","value":1,5}': "byte", b"{key:a}": "quotes",
+        text.encode("latin-1"): "UTF-8",
+        b"": "empty",
+        b"key=a&value=b": "form",
+        b'{"key":"a","value":1,5}': "byte",
+        b"{key:a}": "quotes",
         rb'{"key":"a","value":"\ud800"}': "half of a surrogate pair",
-    }  # fmt: skip
+    }
     for body, said in wrongs.items():
         wrong = await admin.request("POST", "/set", body=body)
         assert (wrong.status, wrong.json["error"]) == (400, "Invalid JSON")
@@ -99,8 +105,10 @@ async def test_bodies_are_read_as_people_send_them(admin: HttpClient) -> None:
 
 async def test_a_rule_that_stands_twice_is_refused(admin: HttpClient) -> None:
     deny = '{"pattern":"a","verbs":["read"],"effect":"deny","effect":"allow"}'
-    for path, body, name in (("/policies/twice", f'{{"rules":[{deny}]}}', "effect"),
-                             ("/policies/twice", '{"rules":[],"rules":[]}', "rules")):  # fmt: skip
+    for path, body, name in (
+        ("/policies/twice", f'{{"rules":[{deny}]}}', "effect"),
+        ("/policies/twice", '{"rules":[],"rules":[]}', "rules"),
+    ):
         refused = await admin.request("PUT", path, body=body.encode())
         assert (refused.status, refused.json["error"]) == (400, "Duplicate field")
         assert f"'{name}'" in refused.json["detail"]
@@ -179,8 +187,9 @@ async def test_versions_deletes_and_history(admin: HttpClient) -> None:
     assert (await kit.get(admin, "/get?key=v&version=1")).status == 404
     versions = (await kit.get(admin, "/history?key=v")).json["versions"]
     assert [(v["version"], v["destroyed"], v["readable"]) for v in versions] == [
-        (1, True, False), (2, False, True),
-    ]  # fmt: skip
+        (1, True, False),
+        (2, False, True),
+    ]
     assert (await call(admin, "POST", "/destroy", {"key": "v"})).status == 200
     assert (await kit.get(admin, "/history?key=v")).status == 404
 
@@ -267,9 +276,17 @@ async def test_a_transaction_is_all_or_nothing(cluster: Cluster, admin: HttpClie
     failed = await call(admin, "POST", "/txn", {"ops": ops})
     assert (failed.status, failed.json["index"]) == (409, 1)
     assert (await kit.get(admin, "/get?key=t/a")).status == 200
-    await call(admin, "PUT", "/policies/half", {"rules": [
-        {"pattern": "t/a", "verbs": ["write"]}, {"pattern": "t/*", "verbs": ["read"]},
-    ]})  # fmt: skip
+    await call(
+        admin,
+        "PUT",
+        "/policies/half",
+        {
+            "rules": [
+                {"pattern": "t/a", "verbs": ["write"]},
+                {"pattern": "t/*", "verbs": ["read"]},
+            ]
+        },
+    )
     half, _ = await new_token(cluster, admin, roles=["half"])
     async with half:
         ops = [{"op": "set", "key": "t/a", "value": 9}, {"op": "set", "key": "t/b", "value": 9}]
@@ -281,15 +298,23 @@ async def test_a_transaction_is_all_or_nothing(cluster: Cluster, admin: HttpClie
 async def test_a_list_shows_only_what_the_caller_may_list(cluster: Cluster, admin) -> None:
     for key in ("l/a", "l/b", "l/secret/x", "l/c"):
         await kit.set_value(admin, key, 1)
-    await call(admin, "PUT", "/policies/lister", {"rules": [
-        {"pattern": "l/*", "verbs": ["list"]},
-        {"pattern": "l/secret/*", "verbs": ["list"], "effect": "deny"},
-    ]})  # fmt: skip
+    await call(
+        admin,
+        "PUT",
+        "/policies/lister",
+        {
+            "rules": [
+                {"pattern": "l/*", "verbs": ["list"]},
+                {"pattern": "l/secret/*", "verbs": ["list"], "effect": "deny"},
+            ]
+        },
+    )
     lister, _ = await new_token(cluster, admin, roles=["lister"])
     async with lister:
         assert (await kit.get(lister, "/list?prefix=l/")).json == {
-            "keys": ["l/a", "l/b", "l/c"], "next": None,
-        }  # fmt: skip
+            "keys": ["l/a", "l/b", "l/c"],
+            "next": None,
+        }
         page = (await kit.get(lister, "/list?prefix=l/&limit=2")).json
         assert page == {"keys": ["l/a", "l/b"], "next": "l/b"}
         rest = (await kit.get(lister, "/list?prefix=l/&limit=2&after=l/b")).json
@@ -359,10 +384,17 @@ async def test_a_repeated_idempotency_key_does_it_once(admin: HttpClient) -> Non
 async def test_a_watch_gets_what_its_token_may_read_and_ends_when_it_is_revoked(
     cluster: Cluster, admin: HttpClient
 ) -> None:
-    await call(admin, "PUT", "/policies/watcher", {"rules": [
-        {"pattern": "w/*", "verbs": ["read"]},
-        {"pattern": "w/no", "verbs": ["read"], "effect": "deny"},
-    ]})  # fmt: skip
+    await call(
+        admin,
+        "PUT",
+        "/policies/watcher",
+        {
+            "rules": [
+                {"pattern": "w/*", "verbs": ["read"]},
+                {"pattern": "w/no", "verbs": ["read"], "effect": "deny"},
+            ]
+        },
+    )
     made = (await call(admin, "POST", "/tokens", {"roles": ["watcher"]})).json
     host, port = cluster.views[0].bind().split(":")
     reader, writer = await asyncio.open_connection(host, int(port), ssl=cluster.tls)
@@ -423,8 +455,12 @@ async def test_the_audit_log_names_who_did_what_and_never_a_value(admin: HttpCli
             break
     (mine,) = [e for e in entries if e["request_id"] == "my-req"]
     assert (mine["who"], mine["action"], mine["key"], mine["status"], mine["outcome"]) == (
-        "demo:admin", "set_value", "aud", 200, "allowed",
-    )  # fmt: skip
+        "demo:admin",
+        "set_value",
+        "aud",
+        200,
+        "allowed",
+    )
     assert "v4lue" not in json.dumps(entries)
 
 

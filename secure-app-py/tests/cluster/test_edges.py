@@ -119,9 +119,12 @@ async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_pat
                 for number in range(10_000):
                     request_id = f"{name}-{number}"
                     reply = await client.request(
-                        "POST", "/set", body=b'{"key":"k","value":1}',
-                        headers={"X-Request-Id": request_id}, timeout_s=20,
-                    )  # fmt: skip
+                        "POST",
+                        "/set",
+                        body=b'{"key":"k","value":1}',
+                        headers={"X-Request-Id": request_id},
+                        timeout_s=20,
+                    )
                     if not isinstance(reply, Reply):
                         return
                     if reply.status == 200:

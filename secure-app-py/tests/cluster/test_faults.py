@@ -269,9 +269,15 @@ async def test_audit_verify_names_what_was_done_to_the_log(tmp_path: Path) -> No
         path = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
         lines = path.read_bytes().splitlines(keepends=True)
         asked = kit.command(
-            tmp_path, "audit", "verify", "--id", "nodeA", "--peer", url,
+            tmp_path,
+            "audit",
+            "verify",
+            "--id",
+            "nodeA",
+            "--peer",
+            url,
             SECURE_STORE_TOKEN="token-admin-123",
-        )  # fmt: skip
+        )
         assert asked.returncode == 0, asked.stderr
         assert "after the last anchor" in asked.stdout
         await cluster.terminate_all()
@@ -285,8 +291,11 @@ async def test_audit_verify_names_what_was_done_to_the_log(tmp_path: Path) -> No
         13: lines[: at + 1],
         16: [*path.read_bytes().splitlines(keepends=True), b'{"half'],
     }
-    keyring = open_keyring(tmp_path / "data" / "nodeA" / "keyring.json",
-                           tmp_path / "data" / "nodeA" / "master.key", finish=False)  # fmt: skip
+    keyring = open_keyring(
+        tmp_path / "data" / "nodeA" / "keyring.json",
+        tmp_path / "data" / "nodeA" / "master.key",
+        finish=False,
+    )
     tampered[14] = rewritten(lines, keyring.audit_mac_key)
     named = {10: at + 1, 11: at + 1, 12: at + 1, 16: len(tampered[16])}
     for code, content in tampered.items():
@@ -375,9 +384,15 @@ async def test_a_disk_that_fails_ends_the_node_and_nothing_acknowledged_is_lost(
 
 
 def test_a_mistake_in_a_command_is_exit_code_2_and_one_line(tmp_path: Path) -> None:
-    for words in (["nonsense"], ["audit"], ["audit", "verify"], ["cert", "--days", "0"],
-                  ["--id", "x"], ["--id", "x", "--addr", "127.0.0.1:1", "--replica", "http://a:1"],
-                  ["--id", "x", "--addr", "0.0.0.0:8000"]):  # fmt: skip
+    for words in (
+        ["nonsense"],
+        ["audit"],
+        ["audit", "verify"],
+        ["cert", "--days", "0"],
+        ["--id", "x"],
+        ["--id", "x", "--addr", "127.0.0.1:1", "--replica", "http://a:1"],
+        ["--id", "x", "--addr", "0.0.0.0:8000"],
+    ):
         done = kit.command(tmp_path, *words)
         assert done.returncode == 2, words
         assert done.stderr.count("\n") == 1, done.stderr

@@ -79,8 +79,15 @@ async def client(cluster: Cluster, history: History, name: str, until: float) ->
 
 async def faults(cluster: Cluster, until: float) -> None:
     rng = random.Random(5)
-    kinds = ["kill primary", "kill replica", "power cut", "pause replica", "pause primary",
-             "cut link", "silent link"]  # fmt: skip
+    kinds = [
+        "kill primary",
+        "kill replica",
+        "power cut",
+        "pause replica",
+        "pause primary",
+        "cut link",
+        "silent link",
+    ]
     rng.shuffle(kinds)
     while time.monotonic() < until:
         for kind in kinds:

@@ -213,8 +213,11 @@ async def test_a_token_is_taken_from_one_authorization_header_only(cluster: Clus
             reply = await kit.get(client, "/get?key=a", **headers)
             assert (reply.status, reply.headers["www-authenticate"]) == (401, challenge), value
             assert reply.body == b'{"error":"Authorization token required or invalid"}'
-        for path in ("/get?key=a&token=token-admin-123", "/get?key=a&ACCESS_TOKEN=x",
-                     "/list?authorization=token-admin-123"):  # fmt: skip
+        for path in (
+            "/get?key=a&token=token-admin-123",
+            "/get?key=a&ACCESS_TOKEN=x",
+            "/list?authorization=token-admin-123",
+        ):
             reply = await kit.get(client, path, **kit.ADMIN)
             assert reply.status == 400
             assert 'error="invalid_request"' in reply.headers["www-authenticate"]
@@ -243,27 +246,35 @@ async def test_a_list_never_names_a_key_that_the_caller_may_not_list(cluster, ad
 
 
 async def test_policies_are_listed_and_tried_without_doing_anything(cluster, admin) -> None:
-    rules = [{"pattern": "p/*", "verbs": ["read"]},
-             {"pattern": "p/+/x", "verbs": ["read"], "effect": "deny"}]  # fmt: skip
+    rules = [
+        {"pattern": "p/*", "verbs": ["read"]},
+        {"pattern": "p/+/x", "verbs": ["read"], "effect": "deny"},
+    ]
     await put_policy(admin, "trial", *rules)
     listed = (await kit.get(admin, "/policies")).json["roles"]
     assert {"admin", "user", "trial"} <= set(listed)
     for verb, key, allowed, pattern in (
-        ("read", "p/a", True, "p/*"), ("read", "p/a/x", False, "p/+/x"),
-        ("write", "p/a", False, None), ("read", "pp", False, None),
-    ):  # fmt: skip
+        ("read", "p/a", True, "p/*"),
+        ("read", "p/a/x", False, "p/+/x"),
+        ("write", "p/a", False, None),
+        ("read", "pp", False, None),
+    ):
         found = (await kit.get(admin, f"/policies/trial/check?verb={verb}&key={key}")).json
         assert found["allowed"] is allowed
         assert (found["rule"] or {}).get("pattern") == pattern
-    for path in ("trial/check?verb=fly&key=a", "trial/check?verb=read&key=a/../b",
-                 "Trial/check?verb=read&key=a"):  # fmt: skip
+    for path in (
+        "trial/check?verb=fly&key=a",
+        "trial/check?verb=read&key=a/../b",
+        "Trial/check?verb=read&key=a",
+    ):
         assert (await kit.get(admin, f"/policies/{path}")).status == 400
     assert (await kit.get(admin, "/policies/nobody/check?verb=read&key=a")).status == 404
     for rules in ([], [{"pattern": "*", "verbs": ["read"]}]):
         locked = await call(admin, "PUT", "/policies/admin", {"rules": rules})
         assert (locked.status, locked.json["error"]) == (
-            409, "This would lock you out of the policies",
-        )  # fmt: skip
+            409,
+            "This would lock you out of the policies",
+        )
     async with cluster.client(0, headers=kit.USER) as user:
         for path in ("/policies", "/policies/trial/check?verb=read&key=a"):
             assert (await kit.get(user, path)).status == 403

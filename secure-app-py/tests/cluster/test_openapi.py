@@ -33,10 +33,15 @@ ALIKE = ("/undelete", "/history")  # their schemas are those of /destroy and /ge
 METHODS = ["get", "put", "post", "delete", "options", "patch", "trace"]
 WITHOUT_RECORD = ("/admin/promote", "/admin/rotate")  # they change this node's own state
 CHECKS = (
-    "not_a_server_error", "status_code_conformance", "content_type_conformance",
-    "response_headers_conformance", "response_schema_conformance", "negative_data_rejection",
-    "unsupported_method", "allow_header_conformance",
-)  # fmt: skip
+    "not_a_server_error",
+    "status_code_conformance",
+    "content_type_conformance",
+    "response_headers_conformance",
+    "response_schema_conformance",
+    "negative_data_rejection",
+    "unsupported_method",
+    "allow_header_conformance",
+)
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +84,7 @@ def test_every_answer_is_as_documented_and_what_is_refused_changes_nothing(pair:
             },
             "checks": {"enabled": False, **{name: {"enabled": True} for name in CHECKS}},
         }
-    )  # fmt: skip
+    )
     document = ask(pair, "/openapi.json").json
     for path in STREAMS if EXAMPLES else (*STREAMS, *ALIKE):
         del document["paths"][path]

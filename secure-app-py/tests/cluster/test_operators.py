@@ -42,8 +42,20 @@ def client_of(cluster: Cluster, root: Path, token: str = TOKEN, **settings) -> S
 async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
     async with kit.pair(tmp_path) as cluster:
         urls = ["--url", cluster.url(1), "--url", cluster.url(0)]  # the primary is found
-        made = await run(tmp_path, "token", "create", "--role", "user", "--ttl", "1h", "--name",
-                         "ci", "--out", "ci.token", *urls)  # fmt: skip
+        made = await run(
+            tmp_path,
+            "token",
+            "create",
+            "--role",
+            "user",
+            "--ttl",
+            "1h",
+            "--name",
+            "ci",
+            "--out",
+            "ci.token",
+            *urls,
+        )
         assert made.returncode == 0, made.stderr
         assert not HAS_MODES or stat.S_IMODE((tmp_path / "ci.token").stat().st_mode) == 0o600
         accessor = made.stdout.split("accessor ")[1].split(";")[0]
@@ -77,8 +89,11 @@ async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
 
 def _by_variables(root: Path, urls: str) -> None:
     """`secure-store`, with what `dev` prints, in another folder than the nodes'."""
-    variables = {"SECURE_STORE_URL": urls, "SECURE_STORE_CERT": str(root / "server.crt"),
-                 "SECURE_STORE_TOKEN": TOKEN}  # fmt: skip
+    variables = {
+        "SECURE_STORE_URL": urls,
+        "SECURE_STORE_CERT": str(root / "server.crt"),
+        "SECURE_STORE_TOKEN": TOKEN,
+    }
 
     def said(*words: str) -> str:
         with mock.patch.object(process, "program"):  # (which is put back afterwards)
@@ -100,22 +115,48 @@ def _by_variables(root: Path, urls: str) -> None:
 
 async def test_every_command_has_help_with_examples_and_one_line_for_a_mistake(tmp_path) -> None:
     kit.command(tmp_path, "cert")
-    for words in (["token"], ["token", "create"], ["policy", "check", "r", "fly", "k"],
-                  ["token", "list", "--pin", "12"], ["token", "list", "--url", "http://a:1"],
-                  ["token", "create", "--role", "x", "--ttl", "5 parsecs"],
-                  ["token", "list", "--token_file", "none"], ["backup", "--id", "nodeA"],
-                  ["policy", "put", "r", "none.json"], ["restore", "--id", "x"],
-                  ["promote", "--ca", "none.pem"], ["key", "rotate", "--id", "none"],
-                  ["doctor", "--only", "nothing"], ["token", "list", "--cert", "none.crt"],
-                  ["backup", "--verify", "none", "--master_key_file", "none"]):  # fmt: skip
+    for words in (
+        ["token"],
+        ["token", "create"],
+        ["policy", "check", "r", "fly", "k"],
+        ["token", "list", "--pin", "12"],
+        ["token", "list", "--url", "http://a:1"],
+        ["token", "create", "--role", "x", "--ttl", "5 parsecs"],
+        ["token", "list", "--token_file", "none"],
+        ["backup", "--id", "nodeA"],
+        ["policy", "put", "r", "none.json"],
+        ["restore", "--id", "x"],
+        ["promote", "--ca", "none.pem"],
+        ["key", "rotate", "--id", "none"],
+        ["doctor", "--only", "nothing"],
+        ["token", "list", "--cert", "none.crt"],
+        ["backup", "--verify", "none", "--master_key_file", "none"],
+    ):
         wrong = await run(tmp_path, *words)
         assert (wrong.returncode, wrong.stderr.count("\n")) == (2, 1), words
     assert (await run(tmp_path, "token", "list", token="")).returncode == 2
-    for words in (["token"], ["token", "create"], ["token", "list"], ["token", "revoke"],
-                  ["token", "bootstrap"], ["policy"], ["policy", "get"], ["policy", "list"],
-                  ["policy", "put"], ["policy", "check"], ["promote"], ["key"], ["key", "make"],
-                  ["key", "rotate"], ["backup"], ["restore"], ["cert"], ["audit"],
-                  ["audit", "verify"], ["doctor"]):  # fmt: skip
+    for words in (
+        ["token"],
+        ["token", "create"],
+        ["token", "list"],
+        ["token", "revoke"],
+        ["token", "bootstrap"],
+        ["policy"],
+        ["policy", "get"],
+        ["policy", "list"],
+        ["policy", "put"],
+        ["policy", "check"],
+        ["promote"],
+        ["key"],
+        ["key", "make"],
+        ["key", "rotate"],
+        ["backup"],
+        ["restore"],
+        ["cert"],
+        ["audit"],
+        ["audit", "verify"],
+        ["doctor"],
+    ):
         helped = await run(tmp_path, *words, "--help")
         assert helped.returncode == 0
         assert "examples:" in helped.stdout, words
@@ -143,8 +184,9 @@ async def test_keys_rotate_while_the_node_serves_and_old_ones_are_not_needed(tmp
             serving = asyncio.create_task(_write_on(store))
             done = await run(tmp_path, "key", "rotate", "--master", "--url", cluster.url(0))
             assert (done.returncode, done.stdout) == (
-                0, "nodeA: everything is sealed under data key 2\n",
-            )  # fmt: skip
+                0,
+                "nodeA: everything is sealed under data key 2\n",
+            )
             serving.cancel()
         old = tmp_path / "data" / "nodeA" / "master.key.old"
         assert old.exists()
@@ -192,8 +234,14 @@ async def test_the_doctor_goes_through_the_production_checklist(tmp_path: Path) 
             await admin.post("/tokens", {"roles": ["user"]})
         asked = ["doctor", "--production", "--id", "nodeA", "--url", careless.url(0)]
         assert failing(await run(tmp_path, *asked)) == {
-            "master-key", "certificate", "tls", "tokens", "audit", "backups", "service",
-        }  # fmt: skip
+            "master-key",
+            "certificate",
+            "tls",
+            "tokens",
+            "audit",
+            "backups",
+            "service",
+        }
         careless.kill(1)
         await careless.terminate_all()
         replica = await run(tmp_path, "doctor", "--only", "replication", "--id", "nodeB")
@@ -209,8 +257,18 @@ async def test_the_doctor_goes_through_the_production_checklist(tmp_path: Path) 
         assert done.returncode == 0, done.stderr
         (tmp_path / "kept").mkdir()
         (tmp_path / "backups.1").rename(tmp_path / "kept" / "one")
-        asked = ["doctor", "--production", *careful.nodes[0].argv[2:], "--url", careful.url(0),
-                 "--tls_min=1.3", "--backups", "kept", "--peer_cert", "b.crt"]  # fmt: skip
+        asked = [
+            "doctor",
+            "--production",
+            *careful.nodes[0].argv[2:],
+            "--url",
+            careful.url(0),
+            "--tls_min=1.3",
+            "--backups",
+            "kept",
+            "--peer_cert",
+            "b.crt",
+        ]
         done = await run(tmp_path, *asked, token=token)
         assert failing(done) == {"master-key", "audit"}, done.stdout
         shutil.move(tmp_path / "data" / "nodeA" / "master.key", tmp_path / "moved.key")
@@ -341,8 +399,12 @@ async def test_the_clients_words_are_the_services(tmp_path: Path) -> None:
             await store.get("a/b")
         await store.undelete("a/b")
         assert (await store.get("a/b")).value == [1]
-        versions = await store.txn([{"op": "check", "key": "a/b", "expected_version": 1},
-                                    {"op": "set", "key": "a/c", "value": 2}])  # fmt: skip
+        versions = await store.txn(
+            [
+                {"op": "check", "key": "a/b", "expected_version": 1},
+                {"op": "set", "key": "a/c", "value": 2},
+            ]
+        )
         assert versions == [1, 1]
         assert [key async for key in store.list("a/")] == ["a/b", "a/c"]
         await store.destroy("a/c")

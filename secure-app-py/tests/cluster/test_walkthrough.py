@@ -28,14 +28,16 @@ async def walk(cluster: Cluster) -> None:
     ):
         reply = await kit.get(stranger, "/get?key=kunci1")
         assert (reply.status, reply.body) == (
-            401, b'{"error":"Authorization token required or invalid"}',
-        )  # fmt: skip
+            401,
+            b'{"error":"Authorization token required or invalid"}',
+        )
         reply = await kit.set_value(user, "kunci1", "gagal")
         assert (reply.status, reply.body) == (403, b'{"error":"Insufficient permissions"}')
         reply = await kit.set_value(admin, "kunci1", "berhasil")
         assert (reply.status, reply.body) == (
-            200, b'{"status":"ok","key":"kunci1","value":"berhasil"}',
-        )  # fmt: skip
+            200,
+            b'{"status":"ok","key":"kunci1","value":"berhasil"}',
+        )
         assert "x-replication" not in reply.headers
         reply = await kit.get(reader, "/get?key=kunci1")
         assert (reply.status, reply.body) == (200, b'{"key":"kunci1","value":"berhasil"}')

@@ -100,9 +100,17 @@ class WipedPrimaryHarness(PairHarness):
 
 
 FAULTS = Faults(
-    crash=4, stop=2, pause=2, partition=2, one_way=1, power_cut=2, sync_failure=1, max_down=1,
-    every_ms=(100, 900), drift_ppm=200,
-)  # fmt: skip
+    crash=4,
+    stop=2,
+    pause=2,
+    partition=2,
+    one_way=1,
+    power_cut=2,
+    sync_failure=1,
+    max_down=1,
+    every_ms=(100, 900),
+    drift_ppm=200,
+)
 
 
 def _scenario(name: str, harness: Any, faults: Faults = FAULTS) -> Scenario[SimNode]:

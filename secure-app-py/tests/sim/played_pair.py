@@ -172,6 +172,8 @@ def _write(request: web.BaseRequest, raw: bytes) -> plan.Write:
 def _json(status: int, body: dict[str, Any], version: int = 0) -> web.Response:
     headers = {"ETag": f'"{version}"'} if version else {}
     return web.Response(
-        status=status, body=msgspec.json.encode(body), headers=headers,
+        status=status,
+        body=msgspec.json.encode(body),
+        headers=headers,
         content_type="application/json",
-    )  # fmt: skip
+    )

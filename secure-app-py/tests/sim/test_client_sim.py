@@ -173,8 +173,17 @@ def test_what_a_client_says_has_an_order_whatever_happens_on_the_way() -> None:
             run_streaming(main, rng)
         except Exception as e:
             raise AssertionError(f"seed {seed}: {e}") from e
-    for what in ("repeated", "late", "done, and not told", "sent nowhere", "cancelled",
-                 "balancer 302", "Unavailable False", "loop blocked", "promoted"):  # fmt: skip
+    for what in (
+        "repeated",
+        "late",
+        "done, and not told",
+        "sent nowhere",
+        "cancelled",
+        "balancer 302",
+        "Unavailable False",
+        "loop blocked",
+        "promoted",
+    ):
         assert met[what], (what, met)
 
 

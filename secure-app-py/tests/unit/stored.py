@@ -65,10 +65,12 @@ def contents(database: Database) -> list[object]:
         database.token_key(),
         database.agreed_ms(0),
         database.read_log(0, 100, 1 << 20),
-        [(k, s, [database.value(k, v.number) for v in s.versions])
-         for k, s in database.keys_from("", 100)],
+        [
+            (k, s, [database.value(k, v.number) for v in s.versions])
+            for k, s in database.keys_from("", 100)
+        ],
         database.key_state("a"),
         database.key_state("gone"),
         list(database.load_tokens().by_accessor.values()),
         database.load_policies(),
-    ]  # fmt: skip
+    ]

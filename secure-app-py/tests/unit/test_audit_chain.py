@@ -25,9 +25,17 @@ KEY = b"k" * 32
 
 def entry(seq: int, who: str) -> Entry:
     return Entry(
-        action="set", addr="127.0.0.1", key=f"key-{seq}", node="nodeA", outcome="allowed",
-        request_id=f"r{seq}", seq=seq, status=200, ts="2026-11-22T22:43:00.000Z", who=who,
-    )  # fmt: skip
+        action="set",
+        addr="127.0.0.1",
+        key=f"key-{seq}",
+        node="nodeA",
+        outcome="allowed",
+        request_id=f"r{seq}",
+        seq=seq,
+        status=200,
+        ts="2026-11-22T22:43:00.000Z",
+        who=who,
+    )
 
 
 def chain(count: int, key: bytes = KEY, who: str = "demo:admin") -> list[bytes]:
@@ -169,8 +177,17 @@ def test_only_the_canonical_form_of_a_line_is_a_line(text: bytes) -> None:
 
 @given(st.binary(max_size=100), st.binary(max_size=32), st.text(max_size=20))
 def test_a_kept_key_state_gives_the_same_mac_as_hmac(key: bytes, previous: bytes, who: str) -> None:
-    entry = Entry(action="get", addr="", node="n", outcome="allowed", request_id="r", seq=1,
-                  status=200, ts="", who=who)  # fmt: skip
+    entry = Entry(
+        action="get",
+        addr="",
+        node="n",
+        outcome="allowed",
+        request_id="r",
+        seq=1,
+        status=200,
+        ts="",
+        who=who,
+    )
     line, mac = Chainer(key).line(previous, entry)
     parsed = read_line(line)
     assert parsed is not None

@@ -43,9 +43,14 @@ def opened(keyring: Keyring, *paths: Path) -> AuditLog:
 
 def note(log: AuditLog, name: str, *, urgent: bool = True) -> asyncio.Future[None] | None:
     return log.note(
-        name, addr="127.0.0.1", outcome="allowed", request_id="r", status=200, who="me",
+        name,
+        addr="127.0.0.1",
+        outcome="allowed",
+        request_id="r",
+        status=200,
+        who="me",
         urgent=urgent,
-    )  # fmt: skip
+    )
 
 
 def verdict(keyring: Keyring, path: Path, *heads) -> Code:
@@ -371,8 +376,17 @@ def test_a_page_deep_in_a_long_log_is_found_without_reading_all_of_it(keyring, t
     path = tmp_path / "audit.log"
     mac, lines = FIRST_MAC, []
     for seq in range(1, 5_001):
-        entry = Entry(action="get", addr="", node="n", outcome="allowed", request_id=f"r{seq}",
-                      seq=seq, status=200, ts="", who="x" * (seq % 90))  # fmt: skip
+        entry = Entry(
+            action="get",
+            addr="",
+            node="n",
+            outcome="allowed",
+            request_id=f"r{seq}",
+            seq=seq,
+            status=200,
+            ts="",
+            who="x" * (seq % 90),
+        )
         line, mac = Chainer(keyring.audit_mac_key).line(mac, entry)
         lines.append(line)
     path.write_bytes(b"".join(lines))

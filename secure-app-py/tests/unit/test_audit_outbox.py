@@ -150,8 +150,9 @@ async def test_only_what_is_durable_may_be_saved_as_told(world: World) -> None:
     audit, outbox = world.open()
     outbox.shown(*_of(made[0]))
     assert outbox.settled() == Told()
-    durable = audit.note("x", addr="", outcome="denied", request_id="", status=403, who="",
-                         urgent=True)  # fmt: skip
+    durable = audit.note(
+        "x", addr="", outcome="denied", request_id="", status=403, who="", urgent=True
+    )
     assert durable is not None
     await durable
     assert outbox.settled() == Told(1, 1)
@@ -164,8 +165,9 @@ async def test_a_start_looks_at_few_lines_however_much_was_read(world: World) ->
     outbox.shown(changes, record.seq)
     for _ in range(MARK_LINES + 10):
         audit.note_read("get", "127.0.0.1", "r", "me", "k")
-    durable = audit.note("x", addr="", outcome="denied", request_id="", status=403, who="",
-                         urgent=True)  # fmt: skip
+    durable = audit.note(
+        "x", addr="", outcome="denied", request_id="", status=403, who="", urgent=True
+    )
     assert durable is not None
     assert outbox.settled().line == 0, "not before they are durable"
     await durable

@@ -20,9 +20,16 @@ def log(tmp_path: Path) -> Path:
     for seq in range(1, LINES + 1):
         who = "Budi" if seq % 10 == 0 else "anna"
         entry = Entry(
-            action="get", addr="", node="nodeA", outcome="allowed", request_id=f"r{seq}", seq=seq,
-            status=200, ts="2026-01-01T00:00:00.000Z", who=who,
-        )  # fmt: skip
+            action="get",
+            addr="",
+            node="nodeA",
+            outcome="allowed",
+            request_id=f"r{seq}",
+            seq=seq,
+            status=200,
+            ts="2026-01-01T00:00:00.000Z",
+            who=who,
+        )
         line, mac = chainer.line(mac, entry)
         with (segment_name(path, 1) if seq <= 20 else path).open("ab") as f:
             f.write(line)

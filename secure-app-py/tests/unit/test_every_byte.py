@@ -33,9 +33,19 @@ STRIDE = 1 if os.environ.get("SOAK") else 11
 def chain(count: int) -> tuple[list[bytes], list[Checkpoint]]:
     mac, lines, heads = FIRST_MAC, [], []
     for seq in range(1, count + 1):
-        entry = Entry(action="set_value", addr="127.0.0.1", key=f"k{seq}", node="n", record=seq,
-                      outcome="allowed", request_id=f"r{seq}", seq=seq, status=200,
-                      ts="2026-01-01T00:00:00.000Z", who="demo:admin")  # fmt: skip
+        entry = Entry(
+            action="set_value",
+            addr="127.0.0.1",
+            key=f"k{seq}",
+            node="n",
+            record=seq,
+            outcome="allowed",
+            request_id=f"r{seq}",
+            seq=seq,
+            status=200,
+            ts="2026-01-01T00:00:00.000Z",
+            who="demo:admin",
+        )
         line, mac = Chainer(KEY).line(mac, entry)
         lines.append(line)
         heads.append(Checkpoint("log", mac.hex(), "n", seq))

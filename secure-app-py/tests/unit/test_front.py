@@ -43,8 +43,18 @@ class StubAudit:
     def note_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
         self.lines.append((action, addr, "allowed", request_id, 200, who, key))
 
-    def note(self, action: str, *, addr: str, outcome: str, request_id: str, status: int,
-             who: str, key: str = "", urgent: bool = False) -> None:  # fmt: skip
+    def note(
+        self,
+        action: str,
+        *,
+        addr: str,
+        outcome: str,
+        request_id: str,
+        status: int,
+        who: str,
+        key: str = "",
+        urgent: bool = False,
+    ) -> None:
         self.lines.append((action, addr, outcome, request_id, status, who, key))
         self.told.set()
 

@@ -50,9 +50,11 @@ class HeadView:
         for change in decode_changes(encode_changes(planned.changes)):
             if isinstance(change, Remember):
                 self.answers[change.scope_hash] = SimpleNamespace(
-                    request_hash=change.request_hash, body=change.body,
-                    version=change.version, expires_ms=change.expires_ms,
-                )  # fmt: skip
+                    request_hash=change.request_hash,
+                    body=change.body,
+                    version=change.version,
+                    expires_ms=change.expires_ms,
+                )
             elif hasattr(change, "key"):
                 self.states[change.key] = kv.apply(self.states.get(change.key), change)
             else:

@@ -59,10 +59,12 @@ class Side:
 
     async def __aenter__(self) -> Side:
         self.links = Links(
-            self.tls, self.apart,
-            on_up=lambda *_: self.up.set(), on_down=lambda _: None,
+            self.tls,
+            self.apart,
+            on_up=lambda *_: self.up.set(),
+            on_down=lambda _: None,
             on_frame=lambda _, messages: self.heard.put_nowait(messages),
-        )  # fmt: skip
+        )
         self._socket = bind(self.config.addr, "--addr")
         self._front = Front("secure-store")
         route = Route("GET", PEER_PATH, self.links.accept, "", None, streams=True)
@@ -271,8 +273,11 @@ async def test_tls_12_is_taken_with_forward_secret_authenticated_ciphers_only(ma
     """Windows 10's own curl and PowerShell end there."""
     async with Side(made, "a") as node:
         host, port = node.config.addr.host, node.config.addr.port
-        for ciphers, is_taken in (("ALL", True), ("AES128-SHA:AES256-GCM-SHA384", False),
-                                  ("ECDHE-ECDSA-AES128-SHA256", False)):  # fmt: skip
+        for ciphers, is_taken in (
+            ("ALL", True),
+            ("AES128-SHA:AES256-GCM-SHA384", False),
+            ("ECDHE-ECDSA-AES128-SHA256", False),
+        ):
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
             context.maximum_version = ssl.TLSVersion.TLSv1_2

@@ -43,11 +43,18 @@ class Pair:
         self.states = {}
         for name in "AB":
             self.states[name], fx = machine.start(
-                node_id=name, url=name, durable=Durable(), last=ORIGIN, shown_seq=0,
-                has_replica_flag=name == "A", may_found=False,
+                node_id=name,
+                url=name,
+                durable=Durable(),
+                last=ORIGIN,
+                shown_seq=0,
+                has_replica_flag=name == "A",
+                may_found=False,
                 mode_wanted=mode if name == "A" else None,
-                fresh_cluster_id="c", genesis=b"g", now_ms=0,
-            )  # fmt: skip
+                fresh_cluster_id="c",
+                genesis=b"g",
+                now_ms=0,
+            )
             self.carry(name, fx)
 
     def carry(self, name: str, fx: Effects) -> None:

@@ -63,11 +63,11 @@ def test_a_token_is_one_line_of_standard_input_or_a_variable(monkeypatch) -> Non
 
 TWICE = {
     "reader": '{"reader": [{"pattern": "a/*", "verbs": ["read"], "effect": "deny"}],'
-              ' "reader": [{"pattern": "*", "verbs": ["read"]}]}',
+    ' "reader": [{"pattern": "*", "verbs": ["read"]}]}',
     "effect": '{"reader": [{"pattern": "a", "verbs": ["read"], "effect": "deny", '
-              '"effect": "allow"}]}',
+    '"effect": "allow"}]}',
     "verbs": '{"reader": [{"pattern": "a", "verbs": ["read"], "verbs": ["admin"]}]}',
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("name", TWICE)

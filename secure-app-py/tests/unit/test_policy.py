@@ -29,13 +29,26 @@ from secure_store.core.privilege_check import outranks
 @pytest.mark.parametrize(
     ("pattern", "key", "expected"),
     [
-        ("a", "a", True), ("a", "ab", False), ("a/*", "ab", False), ("a/*", "a", False),
-        ("a/*", "a/b", True), ("a/*", "a/b/c", True), ("a/*", "a/", True), ("*", "x", True),
-        ("*", "x/y/z", True), ("+", "x", True), ("+", "x/y", False), ("a/+/c", "a/b/c", True),
-        ("a/+/c", "a/b/d", False), ("a/+/c", "a/b/b/c", False), ("a/+", "a/", True),
-        ("a/+/*", "a/b", False), ("a/+/*", "a/b/c/d", True), ("A", "a", False),
+        ("a", "a", True),
+        ("a", "ab", False),
+        ("a/*", "ab", False),
+        ("a/*", "a", False),
+        ("a/*", "a/b", True),
+        ("a/*", "a/b/c", True),
+        ("a/*", "a/", True),
+        ("*", "x", True),
+        ("*", "x/y/z", True),
+        ("+", "x", True),
+        ("+", "x/y", False),
+        ("a/+/c", "a/b/c", True),
+        ("a/+/c", "a/b/d", False),
+        ("a/+/c", "a/b/b/c", False),
+        ("a/+", "a/", True),
+        ("a/+/*", "a/b", False),
+        ("a/+/*", "a/b/c/d", True),
+        ("A", "a", False),
     ],
-)  # fmt: skip
+)
 def test_a_pattern_covers_whole_segments_only(pattern: str, key: str, expected: bool) -> None:
     assert matches(pattern, key) is expected
 

@@ -118,8 +118,11 @@ def test_nodes_that_share_a_master_key_end_with_one_when_each_has_changed_it(
 
 
 def test_keys_that_are_missing_are_not_made_anew(tmp_path: Path) -> None:
-    for missing, said in (("master.key", "master key missing"), ("keyring.json", "keyring missing"),
-                          ("store.db", "database missing")):  # fmt: skip
+    for missing, said in (
+        ("master.key", "master key missing"),
+        ("keyring.json", "keyring missing"),
+        ("store.db", "database missing"),
+    ):
         folder = tmp_path / missing / "data" / "a"
         (folder / "audit").mkdir(parents=True)
         for name in ("keyring.json", "store.db", "audit/audit.log"):
@@ -182,8 +185,15 @@ def test_a_restore_fills_a_prepared_folder_or_leaves_it_empty(
     inode = target.stat().st_ino
 
     def attempt() -> None:
-        restore(tmp_path / "backup", store.MASTER, target, node="a", fresh_cluster_id="n",
-                keep_tokens=True, now_ms=0)  # fmt: skip
+        restore(
+            tmp_path / "backup",
+            store.MASTER,
+            target,
+            node="a",
+            fresh_cluster_id="n",
+            keep_tokens=True,
+            now_ms=0,
+        )
 
     rename = Path.rename
     for last in (1, 2, 3):

@@ -28,8 +28,12 @@ from testkit.sim.loading import load
 
 stored = load(str(Path(__file__).with_name("stored.py")))
 MASTER, VALUE, filled, contents, records = (
-    stored.MASTER, stored.VALUE, stored.filled, stored.contents, stored.records,
-)  # fmt: skip
+    stored.MASTER,
+    stored.VALUE,
+    stored.filled,
+    stored.contents,
+    stored.records,
+)
 
 
 def readable(view: View, prefix: str, after: str) -> list[str]:
@@ -63,8 +67,14 @@ def test_no_file_holds_a_value_or_a_token_in_the_clear(tmp_path: Path) -> None:
         assert MASTER not in raw, path
 
 
-SEALED = [("meta", "name"), ("log", "seq"), ("keys", "key"), ("vals", "id"),
-          ("tokens", "name"), ("policies", "name")]  # fmt: skip
+SEALED = [
+    ("meta", "name"),
+    ("log", "seq"),
+    ("keys", "key"),
+    ("vals", "id"),
+    ("tokens", "name"),
+    ("policies", "name"),
+]
 
 
 @pytest.mark.parametrize(("table", "name"), SEALED)

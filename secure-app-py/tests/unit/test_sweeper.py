@@ -51,9 +51,13 @@ async def test_a_pass_that_failed_is_not_the_last(monkeypatch: pytest.MonkeyPatc
     view, metrics = Due(), Metrics()
     engine = Refuses(view)
     sweeper = Sweeper(
-        "n", cast(Any, view), cast(Any, engine), metrics,
-        note=lambda action, detail: None, audit_key=str,
-    )  # fmt: skip
+        "n",
+        cast(Any, view),
+        cast(Any, engine),
+        metrics,
+        note=lambda action, detail: None,
+        audit_key=str,
+    )
     async with asyncio.timeout(5):
         await engine.done.wait()
     await sweeper.stop()

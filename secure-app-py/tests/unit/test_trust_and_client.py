@@ -74,9 +74,11 @@ class Played:
 
 def json(status: int, body: str = "{}", **headers: str) -> web.Response:
     return web.Response(
-        status=status, text=body, content_type="application/json",
+        status=status,
+        text=body,
+        content_type="application/json",
         headers={name.replace("_", "-"): value for name, value in headers.items()},
-    )  # fmt: skip
+    )
 
 
 SET = '{"status":"ok","key":"k","value":1}'
@@ -106,8 +108,10 @@ async def test_a_token_is_not_made_twice(tmp_path: Path) -> None:
                 await client.create_token(["user"])
             assert not unknown.value.definite
             assert len(node.seen) == 1
-            node.answers = [json(503, '{"error":"x","definite":true}'),
-                            json(200, '{"token":"s3cret","accessor":"a"}')]  # fmt: skip
+            node.answers = [
+                json(503, '{"error":"x","definite":true}'),
+                json(200, '{"token":"s3cret","accessor":"a"}'),
+            ]
             made = await client.create_token(["user"])
         assert made.token == "s3cret"
         assert "s3cret" not in repr(made)
@@ -128,8 +132,9 @@ async def test_where_it_is_sent_it_sends_no_token_before_it_trusts(tmp_path: Pat
     async with Played(tmp_path, "a") as one, Played(tmp_path, "foreign") as thief:
         for where in (thief.url, "http://127.0.0.1:1", "nonsense"):
             one.answers = [
-                json(421, f'{{"error":"Not the primary","primary":"{where}"}}'), json(200, SET),
-            ]  # fmt: skip
+                json(421, f'{{"error":"Not the primary","primary":"{where}"}}'),
+                json(200, SET),
+            ]
             async with SecureClient([one.url], "t", trust=one.trust) as client:
                 if where == thief.url:
                     with pytest.raises(Untrusted):
@@ -156,8 +161,16 @@ async def test_it_waits_as_long_as_it_is_told_to(tmp_path: Path) -> None:
 
 
 async def test_refusals_are_typed_and_are_not_repeated(tmp_path: Path) -> None:
-    kinds = {401: Unauthenticated, 403: Forbidden, 404: NotFound, 409: Conflict, 422: Refused,
-             400: Refused, 413: Refused, 507: Refused}  # fmt: skip
+    kinds = {
+        401: Unauthenticated,
+        403: Forbidden,
+        404: NotFound,
+        409: Conflict,
+        422: Refused,
+        400: Refused,
+        413: Refused,
+        507: Refused,
+    }
     async with Played(tmp_path, "a") as node:
         async with SecureClient([node.url], "t", trust=node.trust) as client:
             for status, kind in kinds.items():
@@ -193,21 +206,36 @@ async def test_trust_by_certificate_by_hash_and_by_authority(tmp_path: Path) -> 
         colons = ":".join(pin[i : i + 2] for i in range(0, 64, 2)).upper()
         both = tmp_path / "both.crt"  # as during a renewal
         both.write_text(other.cert.read_text() + node.cert.read_text())
-        for trust in (Trust(cert=[other.cert, node.cert]), Trust(pin=[pin]), Trust(pin=[colons]),
-                      Trust(cert=[both]), Trust(cert=str(node.cert)), Trust(pin=pin),
-                      Trust(pin=["sha256:" + pin]), Trust(ca=node.cert)):  # fmt: skip
+        for trust in (
+            Trust(cert=[other.cert, node.cert]),
+            Trust(pin=[pin]),
+            Trust(pin=[colons]),
+            Trust(cert=[both]),
+            Trust(cert=str(node.cert)),
+            Trust(pin=pin),
+            Trust(pin=["sha256:" + pin]),
+            Trust(ca=node.cert),
+        ):
             node.answers = [json(200, '{"key":"k","value":1}')]
             async with SecureClient([node.url], "t", trust=trust) as client:
                 assert (await client.get("k")).value == 1
-        for trust in (Trust(cert=[other.cert]), Trust(pin=["00" * 32]), Trust(ca=other.cert),
-                      Trust()):  # fmt: skip
+        for trust in (
+            Trust(cert=[other.cert]),
+            Trust(pin=["00" * 32]),
+            Trust(ca=other.cert),
+            Trust(),
+        ):
             async with SecureClient([node.url], "t", trust=trust) as client:
                 with pytest.raises(Untrusted):
                     await client.get("k")
         (tmp_path / "not.pem").write_text("nonsense")
-        for bad in ({"cert": [tmp_path / "not.pem"]}, {"cert": [tmp_path / "none"]},
-                    {"pin": ["12"]}, {"ca": tmp_path / "not.pem"},
-                    {"ca": node.cert, "pin": [pin]}):  # fmt: skip
+        for bad in (
+            {"cert": [tmp_path / "not.pem"]},
+            {"cert": [tmp_path / "none"]},
+            {"pin": ["12"]},
+            {"ca": tmp_path / "not.pem"},
+            {"ca": node.cert, "pin": [pin]},
+        ):
             with pytest.raises(TrustError):
                 Trust(**bad)
 
@@ -249,9 +277,15 @@ async def test_a_new_connection_takes_up_the_last_tls_session(tmp_path: Path) ->
 
 
 def test_a_bad_url_or_token_is_told_of_at_once(tmp_path: Path) -> None:
-    for urls, token in (([], "t"), (["http://a:1"], "t"), (["https://a:1/path"], "t"),
-                        (["https://a:1"], ""), (["https://a:1"], "two\nlines"),
-                        ("https://:1", "t"), ("https://a:8ooo", "t")):  # fmt: skip
+    for urls, token in (
+        ([], "t"),
+        (["http://a:1"], "t"),
+        (["https://a:1/path"], "t"),
+        (["https://a:1"], ""),
+        (["https://a:1"], "two\nlines"),
+        ("https://:1", "t"),
+        ("https://a:8ooo", "t"),
+    ):
         with pytest.raises(ValueError, match=r"URL|https|token|Port"):
             SecureClient(urls, token, trust=NOBODY)
 
@@ -278,8 +312,11 @@ async def test_what_json_would_change_is_refused_by_its_name(tmp_path: Path) -> 
 
 
 def test_errors_cross_a_process_pool() -> None:
-    for error in (Conflict(409, {"error": "why", "current_version": 3}, definite=False),
-                  Unavailable("why", definite=False), Untrusted("why")):  # fmt: skip
+    for error in (
+        Conflict(409, {"error": "why", "current_version": 3}, definite=False),
+        Unavailable("why", definite=False),
+        Untrusted("why"),
+    ):
         copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own
         assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
 

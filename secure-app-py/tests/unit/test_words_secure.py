@@ -19,11 +19,13 @@ USER = Principal("demo:user", ("user",))
         (USER, "read", "gaji/2026", "DENIED user: read gaji/2026 (the rule for gaji/* denies it)"),
         (Principal("x", ()), "read", "a", "DENIED nobody: read a (no rule allows it)"),
         (
-            Principal("token:1", ("admin",), "1", ceilings=(("user",),)), "write", "a",
+            Principal("token:1", ("admin",), "1", ceilings=(("user",),)),
+            "write",
+            "a",
             "DENIED admin: write a (the token that made this one may not)",
         ),
     ],
-)  # fmt: skip
+)
 def test_a_denial_names_the_rule(principal: Principal, verb: Verb, key: str, told: str) -> None:
     policies = PolicySet()
     policies.put("user", (Rule("*", ("read",)), Rule("gaji/*", ("read",), Effect.DENY)))

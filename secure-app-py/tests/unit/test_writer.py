@@ -253,8 +253,12 @@ async def test_decided_records_reach_the_tables_a_slice_at_a_time_without_an_fsy
         made += desk.append(put(f"k{n % 7}", n // 7 + 1, b"%d" % n))
     await desk.until(lambda: desk.numbers()[-1:] == [desk.number])
     commits = desk.writer.commits
-    desk.writer.apply([Decided((put(f"k{n % 7}", n // 7 + 1, b"%d" % n),), r.position)
-                       for n, r in enumerate(made)])  # fmt: skip
+    desk.writer.apply(
+        [
+            Decided((put(f"k{n % 7}", n // 7 + 1, b"%d" % n),), r.position)
+            for n, r in enumerate(made)
+        ]
+    )
     await desk.until(lambda: desk.told[-1][1] == desk.last.seq)
     assert len([t for t in desk.told if t[1]]) >= 4, "in slices"
     assert desk.writer.commits == commits, "nobody waited for an fsync"
@@ -331,11 +335,15 @@ def test_folding_many_at_once_comes_out_as_one_by_one(tmp_path: Path, seed: int)
         outcomes.append(
             (
                 database.keys_from("", 10),
-                [(k, v, database.value(k, v)) for k, v in database.db.execute(
-                    "SELECT key, version FROM vals ORDER BY key, version")],
+                [
+                    (k, v, database.value(k, v))
+                    for k, v in database.db.execute(
+                        "SELECT key, version FROM vals ORDER BY key, version"
+                    )
+                ],
                 database.applied(),
             )
-        )  # fmt: skip
+        )
     assert outcomes[0] == outcomes[1]
 
 

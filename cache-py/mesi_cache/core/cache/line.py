@@ -10,9 +10,17 @@ class Call:
     """One client's read (`operation` None) or change, from submission to its single answer."""
 
     __slots__ = (
-        "deadline_ms", "done", "joined_ms", "key", "missed", "once", "operation", "operation_id",
-        "sent", "token",
-    )  # fmt: skip
+        "deadline_ms",
+        "done",
+        "joined_ms",
+        "key",
+        "missed",
+        "once",
+        "operation",
+        "operation_id",
+        "sent",
+        "token",
+    )
 
     def __init__(
         self,
@@ -86,9 +94,21 @@ class Line:
     """One key on one node. It holds a slot exactly in the states of `table.READABLE`."""
 
     __slots__ = (
-        "changes", "home", "key", "number", "put_until_ms", "record", "request", "session", "state",
-        "stop_ms", "until_ms", "used", "uses", "waiting",
-    )  # fmt: skip
+        "changes",
+        "home",
+        "key",
+        "number",
+        "put_until_ms",
+        "record",
+        "request",
+        "session",
+        "state",
+        "stop_ms",
+        "until_ms",
+        "used",
+        "uses",
+        "waiting",
+    )
 
     def __init__(self, key: str, home: str, session: Session) -> None:
         self.key = key

@@ -147,10 +147,21 @@ class Requester:
 
     def _send_backup(self, step: Step, line: Line, change: Change) -> None:
         record = change.record
-        step.send.append((line.home, Backup(
-            line.key, line.number, change.call.operation_id, self._floor(), record.value,
-            record.version, record.expires_ms, change.outcome,
-        )))  # fmt: skip
+        step.send.append(
+            (
+                line.home,
+                Backup(
+                    line.key,
+                    line.number,
+                    change.call.operation_id,
+                    self._floor(),
+                    record.value,
+                    record.version,
+                    record.expires_ms,
+                    change.outcome,
+                ),
+            )
+        )
 
     def _floor(self) -> int:
         return next(iter(self._unresolved), self._next_operation)

@@ -406,10 +406,18 @@ class Directory:
         entry.record = record or entry.record
         once = message.once
         until_ms = self.retries.add(once, step.now_ms, step.wall_ms, outcome) if once else 0
-        step.log.append(Logged(
-            entry.key, record, asked.source, message.operation_id, message.floor, outcome,
-            message.once, until_ms,
-        ))  # fmt: skip
+        step.log.append(
+            Logged(
+                entry.key,
+                record,
+                asked.source,
+                message.operation_id,
+                message.floor,
+                outcome,
+                message.once,
+                until_ms,
+            )
+        )
 
     def _grant(self, step: Step, entry: Entry, asked: Asked, state: str) -> None:
         until_ms = step.now_ms + self._settings.lease_ms
@@ -431,17 +439,34 @@ class Directory:
     def _send_grant(self, step: Step, entry: Entry, asked: Asked, copy: Copy) -> None:
         record = entry.record
         left_ms = max(1, record.expires_ms - int(step.wall_ms)) if record.expires_ms else 0
-        step.send.append((asked.source, Grant(
-            entry.key, asked.message.request, copy.number, copy.state,  # type: ignore[arg-type]  # one of the three
-            record.value, record.version, self._settings.lease_ms, record.expires_ms, left_ms,
-            asked.result[0] if asked.result else None,
-        )))  # fmt: skip
+        step.send.append(
+            (
+                asked.source,
+                Grant(
+                    entry.key,
+                    asked.message.request,
+                    copy.number,
+                    copy.state,  # type: ignore[arg-type]  # one of the three
+                    record.value,
+                    record.version,
+                    self._settings.lease_ms,
+                    record.expires_ms,
+                    left_ms,
+                    asked.result[0] if asked.result else None,
+                ),
+            )
+        )
 
     def _answer(self, step: Step, entry: Entry, asked: Asked) -> None:
         outcome = asked.result[0] if asked.result else None
-        step.send.append((asked.source, Grant(
-            entry.key, asked.message.request, self._number, "I", None, 0, 0, outcome=outcome
-        )))  # fmt: skip
+        step.send.append(
+            (
+                asked.source,
+                Grant(
+                    entry.key, asked.message.request, self._number, "I", None, 0, 0, outcome=outcome
+                ),
+            )
+        )
 
     # --- clearing copies away -----------------------------------------------------------------
 

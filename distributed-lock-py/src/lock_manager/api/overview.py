@@ -97,8 +97,12 @@ def _brief(lock: Lock, now_ms: int) -> LockInBrief:
         lock.name,
         [
             HolderInBrief(
-                seen.client_id, seen.lock_type, seen.fencing_token, seen.expires_in_ms,
-                hold.ttl_ms or None, seen.permits,
+                seen.client_id,
+                seen.lock_type,
+                seen.fencing_token,
+                seen.expires_in_ms,
+                hold.ttl_ms or None,
+                seen.permits,
             )
             for hold, seen in zip(holds, shown(lock, holds, now_ms), strict=True)
         ],
@@ -106,4 +110,4 @@ def _brief(lock: Lock, now_ms: int) -> LockInBrief:
         list(waiting(lock, islice(lock.places(), PEOPLE), now_ms)),
         len(lock.queue or ()) + len(lock.conversions or ()),
         lock.limit,
-    )  # fmt: skip
+    )

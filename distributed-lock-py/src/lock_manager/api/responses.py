@@ -57,9 +57,11 @@ def body_of(reply: Reply) -> dict[str, object]:
             )
         case AlreadyWaiting(lock_name):
             raise ApiError(
-                409, "Already waiting for lock in another way", status="waiting",
+                409,
+                "Already waiting for lock in another way",
+                status="waiting",
                 lock_name=lock_name,
-            )  # fmt: skip
+            )
         case NotHeld(lock_name, client_id):
             raise ApiError(409, "Lock not held", lock_name=lock_name, client_id=client_id)
         case RequestReused(request_id):

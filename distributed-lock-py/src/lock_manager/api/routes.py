@@ -265,9 +265,10 @@ class Handlers:
     async def locks(self, call: Call) -> None:
         query = _query(call, LocksQuery)
         await self._list(
-            call, query.consistency,
+            call,
+            query.consistency,
             lambda machine, now_ms: listing.locks(machine, now_ms, query.most, query.after),
-        )  # fmt: skip
+        )
 
     def lock(self, call: Call) -> Any:  # a coroutine only if it takes its time
         query = _query(call, ConsistencyQuery) if "?" in call.target else _LINEARIZABLE
@@ -280,16 +281,18 @@ class Handlers:
     async def wait_graph(self, call: Call) -> None:
         query = _query(call, WaitGraphQuery)
         await self._list(
-            call, query.consistency,
+            call,
+            query.consistency,
             lambda machine, _: listing.wait_graph(machine, query.most),
-        )  # fmt: skip
+        )
 
     async def overview(self, call: Call) -> None:
         query = _query(call, OverviewQuery)
         await self._list(
-            call, "stale",
+            call,
+            "stale",
             lambda machine, now_ms: overview(machine, now_ms, query.most, query.search),
-        )  # fmt: skip
+        )
 
     # --- operators --------------------------------------------------------------------------------
 
@@ -364,38 +367,128 @@ def routes(
     """The service's own; every node has some more."""
     on = Handlers(service, most_waiting, neighbours)
     return (
-        Route("POST", "/acquire", on.acquire, "Take one lock, or several at once", "write",
-              body=AcquireBody, answers=_answers(
-                  {409: "Held, timed out, deadlock, lease lost, in use as another kind",
-                   422: "Request id reused with another body"})),
-        Route("POST", "/release", on.release, "Give a lock back", "write", body=ReleaseBody,
-              answers=_answers({409: "Not held by this client (or not by this token)"})),
-        Route("POST", "/release_all", on.release_all, "Give back everything the client holds",
-              "write", body=ReleaseAllBody, answers=_answers({})),
-        Route("POST", "/keepalive", on.keepalive, "Count the client's leases anew", "write",
-              body=KeepaliveBody,
-              answers=_answers({409: "A lease is lost; the others were renewed"})),
-        Route("GET", "/validate", on.validate, "Whether a fencing token is of a present hold",
-              query=ValidateQuery, answers=_answers({})),
-        Route("GET", "/locks", on.locks, "Locks in use, page by page", query=LocksQuery,
-              answers=_answers({})),
-        Route("GET", "/locks/{lock_name}", on.lock, "One lock: its holders and waiters",
-              query=ConsistencyQuery, answers=_answers({})),
-        Route("GET", "/wait-graph", on.wait_graph, "Who waits for whom", query=WaitGraphQuery,
-              answers=_answers({})),
-        Route("GET", "/overview", on.overview,
-              "Locks in brief as this node knows them, those that are waited for first",
-              query=OverviewQuery, gives=(Overview,), answers={200: "Done", 400: "Bad input"}),
-        Route("POST", "/admin/force_release", on.force_release,
-              "Free a lock whose holder is gone", "admin", body=ForceReleaseBody,
-              query=ForwardQuery, answers=_answers({})),
-        Route("POST", "/admin/transfer", _redirects(on.transfer), "Hand leadership over", "admin",
-              body=TransferBody, answers=_answers({409: "Not possible now"})),
-        Route("POST", "/admin/members", _redirects(on.members), "Add or remove a node", "admin",
-              body=MembersBody, answers=_answers({409: "Not possible now"})),
-        Route("POST", "/admin/recover", _redirects(on.recover),
-              "Go on without nodes whose disks are lost for good", "admin", body=RecoverBody,
-              answers={200: "This node leads those that are left", 400: "Bad input",
-                       409: "There is a majority, or one of them lives",
-                       503: "Another node knows more: ask there"}),
-    )  # fmt: skip
+        Route(
+            "POST",
+            "/acquire",
+            on.acquire,
+            "Take one lock, or several at once",
+            "write",
+            body=AcquireBody,
+            answers=_answers(
+                {
+                    409: "Held, timed out, deadlock, lease lost, in use as another kind",
+                    422: "Request id reused with another body",
+                }
+            ),
+        ),
+        Route(
+            "POST",
+            "/release",
+            on.release,
+            "Give a lock back",
+            "write",
+            body=ReleaseBody,
+            answers=_answers({409: "Not held by this client (or not by this token)"}),
+        ),
+        Route(
+            "POST",
+            "/release_all",
+            on.release_all,
+            "Give back everything the client holds",
+            "write",
+            body=ReleaseAllBody,
+            answers=_answers({}),
+        ),
+        Route(
+            "POST",
+            "/keepalive",
+            on.keepalive,
+            "Count the client's leases anew",
+            "write",
+            body=KeepaliveBody,
+            answers=_answers({409: "A lease is lost; the others were renewed"}),
+        ),
+        Route(
+            "GET",
+            "/validate",
+            on.validate,
+            "Whether a fencing token is of a present hold",
+            query=ValidateQuery,
+            answers=_answers({}),
+        ),
+        Route(
+            "GET",
+            "/locks",
+            on.locks,
+            "Locks in use, page by page",
+            query=LocksQuery,
+            answers=_answers({}),
+        ),
+        Route(
+            "GET",
+            "/locks/{lock_name}",
+            on.lock,
+            "One lock: its holders and waiters",
+            query=ConsistencyQuery,
+            answers=_answers({}),
+        ),
+        Route(
+            "GET",
+            "/wait-graph",
+            on.wait_graph,
+            "Who waits for whom",
+            query=WaitGraphQuery,
+            answers=_answers({}),
+        ),
+        Route(
+            "GET",
+            "/overview",
+            on.overview,
+            "Locks in brief as this node knows them, those that are waited for first",
+            query=OverviewQuery,
+            gives=(Overview,),
+            answers={200: "Done", 400: "Bad input"},
+        ),
+        Route(
+            "POST",
+            "/admin/force_release",
+            on.force_release,
+            "Free a lock whose holder is gone",
+            "admin",
+            body=ForceReleaseBody,
+            query=ForwardQuery,
+            answers=_answers({}),
+        ),
+        Route(
+            "POST",
+            "/admin/transfer",
+            _redirects(on.transfer),
+            "Hand leadership over",
+            "admin",
+            body=TransferBody,
+            answers=_answers({409: "Not possible now"}),
+        ),
+        Route(
+            "POST",
+            "/admin/members",
+            _redirects(on.members),
+            "Add or remove a node",
+            "admin",
+            body=MembersBody,
+            answers=_answers({409: "Not possible now"}),
+        ),
+        Route(
+            "POST",
+            "/admin/recover",
+            _redirects(on.recover),
+            "Go on without nodes whose disks are lost for good",
+            "admin",
+            body=RecoverBody,
+            answers={
+                200: "This node leads those that are left",
+                400: "Bad input",
+                409: "There is a majority, or one of them lives",
+                503: "Another node knows more: ask there",
+            },
+        ),
+    )

@@ -80,12 +80,23 @@ def _text(_: click.Context, __: click.Parameter, value: str) -> str:
 )
 @command.urls(main)
 @command.access(main)
-@click.option("--wait", "wait_s", type=click.FloatRange(0, A_DAY_S), callback=_seconds,
-              help="Seconds to wait for the lock; 0: not at all. (Default: a day, if a node "
-                   "answers within 30 s.)")  # fmt: skip
-@click.option("--ttl", "ttl_s", type=click.FloatRange(0.5), default=10.0, show_default=True,
-              callback=_seconds,
-              help="Seconds after which others may have it if this machine dies.")  # fmt: skip
+@click.option(
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(0, A_DAY_S),
+    callback=_seconds,
+    help="Seconds to wait for the lock; 0: not at all. (Default: a day, if a node "
+    "answers within 30 s.)",
+)
+@click.option(
+    "--ttl",
+    "ttl_s",
+    type=click.FloatRange(0.5),
+    default=10.0,
+    show_default=True,
+    callback=_seconds,
+    help="Seconds after which others may have it if this machine dies.",
+)
 @click.option("--shared", is_flag=True, help="Others may hold it as well, if they share it, too.")
 @click.argument("name", callback=_text)
 @click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="COMMAND...")

@@ -526,10 +526,10 @@ class Node:
         """Names and URLs of the other members, as far as they are known."""
         members = [m for m in self._core.configuration.members if m.node_id != self.me.position]
         return {
-            self._directory.name(member.node_id) or f"node {member.node_id}":
-                f"{self._config.scheme}://{self._directory.http_addr(member)}"
+            self._directory.name(member.node_id)
+            or f"node {member.node_id}": f"{self._config.scheme}://{self._directory.http_addr(member)}"
             for member in members
-        }  # fmt: skip
+        }
 
     def metrics_json(self) -> dict[str, object]:
         return self._measured().as_json()

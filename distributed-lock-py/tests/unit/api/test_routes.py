@@ -142,8 +142,11 @@ async def serving(node: FakeNode, most_waiting: int = 100) -> AsyncIterator[Serv
 def post(path: str, body: object, head: bytes = PLAIN) -> bytes:
     data = msgspec.json.encode(body)
     return b"POST %s HTTP/1.1\r\n%sContent-Length: %d\r\n\r\n%s" % (
-        path.encode(), head, len(data), data,
-    )  # fmt: skip
+        path.encode(),
+        head,
+        len(data),
+        data,
+    )
 
 
 def get(target: str, head: bytes = PLAIN) -> bytes:

@@ -371,9 +371,16 @@ def test_a_node_that_joins_is_not_removed_by_what_was_committed_before(old_store
         return [note.included for note in notes if isinstance(note, ConfigurationCommitted)]
 
     snapshot = InstallSnapshot(
-        sender=1, to=3, term=4, index=9, index_term=4, configuration=old, offset=0, data=b"",
+        sender=1,
+        to=3,
+        term=4,
+        index=9,
+        index_term=4,
+        configuration=old,
+        offset=0,
+        data=b"",
         total_bytes=0,
-    )  # fmt: skip
+    )
     core.step(snapshot, 0)
     assert told() == [True]
     assert committed(10, Configuration(others)) == [True]

@@ -41,14 +41,16 @@ class End:
         self.missed: list[dict[int, str]] = []
         self.peers = Peers(
             Hello(
-                protocol=PROTOCOL, position=position, node_id=f"node{position}",
+                protocol=PROTOCOL,
+                position=position,
+                node_id=f"node{position}",
                 store_id=f"store{position}",
             ),
             admit=lambda hello: None,
             on_messages=lambda position, messages: self.received.extend(messages),
             on_broken=self.broken.append,
             on_missing=lambda: self.missed.append(self.peers.missing),
-        )  # fmt: skip
+        )
         self.address = ""
 
     @asynccontextmanager

@@ -507,9 +507,16 @@ class WaitingBatches:
             bodies, meta = self._take_run(waiting, first, count), waiting.meta
             sizes = array("I", map(len, bodies))
             return InFlightBatch(
-                first, count, queue, priority, meta.enqueued_ms, sizes, sum(sizes), meta=meta,
+                first,
+                count,
+                queue,
+                priority,
+                meta.enqueued_ms,
+                sizes,
+                sum(sizes),
+                meta=meta,
                 bodies=bodies,
-            )  # fmt: skip
+            )
         index_view, known = self._index_view, self.on_disk(first)
         # What turned out unreadable a moment ago is not in the index: reading it will say so.
         sizes = (
@@ -535,10 +542,20 @@ class WaitingBatches:
                 continue
             meta, count = waiting.meta, min(last + 1, self.end(lsn)) - lsn
             entries += [
-                Entry(at, queue, body, len(body), meta.enqueued_ms, meta.wall_ms, meta.headers,
-                      meta.origin, None, priority)
+                Entry(
+                    at,
+                    queue,
+                    body,
+                    len(body),
+                    meta.enqueued_ms,
+                    meta.wall_ms,
+                    meta.headers,
+                    meta.origin,
+                    None,
+                    priority,
+                )
                 for at, body in enumerate(self._take_run(waiting, lsn, count), lsn)
-            ]  # fmt: skip
+            ]
         return entries
 
     def _take_run(self, batch: WaitingBatch, first: int, count: int) -> list[bytes]:

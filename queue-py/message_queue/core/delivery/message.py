@@ -356,7 +356,16 @@ def complete(entry: Entry, raw: bytes) -> None:
 def entry_of(lsn: int, meta: MessageMeta, body: bytes | None, body_bytes: int) -> Entry:
     """The leader's view of a stored message."""
     return Entry(
-        lsn, meta.queue, body, body_bytes, meta.enqueued_ms, meta.wall_ms, meta.headers,
-        meta.origin, meta.group, meta.priority and min(max(meta.priority, 0), 9), meta.ready_at_ms,
+        lsn,
+        meta.queue,
+        body,
+        body_bytes,
+        meta.enqueued_ms,
+        meta.wall_ms,
+        meta.headers,
+        meta.origin,
+        meta.group,
+        meta.priority and min(max(meta.priority, 0), 9),
+        meta.ready_at_ms,
         meta.expires_ms,
-    )  # fmt: skip
+    )

@@ -124,8 +124,22 @@ class Queue:
     """One queue of the partition. Messages in play stand in `line` when they are READY; the others
     are in the `backlog`."""
 
-    __slots__ = ("arrivals", "arrived", "backlog", "bytes", "configured", "counts", "groups",
-                 "line", "name", "purges", "recalled", "settings", "used", "waiters")  # fmt: skip
+    __slots__ = (
+        "arrivals",
+        "arrived",
+        "backlog",
+        "bytes",
+        "configured",
+        "counts",
+        "groups",
+        "line",
+        "name",
+        "purges",
+        "recalled",
+        "settings",
+        "used",
+        "waiters",
+    )
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -503,9 +517,13 @@ class PartitionQueues:
     # ── consumers ───────────────────────────────────────────────────────────────────────────────
 
     def take(
-        self, queue_name: str, most: int, visibility_ms: int | None, now_ms: int,
+        self,
+        queue_name: str,
+        most: int,
+        visibility_ms: int | None,
+        now_ms: int,
         prefetch: bool = False,
-    ) -> list[Taken]:  # fmt: skip
+    ) -> list[Taken]:
         """Lease up to `most` messages; the queue's visibility when `visibility_ms` is None."""
         queue = self.by_name.get(queue_name)
         if queue is None or queue.waiters:
@@ -552,9 +570,13 @@ class PartitionQueues:
         return queue is not None and (queue.purges > 0 or queue_name in self._expiring)
 
     def wait(
-        self, token: int, queue_name: str, most: int, visibility_ms: int | None,
+        self,
+        token: int,
+        queue_name: str,
+        most: int,
+        visibility_ms: int | None,
         prefetch: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Stand in line; a `Grant` with this token comes out of `drain` once."""
         queue = self._queue(queue_name)
         queue.waiters[token] = Waiter(token, most, visibility_ms, prefetch)
@@ -704,9 +726,13 @@ class PartitionQueues:
         return DONE
 
     def extend(
-        self, lsn: int, receipt: Receipt | None, visibility_ms: int, now_ms: int,
+        self,
+        lsn: int,
+        receipt: Receipt | None,
+        visibility_ms: int,
+        now_ms: int,
         begun: bool = False,
-    ) -> Verdict:  # fmt: skip
+    ) -> Verdict:
         """Let a lease end `visibility_ms` from now. A lease that ended while nobody else took
         the message is taken up again: its holder still is the only one. `begun`: see `Extend`."""
         entry = self._named(lsn, receipt)

@@ -70,9 +70,15 @@ class Heartbeats:
         for node in nodes:
             peer = step.peers[node]
             beat = Heartbeat(
-                step.beat, peer.incarnation, step.clock.ms, leads, stands, version, moving,
+                step.beat,
+                peer.incarnation,
+                step.clock.ms,
+                leads,
+                stands,
+                version,
+                moving,
                 step.clock.full_ms,
-            )  # fmt: skip
+            )
             peer.sent(step.beat, leads + stands, step.now_ms)
             step.send(node, beat)
             knows = peer.ring >= version and step.heard(node, step.config.patience_ms)
@@ -135,9 +141,13 @@ class Heartbeats:
                 if epoch and leader_of(epoch) == sender and named.get(partition) != epoch:
                     replica.leader_stepped_back(message.beat)
         reply = HeartbeatReply(
-            message.beat, peer.incarnation, step.clock.ms, tuple(refused),
-            step.placement.ring.version, step.clock.full_ms,
-        )  # fmt: skip
+            message.beat,
+            peer.incarnation,
+            step.clock.ms,
+            tuple(refused),
+            step.placement.ring.version,
+            step.clock.full_ms,
+        )
         step.send(sender, reply)
         for partition, _ in message.leads:
             if partition in self._replicas:

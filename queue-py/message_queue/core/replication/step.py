@@ -279,9 +279,13 @@ class ReplicaPlacement:
         self.in_place: dict[int, int] = {}
         """Partition -> the version of the ring for which its leader said that it is in place."""
         first = config.membership or Membership(
-            1, config.nodes, 1, 3, tuple((n, Member("")) for n in range(config.nodes)),
+            1,
+            config.nodes,
+            1,
+            3,
+            tuple((n, Member("")) for n in range(config.nodes)),
             next_position=config.nodes,
-        )  # fmt: skip
+        )
         self._founders = self._placed(first)
         founders = {p: member for p, member in nodes(first).items() if p < first.founders}
         if first.version > 1 and founders:

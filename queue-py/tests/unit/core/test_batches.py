@@ -151,8 +151,11 @@ def test_a_delay_and_a_lifetime_are_counted_from_the_moment_of_their_own_request
     drafts, _ = machine.take_batch(1 << 20)
     metas = [decode_meta(draft.meta) for draft in drafts if isinstance(draft, RunDraft)]
     assert [m.ready_at_ms or m.expires_ms for m in metas if isinstance(m, MessageMeta)] == [
-        150, 153, 154, 157,
-    ]  # fmt: skip
+        150,
+        153,
+        154,
+        157,
+    ]
 
 
 def test_messages_that_differ_in_more_than_their_bodies_share_no_meta() -> None:
@@ -178,8 +181,11 @@ def test_produces_that_are_stored_together_are_each_answered_with_their_own_ids(
     a, b, c, d, e = (message_id(1, pack_lsn(1, seq)) for seq in range(1, 6))
     told = {token: msgspec.json.decode(answer.body) for token, answer in machine.finished if answer}
     assert {token: (its["ids"], its.get("duplicates")) for token, its in told.items()} == {
-        1: ([a, b], None), 2: ([c, a, d], [1]), 3: ([d], [0]), 4: ([b, e, e], [0, 2]),
-    }  # fmt: skip
+        1: ([a, b], None),
+        2: ([c, a, d], [1]),
+        3: ([d], [0]),
+        4: ([b, e, e], [0, 2]),
+    }
 
 
 def test_acks_of_many_clients_are_one_record_and_each_is_answered_when_it_is_stored() -> None:

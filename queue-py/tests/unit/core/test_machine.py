@@ -272,9 +272,13 @@ def test_a_batch_with_repetitions_names_them_and_stores_the_rest() -> None:
     bench = Bench()
     first = bench.produce("q", text("a", dedupe_id="d"))
     token = bench.produce(
-        "q", text("b"), text("a", dedupe_id="d"), text("c", dedupe_id="e"),
-        text("c", dedupe_id="e"), batch=True,
-    )  # fmt: skip
+        "q",
+        text("b"),
+        text("a", dedupe_id="d"),
+        text("c", dedupe_id="e"),
+        text("c", dedupe_id="e"),
+        batch=True,
+    )
     bench.store()
     body = bench.body(token)
     assert body["http"] == 201
