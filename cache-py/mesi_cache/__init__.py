@@ -26,14 +26,14 @@ __version__ = "0.2.0"
 
 _PUBLIC = {
     "CacheClient": "client",
-    "CacheError": "calls",
+    "CacheError": "errors",
     "CacheNode": "embedded",
-    "CacheUnavailable": "calls",
+    "CacheUnavailable": "errors",
     "ConfigError": "config",
-    "Entry": "calls",
-    "KeyReused": "calls",
-    "NotAnInteger": "calls",
-    "VersionMismatch": "calls",
+    "Entry": "errors",
+    "KeyReused": "errors",
+    "NotAnInteger": "errors",
+    "VersionMismatch": "errors",
 }
 __all__ = [
     "CacheClient",
