@@ -16,12 +16,11 @@ from pathlib import Path
 
 import pytest
 
+from lock_support.chaos_clients import FOREVER, SEMAPHORE, ChaosClient, use_lock_client
+from lock_support.cluster import LockCluster, make_cluster, until
 from testkit.checkers import linearizable, locks
 from testkit.cluster.waiting import PATIENCE
 from testkit.history import History
-
-from .chaos_clients import FOREVER, SEMAPHORE, ChaosClient, use_lock_client
-from .lock_cluster import LockCluster, make_cluster, until
 
 SOAK_S = 60 * float(os.environ.get("SOAK", "0")) or 8.0
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240 * PATIENCE + 2 * SOAK_S)]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from .lock_cluster import make_cluster, until
+from lock_support.cluster import make_cluster, until
 
 pytestmark = pytest.mark.cluster
 

@@ -20,8 +20,7 @@ from lock_manager.client import (
     Unavailable,
 )
 from lock_manager.client.background import SOCKETS
-
-from .lock_cluster import LockCluster, make_cluster, until
+from lock_support.cluster import LockCluster, make_cluster, until
 
 pytestmark = pytest.mark.cluster
 

@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from lock_support.cluster import LockCluster, make_cluster, until
 from testkit.cluster import NoReply, Reply
 from testkit.cluster.files import CAN_LIMIT, cut_tail, flip_bit, limit_file_size
-
-from .lock_cluster import LockCluster, make_cluster, until
 
 pytestmark = pytest.mark.cluster
 

@@ -9,11 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from lock_support.cluster import Client, LockCluster, make_cluster, until
 from testkit.checkers import locks as lock_checker
 from testkit.cluster import NoReply, Reply
 from testkit.history import History
-
-from .lock_cluster import Client, LockCluster, make_cluster, until
 
 pytestmark = pytest.mark.cluster
 

@@ -18,10 +18,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from lock_support.cluster import MAIN, until
 from testkit.cluster import HttpClient, NodeProcess, NoReply, Reply
 from testkit.cluster.ports import Reservation
-
-from .lock_cluster import MAIN, until
 
 pytestmark = pytest.mark.cluster
 

@@ -6,9 +6,8 @@ import asyncio
 
 import pytest
 
+from lock_support.cluster import LockCluster, make_cluster, until
 from testkit.cluster import Reply
-
-from .lock_cluster import LockCluster, make_cluster, until
 
 pytestmark = pytest.mark.cluster
 

@@ -17,10 +17,9 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE.parent.parent / "src"), str(HERE)]
+sys.path[:0] = [str(HERE.parent.parent / "src"), str(HERE.parent)]
 
 import msgspec  # noqa: E402 - the paths come first
-from scripted_cluster import ClusterSettings, InitialState, ScriptedCluster  # noqa: E402
 
 from lock_manager.core.invariants import InvariantBroken  # noqa: E402
 from lock_manager.core.raft import (  # noqa: E402
@@ -32,6 +31,7 @@ from lock_manager.core.raft import (  # noqa: E402
     RequestVote,
     VoteReply,
 )
+from lock_support.scripted_cluster import ClusterSettings, InitialState, ScriptedCluster  # noqa: E402
 
 
 class ScenarioError(Exception):

@@ -5,10 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from scripted_cluster import ScriptedCluster
-
 from lock_manager.api import explain
 from lock_manager.core import raft
+from lock_support.scripted_cluster import ScriptedCluster
 from testkit.show import Identity, Message, Recording, Row
 from testkit.sim.loading import load
 

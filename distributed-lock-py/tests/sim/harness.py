@@ -6,13 +6,13 @@ import sys
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-for path in (HERE, HERE.parent.parent / "src"):
+for path in (HERE.parent, HERE.parent.parent / "src"):
     if str(path) not in sys.path:
         sys.path.insert(0, str(path))
 
-from lock_harness import LOCK, VANISHING  # noqa: E402 - the paths come first
-from moving_harness import MOVING  # noqa: E402 - the paths come first
-from register_harness import FIVE, MEMBERSHIP, RAFT  # noqa: E402 - the paths come first
-from wipe_harness import EMPTIED, WIPE  # noqa: E402 - the paths come first
+from lock_support.lock_harness import LOCK, VANISHING  # noqa: E402 - the paths come first
+from lock_support.moving_harness import MOVING  # noqa: E402 - the paths come first
+from lock_support.register_harness import FIVE, MEMBERSHIP, RAFT  # noqa: E402 - the paths come first
+from lock_support.wipe_harness import EMPTIED, WIPE  # noqa: E402 - the paths come first
 
 __all__ = ["EMPTIED", "FIVE", "LOCK", "MEMBERSHIP", "MOVING", "RAFT", "VANISHING", "WIPE"]

@@ -3,21 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable, Coroutine
 from contextvars import Context
-from pathlib import Path
 from random import Random
 from typing import Any
 from uuid import UUID
 
 import pytest
 from aiohttp import web
-
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from client_service import COMMANDS, Balancer, Service
-from lock_programs import threads_are_processes
 
 from lock_manager.client import (
     DeadlockDetected,
@@ -29,6 +22,8 @@ from lock_manager.client import (
     Unavailable,
 )
 from lock_manager.core.locks.commands import Release
+from lock_support.client_service import COMMANDS, Balancer, Service
+from lock_support.lock_programs import threads_are_processes
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import current_process
 

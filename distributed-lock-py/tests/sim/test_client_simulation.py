@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from lock_programs import play
-
+from lock_support.lock_programs import play
 from testkit.sim import seeds
 from testkit.sim.coverage import Coverage
 

@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from lock_harness import LOCK, VANISHING
-
+from lock_support.lock_harness import LOCK, VANISHING
 from testkit.sim import many, seeds
 
 pytestmark = pytest.mark.sim

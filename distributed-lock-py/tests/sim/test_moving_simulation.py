@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from moving_harness import MOVING
-
+from lock_support.moving_harness import MOVING
 from testkit.sim import many, seeds
 
 pytestmark = pytest.mark.sim

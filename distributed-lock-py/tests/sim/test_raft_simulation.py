@@ -3,15 +3,9 @@ did occur."""
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from register_harness import FIVE, MEMBERSHIP, RAFT
-
+from lock_support.register_harness import FIVE, MEMBERSHIP, RAFT
 from testkit.sim import many, seeds
 
 pytestmark = pytest.mark.sim

@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from wipe_harness import EMPTIED, WIPE
-
+from lock_support.wipe_harness import EMPTIED, WIPE
 from testkit.sim import many, seeds
 
 pytestmark = pytest.mark.sim

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from .driver import Driver
+from lock_support.machine_driver import Driver
 
 
 @pytest.fixture

@@ -12,8 +12,7 @@ from lock_manager.core.locks.replies import (
     Held,
     Queued,
 )
-
-from .driver import Driver
+from lock_support.machine_driver import Driver
 
 
 @pytest.mark.parametrize(

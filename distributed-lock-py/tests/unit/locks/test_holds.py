@@ -15,8 +15,7 @@ from lock_manager.core.locks.replies import (
     ReleasedMany,
     Renewed,
 )
-
-from .driver import Driver
+from lock_support.machine_driver import Driver
 
 # ---- mutual exclusion
 

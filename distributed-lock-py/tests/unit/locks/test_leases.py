@@ -6,8 +6,7 @@ from lock_manager.core.locks.replies import (
     Held,
     Renewed,
 )
-
-from .driver import Driver
+from lock_support.machine_driver import Driver
 
 
 def test_a_lease_ends_when_its_time_has_passed_and_the_next_is_let_in(locks: Driver) -> None:

@@ -51,8 +51,7 @@ from lock_manager.core.locks.replies import (
     RequestReused,
     TimedOut,
 )
-
-from .naive_model import NaiveLocks
+from lock_support.reference_model import NaiveLocks
 
 CLIENTS = ["ann", "bob", "cyd", "dan"]
 LOCKS = ["a", "b", "c"]

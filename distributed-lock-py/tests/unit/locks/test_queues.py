@@ -10,8 +10,7 @@ from lock_manager.core.locks.replies import (
     Queued,
     TimedOut,
 )
-
-from .driver import Driver
+from lock_support.machine_driver import Driver
 
 # ---- fairness
 

@@ -13,8 +13,7 @@ from lock_manager.core.locks.replies import (
     TimedOut,
     TooManyRequests,
 )
-
-from .driver import Driver
+from lock_support.machine_driver import Driver
 
 
 def test_a_retry_gets_the_first_answer_and_changes_nothing(locks: Driver) -> None:

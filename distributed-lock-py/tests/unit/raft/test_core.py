@@ -29,8 +29,7 @@ from lock_manager.core.raft import (
     WonElection,
 )
 from lock_manager.core.raft.membership import encode_configuration
-
-from .one_core import MEMBERS, leader, make, settle
+from lock_support.single_core import MEMBERS, leader, make, settle
 
 # -------------------------------------------------------------------------- what must precede what
 

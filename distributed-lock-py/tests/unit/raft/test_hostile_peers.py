@@ -26,8 +26,7 @@ from lock_manager.core.raft import (
     VoteReply,
 )
 from lock_manager.core.raft.membership import encode_configuration
-
-from .one_core import MEMBERS, leader, make, settle
+from lock_support.single_core import MEMBERS, leader, make, settle
 
 
 def test_a_leaders_committed_entries_are_never_overwritten() -> None:

@@ -27,9 +27,8 @@ from lock_manager.core.raft import (
     Snapshot,
 )
 from lock_manager.storage import CorruptStore, Store
+from lock_support.store_samples import MEMBERS, OWNER, entry
 from testkit.cluster.waiting import PATIENCE
-
-from .store_samples import MEMBERS, OWNER, entry
 
 DATABASE, WAL, COUNT = "raft.sqlite3", "raft.sqlite3-wal", "commits"
 EVERY = int(os.environ.get("DAMAGE_EVERY", "0"))

@@ -29,8 +29,7 @@ from lock_manager.storage import store as storing
 from lock_manager.storage.disk_reserve import NoRoom
 from lock_manager.storage.high_water import HighWater
 from lock_manager.vendor.nodekit.config.settings import ConfigError
-
-from .store_samples import MEMBERS, OWNER, entry
+from lock_support.store_samples import MEMBERS, OWNER, entry
 
 
 async def write(store: Store, writes: Iterable[Persist]) -> None:

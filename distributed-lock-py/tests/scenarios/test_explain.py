@@ -5,8 +5,7 @@ from __future__ import annotations
 from lock_manager.api import explain
 from lock_manager.api.timer_trace import Countdown
 from lock_manager.core.raft import ElectionStarted
-
-from .scripted_cluster import ClusterSettings, InitialState, ScriptedCluster
+from lock_support.scripted_cluster import ClusterSettings, InitialState, ScriptedCluster
 
 
 def said(cluster: ScriptedCluster, node_id: int) -> list[str]:

@@ -11,10 +11,9 @@ from typing import Any
 
 from lock_manager.client import LeaseLost, LockClient, LockHeld, LockTimeout, Unavailable
 from lock_manager.client.background import seconds
+from lock_support.cluster import Client, LockCluster
 from testkit.cluster import NoReply, Reply
 from testkit.history import History
-
-from .lock_cluster import Client, LockCluster
 
 # Judged by a search over all orders: nothing but acquire, release and read changes them.
 FOREVER = ("x0", "x1")

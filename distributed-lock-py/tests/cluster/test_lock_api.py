@@ -11,9 +11,8 @@ from typing import Any
 
 import pytest
 
+from lock_support.cluster import LockCluster, make_cluster, until
 from testkit.cluster import Reply
-
-from .lock_cluster import LockCluster, make_cluster, until
 
 pytestmark = pytest.mark.cluster
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from raft_node import LOST, NOT_LEADER, UNKNOWN, RaftNode, number, small_limits
 
 from lock_manager.core.invariants import RaftChecker, check_logs_match
 from lock_manager.core.raft import Configuration, Entry, Member, Message, Role
+from lock_support.raft_node import LOST, NOT_LEADER, UNKNOWN, RaftNode, number, small_limits
 from testkit.checkers import linearizable
 from testkit.sim import (
     PERFECT,

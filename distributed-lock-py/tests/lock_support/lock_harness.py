@@ -10,9 +10,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft_node import RaftNode, small_limits
-from register_harness import EVERYTHING, scenario, through_the_wire
-
 from lock_manager.api.pending import Pending, Proposals, Proposed
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.invariants import RaftChecker
@@ -56,6 +53,8 @@ from lock_manager.core.raft import (
     WonElection,
 )
 from lock_manager.vendor.nodekit.http.unconfirmed_responses import UNTOLD_S
+from lock_support.raft_node import RaftNode, small_limits
+from lock_support.register_harness import EVERYTHING, scenario, through_the_wire
 from testkit.checkers import locks
 from testkit.sim import TIMED_OUT, Faults, Harness, Host, World
 

@@ -14,14 +14,9 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
-from pathlib import Path
 from random import Random
 from typing import Any
 from unittest import mock
-
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from client_service import Service
 
 from lock_manager.client import (
     LeaseLost,
@@ -33,6 +28,7 @@ from lock_manager.client import (
     session,
 )
 from lock_manager.client.background import Calls
+from lock_support.client_service import Service
 from testkit.checkers import locks as judge
 from testkit.history import History, Operation
 from testkit.sim.coverage import Coverage

@@ -10,13 +10,13 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from raft_node import RaftNode, small_limits
-from register_harness import RegisterHarness, RegisterMachine, scenario
-from wipe_harness import IdentifiedNode, Signed
 
 from lock_manager.api.member_addresses import Directory
 from lock_manager.config import Config, parse
 from lock_manager.core.raft import Message, Restored
+from lock_support.raft_node import RaftNode, small_limits
+from lock_support.register_harness import RegisterHarness, RegisterMachine, scenario
+from lock_support.wipe_harness import IdentifiedNode, Signed
 from testkit.sim import Faults, Host, World
 
 _encode = msgspec.msgpack.Encoder().encode

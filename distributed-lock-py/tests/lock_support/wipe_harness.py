@@ -10,8 +10,6 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from raft_node import RaftNode, number, small_limits
-from register_harness import RegisterHarness, RegisterMachine, scenario
 
 from lock_manager.core.peer_registry import PROTOCOL, Hello, PeerBook, PeerIdentity
 from lock_manager.core.raft import (
@@ -23,6 +21,8 @@ from lock_manager.core.raft import (
     Restored,
     Role,
 )
+from lock_support.raft_node import RaftNode, number, small_limits
+from lock_support.register_harness import RegisterHarness, RegisterMachine, scenario
 from testkit.sim import Faults, Host, World
 
 

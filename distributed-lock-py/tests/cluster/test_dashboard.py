@@ -9,16 +9,15 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
+from lock_support.cluster import LockCluster, make_cluster, until
 from testkit.browser import PHONE, Visitor, comes_to_rest, tokens_file
 from testkit.cluster import Reply
-
-from .lock_cluster import LockCluster, make_cluster, until
 
 if TYPE_CHECKING:
     from playwright.async_api import Page
 
 pytest_plugins = ("testkit.browser",)
-pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
 
 TOKEN = "an-operator"
 WIDE = "W" * 100
