@@ -48,19 +48,9 @@ from mesi_cache.core.records import (
 )
 from mesi_cache.core.step import Changed, Found, Missing, Unavailable
 from mesi_cache.embedded.lifecycle import EmbeddedMember
-from mesi_cache.errors import (
-    MAX_KEY_BYTES,
-    CacheUnavailable,
-    Entry,
-    KeyReused,
-    NotAnInteger,
-    VersionMismatch,
-    check_key,
-    decode,
-    encode,
-    milliseconds,
-)
+from mesi_cache.errors import CacheUnavailable, Entry, KeyReused, NotAnInteger, VersionMismatch
 from mesi_cache.memoize import Memoized, Shared, memoize
+from mesi_cache.validation import MAX_KEY_BYTES, check_key, decode, encode, milliseconds
 
 log = logging.getLogger(__name__)
 

@@ -42,12 +42,13 @@ from msgspec import UNSET, UnsetType
 
 from mesi_cache.core.records import Cas
 from mesi_cache.core.step import Found
-from mesi_cache.errors import CacheUnavailable, milliseconds
+from mesi_cache.errors import CacheUnavailable
 from mesi_cache.memoize.call_keys import CallKeys, Names, name_of
 from mesi_cache.memoize.circuit_breaker import Cache as GuardedCache
 from mesi_cache.memoize.circuit_breaker import CircuitBreaker
 from mesi_cache.memoize.methods import MemoizedMethod
 from mesi_cache.memoize.results import Kept, Results
+from mesi_cache.validation import milliseconds
 
 log = logging.getLogger(__name__)
 

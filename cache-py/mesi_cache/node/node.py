@@ -26,12 +26,12 @@ from mesi_cache.core.messages import Hello as CoreHello
 from mesi_cache.core.records import Claim, Once, Operation
 from mesi_cache.core.settings import Settings
 from mesi_cache.core.step import Answer, Changed, Found, Missing, Step, Transition, Unavailable
-from mesi_cache.logs import Narrator
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.commit_queue import PATIENCE_MS, CommitQueue, instead, tellable
 from mesi_cache.node.inspection import Inspection
 from mesi_cache.node.membership import MembershipChanges
+from mesi_cache.node.transition_log import Narrator
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED, Loaded, StoreUnavailable
 from mesi_cache.transport.peers import Hello, Peers

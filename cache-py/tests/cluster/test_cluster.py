@@ -5,18 +5,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from cache_support.processes import LEASE_MS, argv, linked, until
 from testkit.cluster import Cluster, Reply
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from cache_nodes import LEASE_MS, argv, linked, until
 
 pytestmark = pytest.mark.cluster
 

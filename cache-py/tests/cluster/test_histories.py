@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterable
@@ -17,11 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.cluster import Cluster
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from cache_load import (
+from cache_support.load import (
     FAULTS,
     HOLD_S,
     Fault,
@@ -34,7 +29,8 @@ from cache_load import (
     paused,
     silent_one_way,
 )
-from cache_nodes import argv, linked
+from cache_support.processes import argv, linked
+from testkit.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
 IN_FAULT, AFTER = 20, 120  # calls

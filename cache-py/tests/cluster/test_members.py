@@ -13,12 +13,9 @@ from typing import Any
 
 import pytest
 
+from cache_support.load import BUSY_S, load_on
+from cache_support.processes import LEASE_MS, MAIN, argv, until
 from testkit.cluster import Cluster, NodeView, Reply
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from cache_load import BUSY_S, load_on
-from cache_nodes import LEASE_MS, MAIN, argv, until
 
 pytestmark = pytest.mark.cluster
 FIRST_FORMAT = Path(__file__).parents[1] / "fixtures" / "first_format.tar.xz"

@@ -9,13 +9,9 @@ from typing import Any
 
 import pytest
 
+from cache_support.origin_servers import http_origin
+from cache_support.processes import MAIN, argv, linked, until
 from testkit.cluster import Cluster, NoReply, Reply
-
-sys.path.insert(0, str(Path(__file__).parent))
-sys.path.insert(0, str(Path(__file__).parents[1] / "embedded"))
-
-from cache_nodes import MAIN, argv, linked, until
-from other_stores import http_origin
 
 pytestmark = pytest.mark.cluster
 

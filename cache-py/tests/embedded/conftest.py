@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from simulated_workers import Workers
+from cache_support.simulated_workers import Workers
 
 
 @pytest.fixture

@@ -9,7 +9,6 @@ import json
 import logging
 import math
 import signal
-import sys
 import urllib.request
 from decimal import Decimal
 from functools import partial
@@ -19,6 +18,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from cache_support.embedded_nodes import free_ports, key_at, nodes, until, until_it
 from mesi_cache import (
     CacheNode,
     CacheUnavailable,
@@ -29,10 +29,6 @@ from mesi_cache import (
     VersionMismatch,
 )
 from mesi_cache.core.settings import Settings
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from embedded_nodes import free_ports, key_at, nodes, until, until_it
 
 
 async def test_what_is_set_on_one_node_is_got_on_the_other_and_never_old(tmp_path: Path) -> None:

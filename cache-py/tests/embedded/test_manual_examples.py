@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from importlib.util import find_spec
@@ -17,9 +16,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from embedded_nodes import free_ports, nodes, until
+from cache_support.embedded_nodes import free_ports, nodes, until
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "python.md"
 

@@ -8,7 +8,6 @@ import datetime as dt
 import functools
 import math
 import random
-import sys
 from collections.abc import AsyncIterator
 from decimal import Decimal
 from functools import partial
@@ -20,12 +19,9 @@ from uuid import UUID
 import msgspec
 import pytest
 
+from cache_support.embedded_nodes import key_at, nodes, until, until_it
 from mesi_cache import CacheNode
 from mesi_cache.core.settings import Settings
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from embedded_nodes import key_at, nodes, until, until_it
 
 
 @pytest.fixture(scope="module")

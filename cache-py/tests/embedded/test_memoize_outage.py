@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from simulated_workers import Worker, Workers, nodes, until
-
+from cache_support.simulated_workers import Worker, Workers, nodes, until
 from mesi_cache import CacheNode, CacheUnavailable
 from mesi_cache.core.step import Found, Unavailable
 from mesi_cache.memoize.circuit_breaker import PATIENCE_S

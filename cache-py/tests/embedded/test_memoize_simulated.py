@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import sys
 from collections import Counter
 from pathlib import Path
 from random import Random
@@ -12,11 +11,8 @@ from typing import Any
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from simulated_workers import Workers, nodes, until
-from simulated_world import World, attempt
-
+from cache_support.simulated_workers import Workers, nodes, until
+from cache_support.simulated_world import World, attempt
 from mesi_cache import CacheNode, CacheUnavailable
 from testkit.checkers.linearizable import Register, check
 from testkit.history import History

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -16,12 +15,9 @@ import aiohttp
 import msgspec
 import pytest
 
+from cache_support.simulated_workers import Worker, Workers, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
 from testkit.sim.streams import StreamLoop
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "embedded"))
-
-from simulated_workers import Worker, Workers, until
 
 KEYS = {f"k{number}": number for number in range(24)}  # at all homes
 

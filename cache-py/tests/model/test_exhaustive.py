@@ -1,29 +1,24 @@
 """Every order of arrival, exhaustively, for small clusters: nothing stale, nothing stuck.
 
 `MODEL_WORLDS=1000000` explores the large cases to the end as well (minutes);
-`python cache-py/tests/model/model_cases.py --all` prints how many worlds there are.
+`python cache-py/tests/cache_support/model_cases.py --all` prints how many worlds there are.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
 
+from cache_support.model_cases import LARGE, MORE, OVER, READ, SMALL, three_nodes, two_nodes
+from cache_support.model_checker import Budget, Case, explore
 from mesi_cache.core.cache import requester
 from mesi_cache.core.cache.controller import Cache
 from mesi_cache.core.cache.line import Line
 from mesi_cache.core.cache.requester import Requester
 from mesi_cache.core.cache.table import Do
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from explore import Budget, Case, explore
-from model_cases import LARGE, MORE, OVER, READ, SMALL, three_nodes, two_nodes
 
 WORLDS = int(os.environ.get("MODEL_WORLDS", "0"))
 

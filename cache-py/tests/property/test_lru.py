@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from cache_support.manual_network import LittleNet
 from mesi_cache.core.invariants import check_machine
 from mesi_cache.core.records import Delete, Incr, Operation, Write
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "unit"))
-
-from little_net import LittleNet
 
 KEYS = st.integers(0, 5)
 CALLS = st.lists(st.tuples(st.sampled_from(["read", "write", "incr", "delete"]), KEYS), max_size=40)

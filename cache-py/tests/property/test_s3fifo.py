@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import random
-import sys
 from itertools import accumulate
-from pathlib import Path
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cache_support.manual_network import LittleNet
 from mesi_cache.core.cache.line import Line, Session
 from mesi_cache.core.cache.slots import Policy, S3Fifo, slots
 from mesi_cache.core.invariants import check_machine
 from mesi_cache.core.records import Delete, Write
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "unit"))
-
-from little_net import LittleNet
 
 
 class Naive:

@@ -28,9 +28,9 @@ from urllib.parse import quote
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))  # testkit
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # mesi_cache
-sys.path.insert(0, str(Path(__file__).resolve().parent))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # cache_support
 
-from litmus_table import Inconclusive, Table, Test, WatchedTable
+from cache_support.litmus_simulation import Inconclusive, Table, Test, WatchedTable
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
 CHUNK = 500

@@ -15,11 +15,9 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # mesi_cache
-# The network whose messages a script delivers one by one:
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "unit"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # cache_support
 
-from little_net import LittleNet
-
+from cache_support.manual_network import LittleNet
 from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.records import Cas, Delete, Incr, Operation, Write
 from mesi_cache.core.step import Changed, Found, Missing, Unavailable

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -10,15 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from cache_support.origin_servers import needs_redis, redis_command, redis_server
 from mesi_cache.core.records import Record
 from mesi_cache.storage.origin_store import OriginStore
 from mesi_cache.storage.redis_origin import RedisOrigin
 from mesi_cache.storage.sqlite_store import SqliteFile
 from mesi_cache.storage.store import OVERDUE_MS, Loaded, Saving, StoreUnavailable
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "embedded"))
-
-from other_stores import needs_redis, redis_command, redis_server
 
 pytestmark = needs_redis
 

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 import tarfile
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +25,7 @@ from typing import Any
 
 import pytest
 
+from cache_support.fake_origin import FakeOrigin
 from mesi_cache import config
 from mesi_cache.api.schemas import decode_cas, decode_incr
 from mesi_cache.config import Config
@@ -39,10 +39,6 @@ from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.origin_store import OriginStore
 from mesi_cache.storage.sqlite_store import SqliteFile
 from mesi_cache.storage.store import Loaded
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from fake_origin import FakeOrigin
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 URLS = [f"http://127.0.0.1:{port}" for port in (21300, 21301, 21302)]

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
+from draw_diagrams import diagrams
 
 from mesi_cache.core.cache import requester
 from mesi_cache.core.cache import table as lines
 from mesi_cache.core.directory import table as entries
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
-
-from draw import diagrams
 
 DESIGN = Path(__file__).parents[2] / "DESIGN.md"
 
@@ -72,7 +68,7 @@ def test_the_home_logs_before_it_grants_ownership_with_a_change() -> None:
 
 
 def test_the_diagrams_in_the_design_are_drawn_from_the_tables() -> None:
-    """`python tests/draw.py` prints them."""
+    """`python tests/draw_diagrams.py` prints them."""
     text = DESIGN.read_text(encoding="utf-8")
     for name, diagram in diagrams().items():
-        assert diagram in text, f"DESIGN.md's {name} is not the table's: run tests/draw.py"
+        assert diagram in text, f"DESIGN.md's {name} is not the table's: run tests/draw_diagrams.py"

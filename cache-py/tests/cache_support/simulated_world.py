@@ -9,8 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from simulated_workers import Worker, Workers
-
+from cache_support.simulated_workers import Worker, Workers
 from mesi_cache import CacheNode, CacheUnavailable, VersionMismatch
 from testkit.history import History, Operation
 from testkit.sim.streams import StreamLoop

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
+from cache_support.manual_network import LEASE_MS, LittleNet
 from mesi_cache.core.messages import (
     Backup,
     BackupAck,
@@ -25,10 +23,6 @@ from mesi_cache.core.messages import (
 )
 from mesi_cache.core.records import Cas, Delete, Incr, Outcome, Write
 from mesi_cache.core.step import Changed, Found, Missing, Unavailable
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from little_net import LEASE_MS, LittleNet
 
 
 def _shared(net: LittleNet, key: str, *names: str) -> None:

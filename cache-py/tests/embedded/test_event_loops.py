@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import threading
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -13,11 +12,8 @@ from typing import Any
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from embedded_nodes import free_ports, nodes
-from simulated_workers import Workers
-
+from cache_support.embedded_nodes import free_ports, nodes
+from cache_support.simulated_workers import Workers
 from mesi_cache import CacheNode, CacheUnavailable
 from testkit.sim.streams import StreamLoop
 

@@ -9,8 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
-from cache_nodes import LEASE_MS, Recorder, until
-
+from cache_support.processes import LEASE_MS, Recorder, until
 from testkit.checkers import linearizable
 from testkit.cluster import Cluster, HttpClient, Reply
 from testkit.cluster.http import Outcome

@@ -2,13 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from little_net import LEASE_MS, LittleNet
-
+from cache_support.manual_network import LEASE_MS, LittleNet
 from mesi_cache.core.membership.change import Membership
 from mesi_cache.core.membership.members import Members, founding
 from mesi_cache.core.messages import (

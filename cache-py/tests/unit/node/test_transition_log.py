@@ -7,16 +7,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from mesi_cache import logs
 from mesi_cache.core.step import Transition
-from mesi_cache.logs import TRANSITIONS_PER_S, Narrator
+from mesi_cache.node import transition_log
+from mesi_cache.node.transition_log import TRANSITIONS_PER_S, Narrator
 
 
 def test_transitions_are_limited_and_the_rest_is_counted(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = [100.0]
-    monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    monkeypatch.setattr(transition_log, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
     caplog.set_level(logging.INFO)
     published = []
     narrator = Narrator(lambda *_, **fields: published.append(fields["key"]))

@@ -17,8 +17,7 @@ from dataclasses import dataclass, field, replace
 from itertools import permutations
 from typing import Any
 
-from canonical import Flat, Picture, ranked
-
+from cache_support.canonical import Flat, Picture, ranked
 from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members, founding

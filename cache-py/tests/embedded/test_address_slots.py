@@ -4,15 +4,11 @@ simulation."""
 from __future__ import annotations
 
 import asyncio
-import sys
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from simulated_workers import Worker, Workers, nodes, until
-
+from cache_support.simulated_workers import Worker, Workers, nodes, until
 from mesi_cache import CacheNode, CacheUnavailable, ConfigError
 from mesi_cache.embedded.lifecycle import TAKE_ONLY_PLACE_S
 from testkit.sim.streams import StreamLoop

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import logging
-import sys
-from pathlib import Path
 
 import pytest
 
+from cache_support.manual_network import LEASE_MS, LittleNet
 from mesi_cache import explain
 from mesi_cache.core.records import Write
 from mesi_cache.core.step import Transition
-from mesi_cache.logs import Narrator
+from mesi_cache.node.transition_log import Narrator
 from mesi_cache.vendor.nodekit.observability.logs import LECTURE
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from little_net import LEASE_MS, LittleNet
 
 
 def told(net: LittleNet, name: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Draw DESIGN.md's state diagrams (Mermaid) from the transition tables: `python tests/draw.py`."""
+"""Draw DESIGN.md's state diagrams (Mermaid) from the transition tables: `python tests/draw_diagrams.py`."""
 
 from __future__ import annotations
 

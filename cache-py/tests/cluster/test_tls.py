@@ -10,12 +10,9 @@ from typing import Any
 
 import pytest
 
+from cache_support.processes import MAIN, until
 from mesi_cache.core.placement import Placement
 from testkit.cluster import Cluster, HttpClient, NodeView, NoReply, Reply
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from cache_nodes import MAIN, until
 
 pytest.importorskip("cryptography")
 

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import pickle
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from embedded_nodes import free_ports
-
+from cache_support.embedded_nodes import free_ports
 from mesi_cache.blocking import CacheNode, VersionMismatch
 
 

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
+from cache_support.manual_network import LEASE_MS, LittleNet
 from mesi_cache.core.messages import Grant, Inv, Renew, RenewAck
 from mesi_cache.core.records import Write
 from mesi_cache.core.step import Changed
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from little_net import LEASE_MS, LittleNet
 
 
 def _written_elsewhere(net: LittleNet, key: str) -> None:

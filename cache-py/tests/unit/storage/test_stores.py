@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +12,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from cache_support.fake_origin import FakeOrigin
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import Outcome, Record
 from mesi_cache.storage import sqlite_store, store
@@ -26,10 +26,6 @@ from mesi_cache.storage.store import (
     Store,
     StoreUnavailable,
 )
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from fake_origin import FakeOrigin
 
 NOW_MS = 1_700_000_000_000.0
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,12 +9,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
+from cache_support.processes import argv, linked
 from testkit.browser import PHONE, Visitor, tokens_file
 from testkit.cluster import Cluster, Reply
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from cache_nodes import argv, linked
 
 if TYPE_CHECKING:
     from playwright.async_api import Locator, Page

@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 
+from cache_support.manual_network import LEASE_MS, LittleNet
 from mesi_cache.core.directory.idempotency import REMEMBERED_MS, Retries
 from mesi_cache.core.messages import GetM, Grant
 from mesi_cache.core.records import Cas, Claim, Delete, Incr, Once, Operation, Outcome, Write
 from mesi_cache.core.step import Changed
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from little_net import LEASE_MS, LittleNet
 
 
 def outcome(net: LittleNet, call: tuple[str, int]) -> Outcome:

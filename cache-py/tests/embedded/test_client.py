@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
+from cache_support.embedded_nodes import nodes
 from mesi_cache import (
     CacheClient,
     CacheError,
@@ -23,10 +23,6 @@ from mesi_cache import (
 )
 from mesi_cache.cli import main
 from mesi_cache.client import Row
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from embedded_nodes import nodes
 
 AWAY = Row(definite=True, reason="refused")
 LOST = Row(definite=False, reason="cut off")
@@ -57,8 +53,8 @@ async def test_it_has_the_calls_and_errors_of_a_node(tmp_path: Path) -> None:
 async def test_batches_may_be_larger_than_a_request_or_an_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mesi_cache.client.MAX_BATCH", 4)
-    monkeypatch.setattr("mesi_cache.client.BATCH_BYTES", 500)
+    monkeypatch.setattr("mesi_cache.client.http_client.MAX_BATCH", 4)
+    monkeypatch.setattr("mesi_cache.client.http_client.BATCH_BYTES", 500)
     monkeypatch.setattr("mesi_cache.api.routes.MOST_READ_BYTES", 500)
     values = {f"k{number}": "x" * 400 for number in range(9)}
     async with nodes(1, tmp_path, max_body_bytes=1024) as (node,), CacheClient(node.url) as cache:

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
 import pytest
 
+from cache_support.embedded_nodes import key_at, nodes, until, until_it
+from cache_support.origin_servers import (
+    HttpOriginServer,
+    http_origin,
+    needs_redis,
+    redis_command,
+    redis_server,
+)
 from mesi_cache import CacheNode, CacheUnavailable
 from mesi_cache.core.settings import Settings
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from embedded_nodes import key_at, nodes, until, until_it
-from other_stores import HttpOriginServer, http_origin, needs_redis, redis_command, redis_server
 
 
 @pytest.fixture

@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from itertools import chain
-from pathlib import Path
 from typing import Any
 
 import pytest
 
+from cache_support.processes import argv, linked, until
 from testkit.cluster import Cluster, HttpClient, Reply
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from cache_nodes import argv, linked, until
 
 pytestmark = pytest.mark.cluster
 # What Prometheus sends.

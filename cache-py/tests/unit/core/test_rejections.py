@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
+from cache_support.manual_network import LittleNet
 from mesi_cache.core.messages import NoData
 from mesi_cache.core.records import Cas, Delete, Incr, Outcome, Record, Write
 from mesi_cache.core.step import Changed, Found, Unavailable
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from little_net import LittleNet
 
 WHY = "no connection to a"
 GONE = Unavailable(True, f"The key's home does not answer: {WHY}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import shutil
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from importlib.util import find_spec
@@ -14,11 +13,8 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
+from cache_support.embedded_nodes import until_it
 from testkit.cluster import free_port
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from embedded_nodes import until_it
 
 
 class HttpOriginServer:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import sys
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -17,11 +16,8 @@ from typing import Any
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from simulated_workers import Workers
-from simulated_world import World, attempt
-
+from cache_support.simulated_workers import Workers
+from cache_support.simulated_world import World, attempt
 from mesi_cache import CacheNode
 from testkit.checkers.linearizable import Register, VersionedRegister, check
 from testkit.history import History

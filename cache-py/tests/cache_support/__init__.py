@@ -1,0 +1,1 @@
+"""Helpers shared by the cache's tests: fakes, simulators and the model checker."""

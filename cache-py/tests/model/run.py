@@ -1,0 +1,49 @@
+"""Run the model checker and print the number of states that each case reaches.
+
+Usage: python run.py [NAME...] [--worlds N] [--all]
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # mesi_cache
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # cache_support
+
+from cache_support.model_cases import LARGE, SMALL
+from cache_support.model_checker import explore
+
+
+def _peak_mb() -> int:
+    """The largest this process has been; 0 where that is not told (Windows)."""
+    try:
+        import resource
+    except ImportError:
+        return 0
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak >> (20 if sys.platform == "darwin" else 10)
+
+
+def main(argv: list[str]) -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", help="cases (all the small ones)")
+    parser.add_argument("--worlds", type=int, default=1_000_000, help="at most (1,000,000)")
+    parser.add_argument("--all", action="store_true", help="the large ones as well")
+    arguments = parser.parse_args(argv)
+    cases = {**SMALL, **LARGE}
+    names = arguments.names or list(cases if arguments.all else SMALL)
+    if unknown := [name for name in names if name not in cases]:
+        parser.error(f"no such case: {unknown[0]!r}; there are: {', '.join(cases)}")
+    for name in names:
+        began = time.perf_counter()
+        explored = explore(cases[name], most_worlds=arguments.worlds)
+        took_s = time.perf_counter() - began
+        print(f"{name}: {explored} in {took_s:.1f} s, at most {_peak_mb()} MB", flush=True)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
