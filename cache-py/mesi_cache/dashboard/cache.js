@@ -1,27 +1,27 @@
-// The page of the coherent cache: which node holds which copy, and how well that serves.
+// Entry point of the cache dashboard, which shows each node's metrics and cached copies.
 
 import { Copies } from "./copies.js";
-import { Figures } from "./figures.js";
+import { NodeMetrics } from "./metrics.js";
 import { Frame, Live, draw, html, redraw } from "./kit.js";
 
 const live = new Live({
   kinds: ["lines", "nodes"],
   begin: () => copies.load(),
   event(kind, data) {
-    if (kind === "lines") copies.follow(data);
+    if (kind === "lines") copies.applyChanges(data);
     else {
-      figures.take(data);
-      copies.look(data);
+      metrics.update(data);
+      copies.updateMembers(data);
     }
     redraw();
   },
   changed: redraw,
 });
 const copies = new Copies(live);
-const figures = new Figures();
+const metrics = new NodeMetrics();
 
 draw(() => html`
-  <${Frame} name="Coherent cache" node=${figures.me} live=${live}>
-    ${figures.draw()}
-    ${copies.draw(figures.nodes)}
+  <${Frame} name="Coherent cache" node=${metrics.me} live=${live}>
+    ${metrics.draw()}
+    ${copies.draw(metrics.nodes)}
   <//>`);

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 expect = pytest.importorskip("playwright.async_api", reason="playwright is not installed").expect
 pytest_plugins = ("testkit.browser",)
-pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
 NASTY = "<img src=x onerror=document.title=1>"
 NOTE_ARROW = """cell => new MutationObserver(() => {
     for (const arrow of cell.querySelectorAll("svg")) cell.dataset.arrow = arrow.classList;
@@ -65,7 +65,7 @@ async def test_any_node_shows_every_copy_as_it_changes_and_who_took_it_away(
     await write(cluster, 2, "city")
     await expect(cells(page, "city").nth(1)).to_have_attribute("data-arrow", "arrow right")
     await expect(cells(page, "city")).to_have_text(["I", "I", "M"])
-    await expect(page.get_by_text("city: nodeC wrote; nodeB lost its copy")).to_be_visible()
+    await expect(page.get_by_text("city: a write on nodeC invalidated nodeB")).to_be_visible()
     await write(cluster, 1, "new-city")
     await expect(cells(page, "new-city")).to_have_text(["I", "M", "I"])
 
@@ -78,7 +78,7 @@ async def test_a_key_is_looked_up_with_the_keyboard(visitor: Visitor, cluster: C
     await page.keyboard.press("Enter")
     about = page.get_by_label("About owned")
     await expect(about).to_have_text(f"Home{home}OwnernodeBSharersnoneVersion1")
-    await page.get_by_role("button", name="Read it here").press("Enter")
+    await page.get_by_role("button", name="Read on this node").press("Enter")
     await expect(about).to_have_text(f"Home{home}OwnernoneSharersnodeB, nodeCVersion1")
     await expect(page.get_by_text('"a value"')).to_be_visible()
     assert await page.evaluate("document.documentElement.scrollWidth") == PHONE[0]
@@ -88,12 +88,12 @@ async def test_hit_ratio_and_latency_are_drawn_for_each_node(
     visitor: Visitor, cluster: Cluster
 ) -> None:
     page = await visitor.open(cluster.url(0))
-    drawn = page.get_by_role("img", name="Reads that hit at nodeB: now")
+    drawn = page.get_by_role("img", name="Hit ratio at nodeB: now")
     for _ in range(3):
         await write(cluster, 1, "read")
         await ask(cluster, 1, "/read?key=read")
     await expect(drawn).to_be_visible()
-    await expect(page.get_by_role("img", name="A write at nodeB: now")).to_be_visible()
+    await expect(page.get_by_role("img", name="Write latency at nodeB: now")).to_be_visible()
 
 
 async def test_of_ten_thousand_keys_the_first_hundred_are_shown_and_any_is_found(
@@ -103,15 +103,15 @@ async def test_of_ten_thousand_keys_the_first_hundred_are_shown_and_any_is_found
         items = [{"key": f"many/{n:05}", "value": n} for n in range(first, first + 1000)]
         await ask(cluster, first // 1000 % 3, "/mwrite", {"items": items})
     page = await visitor.open(cluster.url(1))
-    await expect(page.get_by_text("The first 100 of 10,")).to_be_visible()
+    await expect(page.get_by_text("Showing 100 of 10,")).to_be_visible()
     await expect(page.get_by_role("rowheader")).to_have_count(103)  # and the nodes
     search = page.get_by_role("searchbox")
     await search.fill("MANY/0987")
     await expect(cells(page, "many/09876")).to_have_text(["M", "I", "I"])
     await expect(page.get_by_role("rowheader")).to_have_count(13)
-    await search.fill("nobody has it")
-    await page.get_by_role("button", name="Ask the home").click()
-    await expect(page.get_by_label("About nobody has it")).to_contain_text("no value")
+    await search.fill("absent key")
+    await page.get_by_role("button", name="in the directory").click()
+    await expect(page.get_by_label("About absent key")).to_contain_text("no value")
 
 
 async def test_what_people_wrote_stays_text(visitor: Visitor, cluster: Cluster) -> None:
@@ -122,14 +122,14 @@ async def test_what_people_wrote_stays_text(visitor: Visitor, cluster: Cluster) 
     await page.get_by_role("button", name="Write", exact=True).click()
     await page.get_by_role("searchbox").fill(NASTY)
     await page.get_by_role("button", name=NASTY, exact=True).click()
-    await page.get_by_role("button", name="Read it here").click()
+    await page.get_by_role("button", name="Read on this node").click()
     await expect(page.locator("pre")).to_have_text(f'"{NASTY}"')
     assert await page.title() == "Coherent cache"
-    await page.get_by_role("button", name="Write it here").click()
+    await page.get_by_role("button", name="Write on this node").click()
     await page.get_by_label("Value", exact=True).fill("12345678901234567.89")
     await page.get_by_role("button", name="Write", exact=True).click()
     await expect(page.locator("pre")).to_have_count(0)
-    await page.get_by_role("button", name="Read it here").click()
+    await page.get_by_role("button", name="Read on this node").click()
     await expect(page.locator("pre")).to_have_text("12345678901234567.89")  # not rounded
 
 

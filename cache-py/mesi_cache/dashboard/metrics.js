@@ -1,0 +1,89 @@
+// The table of per-node metrics: occupancy, hit ratio, latency and request rate.
+
+import { Bar, Spark, count, html } from "./kit.js";
+
+const HISTORY_S = 120; // Time span of the sparklines.
+const RATIO_WINDOW_S = 10; // Window of the hit ratio. A single second may contain too few reads.
+
+export class NodeMetrics {
+  me = "";
+  nodes = []; // {id, url, connected}
+  #history = new Map(); // node ID -> one sample of its counters per second
+
+  /** Handle a `nodes` event, which lists the members and their current counters. */
+  update({ me, members, figures }) {
+    this.me = me;
+    this.nodes = members
+      .map((member) => ({ ...member, id: member.id ?? member.url }))
+      .sort((a, b) => a.id.localeCompare(b.id, "en", { numeric: true }));
+    for (const { id } of this.nodes) {
+      const now = figures[id];
+      let history = this.#history.get(id);
+      if (!now) {
+        this.#history.delete(id);
+        continue;
+      }
+      if (history?.at(-1).epoch !== now.epoch) history = undefined; // The node restarted and reset its counters.
+      this.#history.set(id, [...(history ?? []), now].slice(-HISTORY_S - RATIO_WINDOW_S));
+    }
+  }
+
+  draw() {
+    return html`
+      <section aria-labelledby="nodes">
+        <div class="head"><h2 id="nodes">Nodes</h2><span class="soft">Last two minutes</span></div>
+        <div class="scroll"><table aria-labelledby="nodes" class="nodes">
+          <thead><tr>
+            <th scope="col">Node</th><th scope="col" class="spare">Lines</th><th scope="col">Hit ratio</th>
+            <th scope="col">Miss latency</th><th scope="col">Write latency</th><th scope="col" class="number spare">Requests/s</th>
+          </tr></thead>
+          <tbody>${this.nodes.map((node) => this.#renderRow(node))}</tbody>
+        </table></div>
+      </section>`;
+  }
+
+  #renderRow({ id, url, connected }) {
+    const name = html`<th scope="row">${id === this.me ? html`<strong>${id}</strong>` : html`<a href="${url}/">${id}</a>`}</th>`;
+    const history = this.#history.get(id);
+    if (!history) {
+      return html`<tr key=${id}>${name}<td colspan="5" class=${connected ? "soft" : "bad"}>${connected ? "…" : `Unreachable from ${this.me}`}</td></tr>`;
+    }
+    const now = history.at(-1);
+    const ratios = hitRatios(history);
+    const requestRate = history.length > 1 ? now.hits + now.misses + now.writes - history.at(-2).hits - history.at(-2).misses - history.at(-2).writes : 0;
+    return html`
+      <tr key=${id}>
+        ${name}
+        <td class="spare"><div class="trend"><span class="now">${count(now.lines)} of ${count(now.capacity)}</span>
+          <${Bar} value=${now.lines} most=${now.capacity} what="${now.lines} of ${now.capacity} lines" /></div></td>
+        <td><div class="trend"><span class="now">${ratios.length ? `${count(ratios.at(-1))} %` : "–"}</span>
+          <${Spark} values=${ratios} most=${100} unit=" %" what="Hit ratio at ${id}" /></div></td>
+        <td>${renderLatency(history, "miss_ms", `Miss latency at ${id}`)}</td>
+        <td>${renderLatency(history, "write_ms", `Write latency at ${id}`)}</td>
+        <td class="number spare">${count(requestRate)}</td>
+      </tr>`;
+  }
+}
+
+/** Return the hit ratio in percent over a sliding window, skipping windows without reads. */
+function hitRatios(history) {
+  const ratios = [];
+  for (let index = 1; index < history.length; index++) {
+    const from = history[Math.max(0, index - RATIO_WINDOW_S)];
+    const hits = history[index].hits - from.hits;
+    const reads = hits + history[index].misses - from.misses;
+    if (reads) ratios.push((100 * hits) / reads);
+  }
+  return ratios.slice(-HISTORY_S);
+}
+
+/** Render the median latency as a sparkline, with the latest p50 and p99 as text. */
+function renderLatency(history, kind, label) {
+  const samples = history.map((second) => second[kind]).filter(Boolean).slice(-HISTORY_S);
+  const newest = samples.at(-1);
+  if (!newest) return "–";
+  return html`<div class="trend">
+    <span class="now" title="p50 ${newest.p50} ms, p99 ${newest.p99} ms">${count(newest.p50)} ms</span>
+    <${Spark} values=${samples.map((sample) => sample.p50)} unit=" ms" what=${label} />
+  </div>`;
+}
