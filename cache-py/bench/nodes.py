@@ -12,11 +12,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
-from lean_client import LeanClient
+import import_paths  # noqa: F401
 
 from mesi_cache.core.placement import Placement
+from testkit.bench.lean_client import LeanClient
 
 MAIN = Path(__file__).resolve().parents[1] / "main.py"
 FLOOR = """

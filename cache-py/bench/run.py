@@ -23,12 +23,14 @@ from itertools import accumulate, count
 from pathlib import Path
 from typing import Any
 
+import import_paths  # noqa: F401
 from figures import Figure, Table, closed_loop, median, of, show, show_latency
-from lean_client import LeanClient
 from nodes import Floor, Nodes, connect, free_ports, read, write
 from peers import Memcached, RawMemcached, RawRedis, Redis
 
 from mesi_cache import CacheNode
+from testkit.bench.event_loop import run_with_uvloop
+from testkit.bench.lean_client import LeanClient
 
 VALUE = b"x" * 64
 
@@ -392,12 +394,7 @@ def main() -> int:
     if unknown := set(parts) - PARTS.keys():
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
     seconds, rounds = (0.3, 1) if arguments.quick else (arguments.seconds, arguments.rounds)
-    try:
-        runner = asyncio.Runner(loop_factory=import_module("uvloop").new_event_loop)
-    except ImportError:
-        runner = asyncio.Runner()
-    with runner:
-        runner.run(main_async(parts, Bench(seconds, rounds, arguments.flags)))
+    run_with_uvloop(main_async(parts, Bench(seconds, rounds, arguments.flags)))
     return 0
 
 

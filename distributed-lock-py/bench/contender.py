@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
-from lean_client import LeanClient
-from load import Sample, closed_loop, fast_loop, sample
+import import_paths  # noqa: F401
+from load import Sample, closed_loop, sample
 
 from processes import Server
+from testkit.bench.event_loop import run_with_uvloop
+from testkit.bench.lean_client import LeanClient
 
 
 class Contender(ABC):
@@ -89,8 +90,7 @@ class HttpContender(Contender):
                 connection.close()
             return sample(took, elapsed, cpu)
 
-        with asyncio.Runner(loop_factory=fast_loop()) as runner:
-            return runner.run(drive())
+        return run_with_uvloop(drive())
 
 
 def expect_ok(answer: tuple[int, bytes], what: str) -> bytes:

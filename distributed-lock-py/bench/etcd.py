@@ -15,11 +15,13 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import import_paths  # noqa: F401
 from contender import HttpContender, expect_ok
-from lean_client import LeanClient
-from load import Sample, fast_loop
+from load import Sample
 
 from processes import Server, free_ports, wait_until
+from testkit.bench.event_loop import run_with_uvloop
+from testkit.bench.lean_client import LeanClient
 
 
 def installed() -> bool:
@@ -143,8 +145,7 @@ class Etcd(HttpContender):
             await asyncio.gather(*tasks)
             return at
 
-        with asyncio.Runner(loop_factory=fast_loop()) as runner:
-            at = runner.run(drive())
+        at = run_with_uvloop(drive())
         return at, sorted(done)
 
 

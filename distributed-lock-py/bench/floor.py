@@ -8,7 +8,9 @@ import statistics
 import time
 from pathlib import Path
 
-from load import fast_loop
+import import_paths  # noqa: F401
+
+from testkit.bench.event_loop import run_with_uvloop
 
 RECORD = b"x" * 300
 REPEAT = 300
@@ -55,5 +57,4 @@ async def _round_trips() -> list[float]:
 
 def loopback_us() -> float:
     """Median of 300 bytes there and back over TCP, both ends in this process."""
-    with asyncio.Runner(loop_factory=fast_loop()) as runner:
-        return statistics.median(runner.run(_round_trips())) * 1e6
+    return statistics.median(run_with_uvloop(_round_trips())) * 1e6

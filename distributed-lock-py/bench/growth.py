@@ -9,10 +9,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+import import_paths  # noqa: F401
 from contender import expect_ok
-from lean_client import LeanClient
-from load import Sample, fast_loop
+from load import Sample
 from ours import Ours
+
+from testkit.bench.event_loop import run_with_uvloop
+from testkit.bench.lean_client import LeanClient
 
 LOCKS_A_REQUEST = 64
 CONNECTIONS = 16
@@ -87,8 +90,7 @@ def by_locks(scratch: Path, steps: tuple[int, ...], seconds: float) -> list[Held
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    with asyncio.Runner(loop_factory=fast_loop()) as runner:
-        return runner.run(work)
+    return run_with_uvloop(work)
 
 
 async def _hold(address: str, first: int, last: int) -> None:

@@ -11,11 +11,13 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import import_paths  # noqa: F401
 from contender import HttpContender, expect_ok
-from lean_client import LeanClient
-from load import Sample, fast_loop
+from load import Sample
 
 from processes import Server, free_ports, wait_until
+from testkit.bench.event_loop import run_with_uvloop
+from testkit.bench.lean_client import LeanClient
 
 MAIN = Path(__file__).resolve().parents[1] / "src" / "main.py"
 RETRY_S = 0.005  # a client that found no leader asks again after this
@@ -146,8 +148,7 @@ class Ours(HttpContender):
             await asyncio.gather(*clients)
             return at
 
-        with asyncio.Runner(loop_factory=fast_loop()) as runner:
-            at = runner.run(drive())
+        at = run_with_uvloop(drive())
         return at, sorted(done)
 
 

@@ -20,11 +20,13 @@ import tempfile
 import time
 import urllib.request
 from datetime import UTC, datetime
-from importlib import import_module
 from pathlib import Path
 
-from lean_client import LeanClient
+import import_paths  # noqa: F401
 from systems import compiled
+
+from testkit.bench.event_loop import run_with_uvloop
+from testkit.bench.lean_client import LeanClient
 
 MAIN = Path(__file__).resolve().parents[1] / "main.py"
 BATCH = 100
@@ -206,8 +208,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as root:
         nodes = Nodes(Path(root), flags)
         try:
-            with asyncio.Runner(loop_factory=loop_factory()) as runner:
-                runner.run(run(nodes, args.messages, args.body_bytes))
+            run_with_uvloop(run(nodes, args.messages, args.body_bytes))
             for log in sorted(Path(root).glob("node*.log")):
                 lines = [
                     x
@@ -217,13 +218,6 @@ def main() -> None:
                 print(log.stem, *lines[-6:], sep="\n  ")
         finally:
             nodes.stop()
-
-
-def loop_factory() -> type[asyncio.AbstractEventLoop] | None:
-    try:
-        return import_module("uvloop").Loop  # type: ignore[no-any-return]
-    except ImportError:
-        return None
 
 
 if __name__ == "__main__":

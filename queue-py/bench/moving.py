@@ -13,12 +13,11 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT))
+import import_paths
 
-from testkit.cluster import Cluster, NodeView, Reply  # noqa: E402 - the path comes first
+from testkit.cluster import Cluster, NodeView, Reply
 
-MAIN = ROOT / "queue-py" / "main.py"
+MAIN = import_paths.SERVICE_DIR / "main.py"
 QUEUES = 200
 CLIENTS = 6
 

@@ -8,18 +8,18 @@ load from this one, 32 clients.
 from __future__ import annotations
 
 import argparse
-import asyncio
 import shutil
 import statistics
-import sys
 import tempfile
 from collections.abc import Awaitable, Callable
-from importlib import import_module
 from pathlib import Path
 
+import import_paths  # noqa: F401
 import systems
 from run import closed_loop, cpu_s, fill, median
 from systems import Ours, Session
+
+from testkit.bench.event_loop import run_with_uvloop
 
 CLIENTS = 32
 DEPTH = 12_000
@@ -96,12 +96,10 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--dir", help="where the data lies (default: the temporary directory)")
     args = parser.parse_args()
-    factory = import_module("uvloop").new_event_loop if sys.platform != "win32" else None
     root = Path(tempfile.mkdtemp(prefix="queue-bench-", dir=args.dir))
     try:
-        with asyncio.Runner(loop_factory=factory) as runner:
-            mains = [Path(each).resolve() for each in args.mains.split(",")]
-            runner.run(run(mains, root, args.seconds, args.rounds))
+        mains = [Path(each).resolve() for each in args.mains.split(",")]
+        run_with_uvloop(run(mains, root, args.seconds, args.rounds))
     finally:
         shutil.rmtree(root, ignore_errors=True)
 

@@ -27,12 +27,14 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from importlib import import_module
 from pathlib import Path
 
+import import_paths  # noqa: F401
 from growth import growth
 from peers import PEERS
 from systems import Ours, Session, System, cpu_s, installed
+
+from testkit.bench.event_loop import run_with_uvloop
 
 BATCH = 100
 FILL_S = 20.0
@@ -376,11 +378,9 @@ def main() -> None:
         args.seconds, args.rounds = 0.5, 1
     # Ended by a time limit, too, it stops what it started and prints what it has.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    factory = import_module("uvloop").new_event_loop if sys.platform != "win32" else None
     root = Path(tempfile.mkdtemp(prefix="queue-bench-", dir=args.dir))
     try:
-        with asyncio.Runner(loop_factory=factory) as runner:
-            runner.run(run(args, root))
+        run_with_uvloop(run(args, root))
     finally:
         shutil.rmtree(root, ignore_errors=True)
 

@@ -18,7 +18,6 @@ import tempfile
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import cache
-from importlib import import_module
 from importlib.util import find_spec
 from itertools import count
 from math import nan
@@ -27,8 +26,11 @@ from statistics import median
 from time import perf_counter
 from typing import Any, NamedTuple, cast
 
-from lean_client import LeanClient
+import import_paths  # noqa: F401
 from systems import Ours, Session, System, cpu_s, listening
+
+from testkit.bench.event_loop import run_with_uvloop
+from testkit.bench.lean_client import LeanClient
 
 CLIENTS = 32
 BODY = "x" * 256
@@ -280,11 +282,9 @@ def main() -> None:
     parser.add_argument("--port", type=int, default=18500, help="the first of ten")
     parser.add_argument("--dir", help="where the data lies (default: the temporary directory)")
     args = parser.parse_args()
-    factory = import_module("uvloop").new_event_loop if sys.platform != "win32" else None
     root = Path(tempfile.mkdtemp(prefix="queue-bench-", dir=args.dir))
     try:
-        with asyncio.Runner(loop_factory=factory) as runner:
-            runner.run(run(root, args))
+        run_with_uvloop(run(root, args))
     finally:
         shutil.rmtree(root, ignore_errors=True)
 

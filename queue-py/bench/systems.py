@@ -19,8 +19,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from lean_client import LeanClient
+import import_paths  # noqa: F401
 from lean_stream import LeanStream
+
+from testkit.bench.lean_client import LeanClient
 
 MAIN = Path(os.environ.get("QUEUE_MAIN", Path(__file__).resolve().parents[1] / "main.py"))
 QUEUE = b"bench"

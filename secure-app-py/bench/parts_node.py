@@ -8,10 +8,9 @@ python parts_node.py audit|encryption|authorisation|tally|cache|replication FLAG
 from __future__ import annotations
 
 import sys
-from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+import import_paths  # noqa: F401
 
 from secure_store import server
 from secure_store.node.node import Node

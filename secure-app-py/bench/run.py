@@ -13,17 +13,18 @@ least. Compare figures of one run only: absolute ones drift from machine to mach
 from __future__ import annotations
 
 import argparse
-import asyncio
 import statistics
 import sys
 import tempfile
 from collections.abc import Callable, Coroutine
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import import_paths  # noqa: F401
 from contenders import Contender, Etcd, Floor, Ours, certificate
 from lean_tls import Sample, connections, requests
+
+from testkit.bench.event_loop import run_with_uvloop
 
 Work = Callable[[Contender, float], Coroutine[Any, Any, Sample] | None]
 
@@ -70,12 +71,7 @@ def measure(work: Work, contender: Contender, seconds: float) -> Sample | None:
     coroutine = work(contender, seconds)
     if coroutine is None:
         return None
-    try:
-        factory = import_module("uvloop").new_event_loop
-    except ImportError:
-        factory = None
-    with asyncio.Runner(loop_factory=factory) as runner:
-        return runner.run(coroutine)
+    return run_with_uvloop(coroutine)
 
 
 def median(samples: list[Sample]) -> Sample:

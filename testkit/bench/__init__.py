@@ -1,0 +1,1 @@
+"""Load generation and measurement helpers that the services' benchmarks share."""
