@@ -1,5 +1,9 @@
-"""A migration under a lock. Every machine runs this when it starts a new version: the first one
-migrates, the others wait until that is done.
+"""Migrate a database while holding a distributed lock.
+
+Run this script on every machine before it starts a new version of the application. The first
+machine to acquire the lock applies the migrations, and the others wait until it has finished.
+
+Usage:
 
     python migration.py shop.db && ./start-server
 """
@@ -19,35 +23,42 @@ MIGRATIONS = (
 )
 
 
-def migrate(db: sqlite3.Connection, turn: int) -> int:
-    """How many migrations were missing. Each is one transaction with the note that it is done.
+def migrate(db: sqlite3.Connection, fencing_token: int) -> int:
+    """Apply the pending migrations and return how many were applied.
 
-    `turn` is higher for each holder of the lock. The database refuses one that is lower than it has
-    seen: a machine that stood still while it held the lock, and wakes after the next one."""
+    Each migration runs in the same transaction as the row that records it.
+
+    Every new lock holder receives a higher fencing token. Rejecting a token lower than the highest
+    one on record stops a machine that was paused while it held the lock and resumed after another
+    machine had taken over.
+    """
+    # The `turn` column stores the fencing token of the lock holder that applied the migration.
     db.execute("CREATE TABLE IF NOT EXISTS migrated (version INTEGER, turn INTEGER)")
-    done = 0
+    applied = 0
     for version, statement in enumerate(MIGRATIONS, 1):
         db.execute("BEGIN IMMEDIATE")
-        last, newest = db.execute("SELECT max(version), max(turn) FROM migrated").fetchone()
-        if turn < (newest or 0):
+        row = db.execute("SELECT max(version), max(turn) FROM migrated").fetchone()
+        latest_version, highest_token = row
+        if fencing_token < (highest_token or 0):
             db.execute("ROLLBACK")
-            raise RuntimeError("somebody else migrates by now")
-        if version > (last or 0):
+            raise RuntimeError("the lock was lost: another machine has taken over the migration")
+        if version > (latest_version or 0):
             db.execute(statement)
-            db.execute("INSERT INTO migrated VALUES (?, ?)", (version, turn))
-            done += 1
+            db.execute("INSERT INTO migrated VALUES (?, ?)", (version, fencing_token))
+            applied += 1
         db.execute("COMMIT")
-    return done
+    return applied
 
 
 def main(path: str) -> None:
+    """Acquire the migration lock and migrate the SQLite database at `path`."""
     urls = os.environ.get("LOCK_MANAGER_URL", "http://127.0.0.1:8000").split(",")
     with (
         LockClient(urls) as client,
-        client.lock("migrations", wait_ms=600_000) as held,
+        client.lock("migrations", wait_ms=600_000) as lock,
         closing(sqlite3.connect(path, isolation_level=None)) as db,
     ):
-        print(f"{migrate(db, held.fencing_token)} migrations were missing")
+        print(f"applied {migrate(db, lock.fencing_token)} migrations")
 
 
 if __name__ == "__main__":

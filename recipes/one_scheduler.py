@@ -1,5 +1,9 @@
-"""One scheduler among many machines. Start this on all of them: one works, the others wait for
-their turn, and if it dies or is cut off, the next one goes on within seconds.
+"""Keep one scheduler active among many machines.
+
+Start this script on every machine. The process that holds the lock runs the jobs while the others
+wait. If that process crashes or loses its connection, another one takes over within seconds.
+
+Usage:
 
     python one_scheduler.py
 """
@@ -12,28 +16,34 @@ import time
 
 from lock_manager.blocking import LeaseLost, LockClient, LockTimeout, Unavailable
 
-EVERY_S = 0.5
+INTERVAL_S = 0.5
 
 
-def run_due_jobs(number: int) -> None:
-    """Yours. `number` only grows: whatever stores a job's result refuses lower ones than it has
-    seen, and so the late work of a scheduler that did not notice that it was replaced."""
-    print(f"{socket.gethostname()} {os.getpid()} schedules, turn {number}", flush=True)
+def run_due_jobs(fencing_token: int) -> None:
+    """Run the jobs that are due. Replace this function with your own code.
+
+    Each new scheduler receives a higher fencing token. The system that stores job results should
+    reject a token lower than the highest one it has seen. That discards late writes from a
+    scheduler that has not yet noticed that it was replaced.
+    """
+    process = f"{socket.gethostname()} {os.getpid()}"
+    print(f"{process} is running jobs with fencing token {fencing_token}", flush=True)
 
 
 def main() -> None:
+    """Compete for the scheduler lock forever, and run jobs while holding it."""
     urls = os.environ.get("LOCK_MANAGER_URL", "http://127.0.0.1:8000").split(",")
     with LockClient(urls) as client:
         while True:
             try:
-                with client.lock("scheduler", wait_ms=60_000, ttl_ms=2_000) as turn:
-                    while not turn.lost:
-                        run_due_jobs(turn.fencing_token)
-                        time.sleep(EVERY_S)
+                with client.lock("scheduler", wait_ms=60_000, ttl_ms=2_000) as lock:
+                    while not lock.lost:
+                        run_due_jobs(lock.fencing_token)
+                        time.sleep(INTERVAL_S)
             except LockTimeout:
-                pass  # somebody else does it; wait on
-            except (LeaseLost, Unavailable) as e:
-                print(f"not the scheduler any more: {e}", flush=True)
+                pass  # Another process is the active scheduler, so keep waiting.
+            except (LeaseLost, Unavailable) as error:
+                print(f"no longer the active scheduler: {error}", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
-"""A web program whose workers share a cache: no worker ever shows an old value.
+"""A web application whose workers share a coherent cache, so none of them serves a stale value.
 
-python shared_cache.py 8080        # two workers; or: gunicorn --workers 2 shared_cache:application
-curl http://127.0.0.1:8080/users/7
-curl http://127.0.0.1:8080/users/7 -d Siti
+Usage:
+
+    python shared_cache.py 8080     # or: gunicorn --workers 2 shared_cache:application
+    curl http://127.0.0.1:8080/users/7
+    curl http://127.0.0.1:8080/users/7 -d Siti
 """
 
 from __future__ import annotations
@@ -18,57 +20,66 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 from mesi_cache.blocking import CacheNode
 
 WORKERS = 2
-FIRST_PORT = int(os.environ.get("CACHE_PORT", "9000"))  # a port for each worker, and one to spare
-cache = CacheNode(addr=[f"127.0.0.1:{FIRST_PORT + place}" for place in range(WORKERS + 1)])
+FIRST_PORT = int(os.environ.get("CACHE_PORT", "9000"))
+
+# Each worker process runs its own cache node. List one address per worker, plus a spare.
+cache = CacheNode(addr=[f"127.0.0.1:{FIRST_PORT + offset}" for offset in range(WORKERS + 1)])
 
 
-def database() -> sqlite3.Connection:
-    """Stands for yours."""
+def connect_database() -> sqlite3.Connection:
+    """Open the example database. Replace this function with your own code."""
     connection = sqlite3.connect("users.db")
     connection.execute("CREATE TABLE IF NOT EXISTS users (id INTEGER PRIMARY KEY, name TEXT)")
     return connection
 
 
 @cache.memoize(ttl=3600)
-def user(number: int) -> dict[str, Any]:
-    """Slow, and asked for all the time. `asked_by` shows which worker has computed it."""
-    with closing(database()) as db:
-        row = db.execute("SELECT name FROM users WHERE id = ?", (number,)).fetchone()
-    return {"id": number, "name": row and row[0], "asked_by": os.getpid()}
+def get_user(user_id: int) -> dict[str, Any]:
+    """Load a user from the database. This represents a slow query that runs often.
+
+    The `loaded_by` field shows which worker process ran the query.
+    """
+    with closing(connect_database()) as db:
+        row = db.execute("SELECT name FROM users WHERE id = ?", (user_id,)).fetchone()
+    return {"id": user_id, "name": row and row[0], "loaded_by": os.getpid()}
 
 
-def rename(number: int, name: str) -> None:
-    with closing(database()) as db, db:
-        db.execute("INSERT OR REPLACE INTO users VALUES (?, ?)", (number, name))
-    user.invalidate(number)  # when this returns, no worker shows the old name
+def rename_user(user_id: int, name: str) -> None:
+    """Store a new name for a user and invalidate the cached record."""
+    with closing(connect_database()) as db, db:
+        db.execute("INSERT OR REPLACE INTO users VALUES (?, ?)", (user_id, name))
+    get_user.invalidate(user_id)  # Once this returns, no worker serves the old name.
 
 
-def application(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
-    """A WSGI program, as Django and Flask are."""
-    _, _, number = environ["PATH_INFO"].partition("/users/")
-    if not number.isdecimal():
-        start("404 Not Found", [("Content-Type", "text/plain")])
+def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+    """Handle a WSGI request. A Django or Flask application can use the cache in the same way."""
+    _, _, user_id = environ["PATH_INFO"].partition("/users/")
+    if not user_id.isdecimal():
+        start_response("404 Not Found", [("Content-Type", "text/plain")])
         return [b"try /users/7\n"]
     if environ["REQUEST_METHOD"] == "POST":
         length = int(environ.get("CONTENT_LENGTH") or 0)
-        rename(int(number), environ["wsgi.input"].read(length).decode())
-    start("200 OK", [("Content-Type", "text/plain")])
-    return [f"{user(int(number))}, shown by {os.getpid()}\n".encode()]
+        rename_user(int(user_id), environ["wsgi.input"].read(length).decode())
+    start_response("200 OK", [("Content-Type", "text/plain")])
+    return [f"{get_user(int(user_id))}, served by {os.getpid()}\n".encode()]
 
 
-class Quiet(WSGIRequestHandler):
+class QuietRequestHandler(WSGIRequestHandler):
+    """A request handler that writes no access log."""
+
     def log_message(self, *_: object) -> None:
-        pass
+        """Discard the log message."""
 
 
 def main(port: int) -> None:
-    server = WSGIServer(("127.0.0.1", port), Quiet)
+    """Serve the application on `port` from `WORKERS` forked processes."""
+    server = WSGIServer(("127.0.0.1", port), QuietRequestHandler)
     server.set_app(application)
     print("ready", flush=True)
-    for _ in range(WORKERS - 1):  # each process starts its own node of the cache
+    for _ in range(WORKERS - 1):
         if not os.fork():
             break
-    with cache:
+    with cache:  # Each process starts its own cache node, after the fork.
         server.serve_forever()
 
 

@@ -1,9 +1,11 @@
-"""A work queue with retries and dead letters.
+"""A work queue with retries and a dead letter queue.
 
-python work_queue.py add ana@example.org budi@example.org
-python work_queue.py work          # on as many machines as you like
-python work_queue.py dead          # what failed too often
-python work_queue.py again         # once its cause is mended
+Usage:
+
+    python work_queue.py add ana@example.org budi@example.org
+    python work_queue.py work       # run a worker; start as many as you like
+    python work_queue.py dead       # list the messages that failed too many times
+    python work_queue.py again      # requeue those messages after you have fixed the cause
 """
 
 from __future__ import annotations
@@ -18,57 +20,65 @@ from message_queue.blocking import QueueClient
 
 URLS = os.environ.get("MESSAGE_QUEUE_URL", "http://127.0.0.1:8000").split(",")
 QUEUE = "mails"
-TRIES = 3
-FIRST_PAUSE_MS = 100  # then twice as long each time
+MAX_ATTEMPTS = 3
+INITIAL_BACKOFF_MS = 100  # Doubles after each failed attempt.
 
 
 def send_mail(address: str) -> None:
-    """Yours. It may be called again for the same message: after a crash, or when it took effect and
-    failed afterwards. So make it harmless to repeat."""
+    """Send one email. Replace this function with your own code, and make it idempotent.
+
+    The same message is delivered again if the worker crashes, or if this function fails after it
+    has already taken effect.
+    """
     if "@" not in address:
-        raise ValueError(f"{address} is no address")
+        raise ValueError(f"{address} is not an email address")
     print(f"sent to {address}", flush=True)
 
 
-def work() -> None:
-    ask("PUT", f"/queues/{QUEUE}", {"max_deliveries": TRIES})
+def run_worker() -> None:
+    """Process messages forever, and retry failed ones with exponential backoff."""
+    http_request("PUT", f"/queues/{QUEUE}", {"max_deliveries": MAX_ATTEMPTS})
     with QueueClient(URLS) as queue:
         for message in queue.consume(QUEUE, prefetch=1):
-            with message:  # done at its end; until then nobody else gets it
+            # The message stays leased to this worker, and is acknowledged when the block ends.
+            with message:
                 try:
                     send_mail(message.body)
-                except ValueError as e:
-                    message.nack(delay_ms=FIRST_PAUSE_MS * 2 ** (message.attempt - 1))
-                    print(f"try {message.attempt}: {e}", flush=True)
+                except ValueError as error:
+                    message.nack(delay_ms=INITIAL_BACKOFF_MS * 2 ** (message.attempt - 1))
+                    print(f"attempt {message.attempt}: {error}", flush=True)
 
 
-def add(addresses: list[str]) -> None:
+def enqueue(addresses: list[str]) -> None:
+    """Add one message to the queue for each email address."""
     with QueueClient(URLS) as queue:
         queue.produce_many(QUEUE, addresses)
 
 
-def show_dead() -> None:
-    for message in ask("GET", f"/queues/{QUEUE}.dead/peek?max=100")["messages"]:
+def print_dead_letters() -> None:
+    """Print up to 100 messages from the dead letter queue, each with the reason it is there."""
+    for message in http_request("GET", f"/queues/{QUEUE}.dead/peek?max=100")["messages"]:
         print(f"{message['body']}: {message['reason']}")
 
 
-def ask(method: str, path: str, body: object = None) -> Any:
-    """What the client has no method for: every call is plain HTTP."""
+def http_request(method: str, path: str, body: object = None) -> Any:
+    """Call the HTTP API directly, for operations that the client has no method for."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(URLS[0] + path, data, method=method)
-    with urllib.request.urlopen(request, timeout=10) as answer:
-        return json.load(answer)
+    with urllib.request.urlopen(request, timeout=10) as response:
+        return json.load(response)
 
 
-def main(verb: str, *addresses: str) -> None:
-    if verb == "add":
-        add(list(addresses))
-    elif verb == "work":
-        work()
-    elif verb == "dead":
-        show_dead()
-    elif verb == "again":
-        print(ask("POST", f"/queues/{QUEUE}/redrive"))
+def main(command: str, *addresses: str) -> None:
+    """Run one of the commands listed in the module docstring."""
+    if command == "add":
+        enqueue(list(addresses))
+    elif command == "work":
+        run_worker()
+    elif command == "dead":
+        print_dead_letters()
+    elif command == "again":
+        print(http_request("POST", f"/queues/{QUEUE}/redrive"))
     else:
         sys.exit(__doc__)
 
