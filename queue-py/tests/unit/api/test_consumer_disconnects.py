@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from fake_node import Served, Wire, connected, serving, until
-from http_requests import HEAD, NEXT, PLAIN, WAIT, ack, get, post, produce
-
 from message_queue.core.operations import Answer, Produce, Results
 from message_queue.vendor.nodekit.http.server import IDLE_S
+from queue_support.fake_node import Served, Wire, connected, serving, until
+from queue_support.http_requests import HEAD, NEXT, PLAIN, WAIT, ack, get, post, produce
 
 STORED = Answer(201, b'{"id":"i","queue":"wait","status":"created"}')
 SETTLED = Answer(200, msgspec.msgpack.encode(Results((200,))))

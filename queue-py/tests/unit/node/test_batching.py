@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections import deque
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -11,9 +10,7 @@ from types import SimpleNamespace
 
 from message_queue.core.replication import Accepted, Effects
 from message_queue.node.partition_leader import ENOUGH_BYTES, TURNS, Batching
-
-sys.path.insert(0, str(Path(__file__).parent))
-from lone_node import lone_node
+from queue_support.isolated_node import lone_node
 
 
 def test_a_lone_client_waits_for_nobody() -> None:

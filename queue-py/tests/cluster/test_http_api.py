@@ -13,10 +13,9 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
+from queue_support.http_calls import delete, get, post, produce, put, somebody_waits
+from queue_support.nodes import owner_of, queue_cluster, until
 from testkit.cluster import Cluster, HttpClient, Reply
-
-from .http_calls import delete, get, post, produce, put, somebody_waits
-from .nodes import owner_of, queue_cluster, until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="module")]
 MESSAGE = {"id", "queue", "body", "headers", "attempt", "receipt", "enqueued_at"}

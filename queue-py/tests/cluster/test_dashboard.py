@@ -12,17 +12,16 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import pytest_asyncio
 
+from queue_support.nodes import MAIN
+from queue_support.ring_cluster import FOUNDERS, ask, founded, ring
 from testkit.browser import PHONE, Visitor, comes_to_rest, tokens_file
 from testkit.cluster import Cluster, NodeView, Reply
-
-from .nodes import MAIN
-from .ring_cluster import FOUNDERS, ask, founded, ring
 
 if TYPE_CHECKING:
     from playwright.async_api import Page
 
 pytest_plugins = ("testkit.browser",)
-pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
 NUMBERS = '{"body":[12345678901234567.89,18446744073709551616,1.10]}'
 
 
@@ -66,8 +65,8 @@ async def test_a_queue_lies_open_and_can_be_worked_on(visitor: Visitor, cluster:
     await expect(row).to_contain_text("Delivered once, never acknowledged")
 
     await page.get_by_role("button", name="Redrive…").click()
-    await page.get_by_role("button", name="Send them back").click()
-    await expect(page.get_by_text("1 dead letter went back to mail")).to_be_visible()
+    await page.get_by_role("button", name="Move messages").click()
+    await expect(page.get_by_text("Moved 1 dead letter back to mail")).to_be_visible()
     await consume(cluster, "mail")
     await page.get_by_role("button", name="In flight 1").click()
     await expect(row).to_contain_text("ann")
@@ -82,8 +81,8 @@ async def test_a_queue_lies_open_and_can_be_worked_on(visitor: Visitor, cluster:
     await page.get_by_role("button", name="Cancel").click()
     await expect(row).to_have_count(1)
     await page.get_by_role("button", name="Purge…").click()
-    await page.get_by_role("button", name="Purge it").click()
-    await expect(page.get_by_text("2 messages of mail ended")).to_be_visible()
+    await page.get_by_role("button", name="Purge queue").click()
+    await expect(page.get_by_text("Removed 2 messages from mail")).to_be_visible()
     await expect(page.get_by_role("button", name="Ready 0")).to_be_visible()
 
     visitor.expect_error("404")
@@ -120,7 +119,7 @@ async def test_the_fullest_queues_come_first_and_others_are_found_on_a_phone_as_
 
     await page.get_by_role("link", name="tenant/077").click()
     await expect(page.locator("pre").first).to_have_text("x" * 2000 + "…")
-    await page.get_by_role("button", name="Show all of it").click()
+    await page.get_by_role("button", name="Show all").click()
     await expect(page.locator("pre").first).to_contain_text("the end")
     await page.get_by_role("button", name="Show more").click()
     await expect(page.get_by_text("The first 100 of 101.")).to_have_text("The first 100 of 101.")
@@ -183,11 +182,11 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
         await page.get_by_role("searchbox", name="Search queues").fill("many/9876")
         await page.get_by_role("link", name="many/9876").click()
         await expect(page.locator("pre")).to_have_text("9876")
-        await expect(page.get_by_text("led by alone; no other copy")).to_be_visible()
+        await expect(page.get_by_text("led by alone; no other replica")).to_be_visible()
 
         visitor.expect_error("403")
         await page.get_by_role("button", name="Purge…").click()
-        await page.get_by_role("button", name="Purge it").click()
+        await page.get_by_role("button", name="Purge queue").click()
         await expect(page.locator(".told.bad")).to_contain_text("Insufficient permissions")
 
         visitor.expect_error("net::ERR_")
@@ -217,12 +216,12 @@ async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Clus
         admitted = await client.post("/admin/join", {"addr": addr})
     assert isinstance(admitted, Reply), admitted
     assert admitted.status == 202, admitted
-    await expect(page.get_by_text(f"{addr} joins: ")).to_be_visible()
+    await expect(page.get_by_text(f"{addr} is joining: ")).to_be_visible()
     await expect(drawn.get_by_text("moved", exact=True)).to_be_visible()
-    await expect(nodes.filter(has_text=addr)).to_contain_text("Away")
+    await expect(nodes.filter(has_text=addr)).to_contain_text("Unreachable")
     await ask(cluster, 0, "/produce", {"queue": "meanwhile", "messages": [{"body": 1}] * 2})
     await expect(page.get_by_role("link", name="meanwhile")).to_be_visible()
-    await expect(page.get_by_text("are missing")).to_have_count(0)  # it has no queues yet
+    await expect(page.get_by_text("Cannot list the queues")).to_have_count(0)  # it has no queues yet
     cluster.start(FOUNDERS)
     await expect(nodes.filter(has_text="node3")).to_contain_text("Member")
     await expect(drawn.get_by_text("led by node3")).not_to_have_count(0)

@@ -16,11 +16,10 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
+from queue_support.sqs_clients import KEY, client_of, curl, sqs_cluster
 from testkit.cluster import Cluster, until
 
-from .clients import KEY, client_of, curl, sqs_cluster
-
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 WORKER = """
 from celery import Celery
 from celery.signals import worker_ready

@@ -4,7 +4,6 @@ something does."""
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
@@ -16,9 +15,7 @@ from message_queue.clock import monotonic_ms
 from message_queue.core.replication import Effects, Lost
 from message_queue.node import node as node_module
 from message_queue.node.node import Node
-
-sys.path.insert(0, str(Path(__file__).parent))
-from lone_node import lone_node
+from queue_support.isolated_node import lone_node
 
 
 class Core:

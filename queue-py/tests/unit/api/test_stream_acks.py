@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import sys
-from pathlib import Path
 from random import Random
 
 import msgspec
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from fake_node import FakeNode, until
-from http_requests import NOWHERE, WAIT, lsn, name
 
 from message_queue.api import stream
 from message_queue.api.websocket import TEXT
 from message_queue.core.operations import Consume, Nack, Settle
 from message_queue.node.step_scheduler import Turn
+from queue_support.fake_node import FakeNode, until
+from queue_support.http_requests import NOWHERE, WAIT, lsn, name
 from testkit.sim.virtual_loop import run_virtually
 
 

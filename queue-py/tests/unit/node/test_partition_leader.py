@@ -4,7 +4,6 @@ lies only on disk, moves to dead letter queues and back, and refusals before roo
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,7 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-from message_queue.core.delivery.partition_queues import QUEUE_BYTES
+from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.ids import parse_id
 from message_queue.core.operations import (
     Answer,
@@ -30,9 +29,7 @@ from message_queue.core.operations import (
 from message_queue.core.placement.ring import partition_of
 from message_queue.node.memory_budget import MessageMemory
 from message_queue.storage.log import Trouble
-
-sys.path.insert(0, str(Path(__file__).parent))
-from led_partitions import SoloNode, consume, exhaust, fill, length, perform, until
+from queue_support.solo_partition import SoloNode, consume, exhaust, fill, length, perform, until
 
 
 @pytest_asyncio.fixture

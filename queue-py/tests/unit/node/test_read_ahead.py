@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,9 +10,7 @@ import pytest_asyncio
 
 from message_queue.core.operations import Consume, NewMessage, Produce
 from message_queue.node.body_reader import AHEAD_BYTES
-
-sys.path.insert(0, str(Path(__file__).parent))
-from led_partitions import SoloNode, consume, fill, until
+from queue_support.solo_partition import SoloNode, consume, fill, until
 
 
 @pytest_asyncio.fixture

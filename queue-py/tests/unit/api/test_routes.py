@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from fake_node import FakeNode, Served, connected, serving
-from http_requests import ANSWERED, PLAIN, UNUSUAL, get
-
 from message_queue.vendor.nodekit.http import server
+from queue_support.fake_node import FakeNode, Served, connected, serving
+from queue_support.http_requests import ANSWERED, PLAIN, UNUSUAL, get
 
 LAST = get(b"/status", b"Host: a\r\nX-Request-Id: last\r\nConnection: close\r\n")
 _CHANGING = re.compile(rb"(?<=Date: )[^\r]+|(?<=X-Request-Id: )[0-9a-f]{12}-[0-9a-f]+")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,16 +10,13 @@ import msgspec
 import pytest
 import pytest_asyncio
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from fake_node import Served, connected, serving
-from http_requests import HEAD, get, post, produce
-
 from message_queue import config as configuration
 from message_queue.client import QueueClient, Refused
 from message_queue.client.connection import SHUT_OUT
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.auth import FORBIDDEN, UNAUTHORIZED, Tokens
+from queue_support.fake_node import Served, connected, serving
+from queue_support.http_requests import HEAD, get, post, produce
 
 RIGHTS = ("read", "write", "admin")
 

@@ -4,7 +4,6 @@ steps in `Node.apply`. The replication is played by hand, the disk is real."""
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -39,10 +38,8 @@ from message_queue.core.replication import (
 from message_queue.node import node as node_module
 from message_queue.node.node import Node
 from message_queue.node.partition_leader import PartitionLeader
-
-sys.path.insert(0, str(Path(__file__).parent))
-from led_partitions import perform
-from lone_node import lone_node
+from queue_support.isolated_node import lone_node
+from queue_support.solo_partition import perform
 
 QUEUE = "jobs"
 P = partition_of(QUEUE)
