@@ -1,61 +1,91 @@
-// Draws one frame of a recording (recording.py): a space-time diagram, the table, what was said.
-// Whatever comes from the run enters the page as text.
+// Viewer for a recording (see recording.py). For the current frame, it draws a space-time diagram,
+// a table of the nodes' state and a description of the event.
+// Recorded data is always inserted as text, never as HTML.
 
-const el = (id) => document.getElementById(id);
-const runs = JSON.parse(el("data").textContent);
-const TONES = 8, MARGIN = 76, AHEAD = 190, MIN_STEP = 34, MAX_STEP = 110;
-const PLAY_MS = 1100, READ_MS = 5000;
-let run, names, at = 0, timer = null;
+const byId = (id) => document.getElementById(id);
+const recordings = JSON.parse(byId("data").textContent);
 
-function fill(node, attributes, children) {
-  for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
-  node.append(...children);
-  return node;
+const TONE_COUNT = 8; // Number of .toneN colors in the style sheet, not counting the neutral .tone0.
+const LEFT_MARGIN_PX = 76; // Space for the node names.
+const RIGHT_MARGIN_PX = 190; // Space for the messages that are in flight.
+const MIN_STEP_PX = 34;
+const MAX_STEP_PX = 110;
+const EVENT_DELAY_MS = 1100; // How long playback shows an event.
+const CAPTION_DELAY_MS = 5000; // How long playback shows a new caption.
+
+let recording;
+let nodeNames;
+let current = 0; // Index of the frame on screen.
+let playbackTimer = null;
+
+function populate(element, attributes, children) {
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  element.append(...children);
+  return element;
 }
-const html = (tag, attributes, ...children) => fill(document.createElement(tag), attributes, children);
-const svg = (tag, attributes, ...children) =>
-  fill(document.createElementNS(el("diagram").namespaceURI, tag), attributes, children);
-const tone = (number) => `tone${number ? ((number - 1) % TONES) + 1 : 0}`;
-const words = ({ source, target, kind, detail }) => `${source} → ${target} ${kind} ${detail}`;
-const same = (one, other) => JSON.stringify(one) === JSON.stringify(other);
 
-// A node's line is labelled by its first column.
-function stateOf(frame, name) {
-  const cell = frame.rows[name]?.[run.columns[0]] ?? "";
+const html = (tag, attributes, ...children) =>
+  populate(document.createElement(tag), attributes, children);
+const svg = (tag, attributes, ...children) =>
+  populate(document.createElementNS(byId("diagram").namespaceURI, tag), attributes, children);
+const toneClass = (tone) => `tone${tone ? ((tone - 1) % TONE_COUNT) + 1 : 0}`;
+const describe = ({ source, target, kind, detail }) => `${source} → ${target} ${kind} ${detail}`;
+const deepEqual = (a, b) => JSON.stringify(a) === JSON.stringify(b);
+
+// Return the first column of a node's row, which labels the node's lane in the diagram.
+function nodeState(frame, name) {
+  const cell = frame.rows[name]?.[recording.columns[0]] ?? "";
   return typeof cell === "string" ? { text: cell, tone: 0 } : cell[0];
 }
 
-function lane(name, first, x, y) {
-  const drawn = [];
-  for (let from = first, to; from <= at; from = to) {
-    const state = stateOf(run.frames[from], name);
-    for (to = from + 1; to <= at && same(stateOf(run.frames[to], name), state); ) to++;
-    const end = to > at ? x(at) + 24 : x(to);
-    const still = ["", "down", "paused"].includes(state.text) ? "down" : "";
-    drawn.push(svg("line", { class: `lane ${tone(state.tone)} ${still}`, x1: x(from), x2: end, y1: y, y2: y }));
-    if (to > at || end - x(from) > 7 * state.text.length) {
-      drawn.push(svg("text", { x: x(from) + 3, y: y - 8 }, state.text));
+// Return the SVG elements of a node's lane: one segment for each period with the same state.
+function createLane(name, firstFrame, x, y) {
+  const elements = [];
+  for (let from = firstFrame, to; from <= current; from = to) {
+    const state = nodeState(recording.frames[from], name);
+    to = from + 1;
+    while (to <= current && deepEqual(nodeState(recording.frames[to], name), state)) to++;
+    const end = to > current ? x(current) + 24 : x(to);
+    const downClass = ["", "down", "paused"].includes(state.text) ? "down" : "";
+    const classes = `lane ${toneClass(state.tone)} ${downClass}`;
+    elements.push(svg("line", { class: classes, x1: x(from), x2: end, y1: y, y2: y }));
+    // Label the latest segment, and every earlier one that is wide enough for its text.
+    if (to > current || end - x(from) > 7 * state.text.length) {
+      elements.push(svg("text", { x: x(from) + 3, y: y - 8 }, state.text));
     }
   }
-  return drawn;
+  return elements;
 }
 
-function arrow({ message, sent, ended, lost }, x, y, labelled) {
-  const flying = ended === null || ended > at;
-  const x1 = x(sent), y1 = y(message.source);
-  const short = flying || lost ? 14 : 4;
-  const y2 = y(message.target) - Math.sign(y(message.target) - y1) * short;
-  const x2 = flying ? x(at) + 80 : x(ended) + (lost ? 18 : 0);
-  const turn = (Math.atan2(y2 - y1, x2 - x1) * 180) / Math.PI;
-  const fate = flying ? "flying" : lost ? "lost" : ended === at ? "now" : "";
-  const tip = fate === "lost"
+// Return the arrow for one message. `labels` collects the positions of the labels placed so far,
+// so that a label that would overlap an earlier one can be omitted.
+function createArrow({ message, sent, ended, lost }, x, y, labels) {
+  const inFlight = ended === null || ended > current;
+  const x1 = x(sent);
+  const y1 = y(message.source);
+  const tipGap = inFlight || lost ? 14 : 4;
+  const x2 = inFlight ? x(current) + 80 : x(ended) + (lost ? 18 : 0);
+  const y2 = y(message.target) - Math.sign(y(message.target) - y1) * tipGap;
+  const angle = (Math.atan2(y2 - y1, x2 - x1) * 180) / Math.PI;
+  const status = inFlight ? "in-flight" : lost ? "lost" : ended === current ? "current" : "";
+  const tip = status === "lost"
     ? svg("text", { x: x2 - 5, y: y2 + 4 }, "✕")
-    : svg("path", { d: "M1 0L-9 4V-4z", transform: `translate(${x2} ${y2}) rotate(${turn})` });
-  const group = svg("g", { class: `arrow ${fate}` }, svg("title", {}, words(message)), svg("line", { x1, y1, x2, y2 }), tip);
-  const label = flying ? { x: x2 + 5, y: y2 + 4 } : { x: (x1 + x2) / 2, y: (y1 + y2) / 2, "text-anchor": "middle" };
-  const free = labelled.every((other) => Math.abs(other.x - label.x) > 90 || Math.abs(other.y - label.y) > 14);
-  if (free && (flying || fate === "now" || (!lost && names.length <= 3))) {
-    labelled.push(label);
+    : svg("path", { d: "M1 0L-9 4V-4z", transform: `translate(${x2} ${y2}) rotate(${angle})` });
+  const group = svg(
+    "g",
+    { class: `arrow ${status}` },
+    svg("title", {}, describe(message)),
+    svg("line", { x1, y1, x2, y2 }),
+    tip,
+  );
+  const label = inFlight
+    ? { x: x2 + 5, y: y2 + 4 }
+    : { x: (x1 + x2) / 2, y: (y1 + y2) / 2, "text-anchor": "middle" };
+  const hasSpace = labels.every(
+    (other) => Math.abs(other.x - label.x) > 90 || Math.abs(other.y - label.y) > 14,
+  );
+  if (hasSpace && (inFlight || status === "current" || (!lost && nodeNames.length <= 3))) {
+    labels.push(label);
     group.append(svg("text", label, message.kind));
   }
   return group;
@@ -63,119 +93,145 @@ function arrow({ message, sent, ended, lost }, x, y, labelled) {
 
 function drawDiagram() {
   const scale = parseFloat(getComputedStyle(document.documentElement).fontSize) / 16;
-  const width = el("diagram").clientWidth / scale;
-  const gap = Math.max(32, 200 / Math.max(names.length - 1, 1));
-  const height = gap * (names.length - 1) + 46;
-  const room = Math.max(width - MARGIN - AHEAD, MIN_STEP);
-  const step = Math.min(MAX_STEP, Math.max(MIN_STEP, room / run.frames.length));
-  const first = Math.max(0, at - Math.floor(room / step));
-  const x = (frame) => MARGIN + (frame - first) * step;
-  const y = (name) => 28 + names.indexOf(name) * gap;
-  const labelled = [];
-  const arrows = run.arrows
-    .filter(({ sent, ended }) => sent <= at && (ended === null || ended >= first))
-    .filter(({ message }) => names.includes(message.source) && names.includes(message.target))
-    .sort((one, other) => (other.ended === at) - (one.ended === at)); // the present one is labelled first
-  el("diagram").setAttribute("viewBox", `0 0 ${width} ${height}`);
-  el("diagram").replaceChildren(
-    svg("line", { class: "rule", x1: x(at), x2: x(at), y1: 0, y2: height }),
-    ...names.map((name) => svg("line", { class: "rule", x1: 0, x2: width, y1: y(name), y2: y(name) })),
-    ...names.flatMap((name) => lane(name, first, x, y(name))),
-    ...arrows.map((each) => arrow(each, x, y, labelled)).reverse(),
-    svg("rect", { class: "margin", width: MARGIN - 2, height }),
-    ...names.map((name) => svg("text", { class: "name", x: 10, y: y(name) + 5 }, name)),
+  const width = byId("diagram").clientWidth / scale;
+  const laneGap = Math.max(32, 200 / Math.max(nodeNames.length - 1, 1));
+  const height = laneGap * (nodeNames.length - 1) + 46;
+  const plotWidth = Math.max(width - LEFT_MARGIN_PX - RIGHT_MARGIN_PX, MIN_STEP_PX);
+  const step = Math.min(MAX_STEP_PX, Math.max(MIN_STEP_PX, plotWidth / recording.frames.length));
+  const firstFrame = Math.max(0, current - Math.floor(plotWidth / step));
+  const x = (frame) => LEFT_MARGIN_PX + (frame - firstFrame) * step;
+  const y = (name) => 28 + nodeNames.indexOf(name) * laneGap;
+  const labels = [];
+  const arrows = recording.arrows
+    .filter(({ sent, ended }) => sent <= current && (ended === null || ended >= firstFrame))
+    .filter(({ message }) => nodeNames.includes(message.source) && nodeNames.includes(message.target))
+    // Sort the current message first, so that its label takes priority.
+    .sort((a, b) => (b.ended === current) - (a.ended === current));
+  byId("diagram").setAttribute("viewBox", `0 0 ${width} ${height}`);
+  byId("diagram").replaceChildren(
+    svg("line", { class: "rule", x1: x(current), x2: x(current), y1: 0, y2: height }),
+    ...nodeNames.map((name) => svg("line", { class: "rule", x1: 0, x2: width, y1: y(name), y2: y(name) })),
+    ...nodeNames.flatMap((name) => createLane(name, firstFrame, x, y(name))),
+    ...arrows.map((arrow) => createArrow(arrow, x, y, labels)).reverse(),
+    svg("rect", { class: "margin", width: LEFT_MARGIN_PX - 2, height }),
+    ...nodeNames.map((name) => svg("text", { class: "name", x: 10, y: y(name) + 5 }, name)),
   );
 }
 
 function drawTable(frame) {
-  const before = run.frames[Math.max(at - 1, 0)].rows;
-  const box = (each) => html("span", { class: `box ${tone(each.tone)} ${each.firm ? "firm" : ""}` }, each.text);
-  const cell = (now = "", was = "") =>
-    html("td", { class: same(now, was) ? "" : "changed" }, ...(typeof now === "string" ? [now] : now.map(box)));
-  el("table").replaceChildren(
-    html("tr", {}, ...["node", ...run.columns].map((column) => html("th", { scope: "col" }, column))),
-    ...Object.entries(frame.rows).map(([name, row]) =>
-      html("tr", { class: stateOf(frame, name).text === "down" ? "down" : "" },
-        html("th", { scope: "row" }, name),
-        ...run.columns.map((column) => cell(row[column], before[name]?.[column])))),
+  const previousRows = recording.frames[Math.max(current - 1, 0)].rows;
+  const createBox = (box) =>
+    html("span", { class: `box ${toneClass(box.tone)} ${box.firm ? "committed" : ""}` }, box.text);
+  const createCell = (value = "", previous = "") =>
+    html(
+      "td",
+      { class: deepEqual(value, previous) ? "" : "changed" },
+      ...(typeof value === "string" ? [value] : value.map(createBox)),
+    );
+  const createRow = ([name, row]) =>
+    html(
+      "tr",
+      { class: nodeState(frame, name).text === "down" ? "down" : "" },
+      html("th", { scope: "row" }, name),
+      ...recording.columns.map((column) => createCell(row[column], previousRows[name]?.[column])),
+    );
+  const headings = ["node", ...recording.columns].map((text) => html("th", { scope: "col" }, text));
+  byId("table").replaceChildren(
+    html("tr", {}, ...headings),
+    ...Object.entries(frame.rows).map(createRow),
   );
 }
 
-function drawWords(frame) {
-  el("caption").textContent = frame.caption;
-  el("event").textContent = frame.event.replace(" -> ", " → ");
-  const lost = run.arrows.filter((each) => each.lost && each.ended === at);
-  const sent = run.arrows.filter((each) => each.sent === at && each.ended !== at);
-  el("notes").replaceChildren(
+function drawDescription(frame) {
+  byId("caption").textContent = frame.caption;
+  byId("event").textContent = frame.event.replace(" -> ", " → ");
+  const lost = recording.arrows.filter((arrow) => arrow.lost && arrow.ended === current);
+  const sent = recording.arrows.filter((arrow) => arrow.sent === current && arrow.ended !== current);
+  byId("notes").replaceChildren(
     ...frame.notes.map((note) => html("li", {}, note)),
-    ...sent.map((each) => html("li", { class: "soft" }, `sent: ${words(each.message)}`)),
-    ...lost.map((each) => html("li", { class: "lost" }, `lost: ${words(each.message)}`)),
+    ...sent.map((arrow) => html("li", { class: "muted" }, `sent: ${describe(arrow.message)}`)),
+    ...lost.map((arrow) => html("li", { class: "lost" }, `lost: ${describe(arrow.message)}`)),
   );
-  el("verdict").textContent = at === run.frames.length - 1 ? run.verdict : "";
-  el("verdict").className = run.failure ? "lost" : "";
-  el("place").textContent = `${frame.clock ? frame.clock + " · " : ""}${at + 1} / ${run.frames.length}`;
+  byId("verdict").textContent = current === recording.frames.length - 1 ? recording.verdict : "";
+  byId("verdict").className = recording.failure ? "failed" : "";
+  const clock = frame.clock ? `${frame.clock} · ` : "";
+  byId("position").textContent = `${clock}${current + 1} / ${recording.frames.length}`;
 }
 
-function show(frame) {
-  at = Math.max(0, Math.min(frame, run.frames.length - 1));
-  el("slider").value = at;
-  drawWords(run.frames[at]);
-  drawTable(run.frames[at]);
+function showFrame(index) {
+  current = Math.max(0, Math.min(index, recording.frames.length - 1));
+  byId("slider").value = current;
+  drawDescription(recording.frames[current]);
+  drawTable(recording.frames[current]);
   drawDiagram();
 }
 
-function play(on) {
-  clearTimeout(timer);
-  const wait = run.frames[at].event ? PLAY_MS : READ_MS;
-  timer = on && at < run.frames.length - 1 ? setTimeout(() => { show(at + 1); play(true); }, wait) : null;
-  el("play").textContent = timer ? "Pause" : "Play";
+function setPlaying(playing) {
+  clearTimeout(playbackTimer);
+  playbackTimer = null;
+  if (playing && current < recording.frames.length - 1) {
+    const delay = recording.frames[current].event ? EVENT_DELAY_MS : CAPTION_DELAY_MS;
+    playbackTimer = setTimeout(() => {
+      showFrame(current + 1);
+      setPlaying(true);
+    }, delay);
+  }
+  byId("play").textContent = playbackTimer ? "Pause" : "Play";
 }
 
-function go(frame) {
-  show(frame);
-  play(false);
+// Jump to a frame and pause playback.
+function seek(index) {
+  showFrame(index);
+  setPlaying(false);
 }
 
-const captions = () => run.frames.flatMap((frame, number) => (frame.event ? [] : [number]));
+// Return the indexes of the frames that introduce a caption. Such frames have no event.
+const captionFrames = () => recording.frames.flatMap((frame, index) => (frame.event ? [] : [index]));
 
-function choose(number) {
-  run = runs[number];
-  if (!run.frames.length) run.frames.push({ caption: "", event: "Nothing happened.", notes: [], rows: {} });
-  names = [...new Set(run.frames.flatMap((frame) => Object.keys(frame.rows)))];
-  document.title = run.title;
-  for (const part of ["title", "source", "legend"]) el(part).textContent = run[part];
-  el("slider").max = run.frames.length - 1;
-  el("captions").replaceChildren(...captions().map((value) => html("option", { value })));
-  el("skip").hidden = !captions().length;
-  go(0);
+function selectRecording(index) {
+  recording = recordings[index];
+  if (!recording.frames.length) {
+    recording.frames.push({ caption: "", event: "No events were recorded.", notes: [], rows: {} });
+  }
+  nodeNames = [...new Set(recording.frames.flatMap((frame) => Object.keys(frame.rows)))];
+  document.title = recording.title;
+  for (const field of ["title", "source", "legend"]) byId(field).textContent = recording[field];
+  byId("slider").max = recording.frames.length - 1;
+  byId("captions").replaceChildren(...captionFrames().map((value) => html("option", { value })));
+  byId("skip").hidden = !captionFrames().length;
+  seek(0);
 }
 
-const moves = {
-  ArrowLeft: () => go(at - 1),
-  ArrowRight: () => go(at + 1),
-  PageUp: () => go(captions().findLast((number) => number < at) ?? at - 1),
-  PageDown: () => go(captions().find((number) => number > at) ?? at + 1),
-  Home: () => go(0),
-  End: () => go(Infinity),
+const keyActions = {
+  ArrowLeft: () => seek(current - 1),
+  ArrowRight: () => seek(current + 1),
+  PageUp: () => seek(captionFrames().findLast((index) => index < current) ?? current - 1),
+  PageDown: () => seek(captionFrames().find((index) => index > current) ?? current + 1),
+  Home: () => seek(0),
+  End: () => seek(Infinity),
 };
+
+const menu = byId("recordings");
 addEventListener("keydown", (event) => {
-  if (event.target === el("runs") || event.altKey || event.ctrlKey || event.metaKey || !moves[event.key]) return;
+  const hasModifier = event.altKey || event.ctrlKey || event.metaKey;
+  if (event.target === menu || hasModifier || !keyActions[event.key]) return;
   event.preventDefault();
-  moves[event.key]();
+  keyActions[event.key]();
 });
 addEventListener("resize", drawDiagram);
-el("back").onclick = moves.ArrowLeft;
-el("next").onclick = moves.ArrowRight;
-el("skip").onclick = moves.PageDown;
-el("play").onclick = () => {
-  if (!timer) show((at + 1) % run.frames.length);
-  play(!timer);
+byId("back").onclick = keyActions.ArrowLeft;
+byId("next").onclick = keyActions.ArrowRight;
+byId("skip").onclick = keyActions.PageDown;
+byId("play").onclick = () => {
+  if (!playbackTimer) showFrame((current + 1) % recording.frames.length);
+  setPlaying(!playbackTimer);
 };
-el("slider").oninput = () => go(el("slider").valueAsNumber);
-el("runs").append(...runs.map((each) => html("option", {}, each.title)));
-el("runs").hidden = runs.length < 2;
-el("runs").onchange = () => {
-  choose(el("runs").selectedIndex);
-  el("slider").focus(); // the arrow keys step, rather than choose the next story
+byId("slider").oninput = () => seek(byId("slider").valueAsNumber);
+menu.append(...recordings.map(({ title }) => html("option", {}, title)));
+menu.hidden = recordings.length < 2;
+menu.onchange = () => {
+  selectRecording(menu.selectedIndex);
+  // Move the focus off the menu, so that the arrow keys change the frame and not the story.
+  byId("slider").focus();
 };
-choose(0);
+selectRecording(0);

@@ -100,7 +100,7 @@ async def test_the_page_steps_by_slider_and_keys_and_text_stays_text(visitor: Vi
     assert await tab.inner_text("h1") == title
     await tab.get_by_label("Story").select_option(index=1)
     await tab.keyboard.press("ArrowRight")
-    assert await tab.locator(".arrow.now text").text_content() == "AppendEntries"
+    assert await tab.locator(".arrow.current text").text_content() == "AppendEntries"
     node2 = tab.locator("tr:nth-child(3) .box")
     assert await node2.all_inner_texts() == ["follower", "1", "2"]
     await tab.get_by_role("slider").fill(str(len(figure.frames) - 1))
