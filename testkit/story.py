@@ -10,8 +10,8 @@ import argparse
 import sys
 from pathlib import Path
 
-from testkit.show import options, scenarios
 from testkit.sim.loading import ROOT, SERVICES
+from testkit.visualize import options, scenarios
 
 
 def stories() -> dict[str, tuple[Path, scenarios.Scenario]]:

@@ -11,9 +11,9 @@ import argparse
 import re
 import sys
 
-from testkit.show import options, simulation
 from testkit.sim.driver import Scenario, main_run
 from testkit.sim.loading import load, scenarios
+from testkit.visualize import options, simulation
 
 
 def split(text: str) -> tuple[str, str]:

@@ -36,7 +36,7 @@ from testkit.history import History
 
 pytestmark = pytest.mark.cluster
 NODE = Path(__file__).with_name("echo_node.py")
-REROUTED = Path(cluster_package.__file__).with_name("rerouted.py")
+REROUTED = Path(cluster_package.__file__).with_name("proxy_launcher.py")
 
 
 def argv(view: NodeView) -> list[str]:

@@ -13,10 +13,10 @@ import pytest
 
 from testkit import story
 from testkit.browser import Visitor
-from testkit.show import Recording, page, scenarios, simulation
 from testkit.sim import __main__ as sim_command
 from testkit.sim import loading
 from testkit.sim.driver import run
+from testkit.visualize import Recording, page, scenarios, simulation
 
 pytest_plugins = ("testkit.browser",)
 Output = pytest.CaptureFixture[str]

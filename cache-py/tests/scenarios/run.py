@@ -195,7 +195,7 @@ def play(scenario: Scenario, player_of: Callable[[Scenario], Player] = Player) -
 def show(argv: list[str]) -> int:
     """`--step` and `--html FILE`; only they need the test kit."""
     sys.path.append(str(HERE.parents[2]))
-    from testkit.show.scenarios import main as show_main
+    from testkit.visualize.scenarios import main as show_main
 
     return show_main(HERE, argv)
 

@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 
 from mesi_cache import explain
-from testkit.show import Identity, Message, Recording, Row
 from testkit.sim.loading import load
+from testkit.visualize import Identity, Message, Recording, Row
 
 HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))

@@ -8,7 +8,7 @@ from typing import Any
 from mesi_cache import explain
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import Backup, Fetch, GetM, Grant, Hello, Renew, RenewAck
-from testkit.show import Box, Message, Row, fields
+from testkit.visualize import Box, Message, Row, fields
 
 LEGEND = (
     "A line is Modified, Exclusive, Shared or Invalid. Each key has a home, whose directory lists"

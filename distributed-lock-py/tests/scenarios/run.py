@@ -324,7 +324,7 @@ def scenarios(path: Path) -> list[tuple[str, Any]]:
 def show(argv: list[str]) -> int:
     """`--step` and `--html FILE`; only they need the test kit."""
     sys.path.append(str(HERE.parents[2]))
-    from testkit.show.scenarios import main as show_main
+    from testkit.visualize.scenarios import main as show_main
 
     return show_main(HERE, argv)
 

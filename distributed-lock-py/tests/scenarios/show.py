@@ -8,8 +8,8 @@ from typing import Any
 from lock_manager.api import explain
 from lock_manager.core import raft
 from lock_support.scripted_cluster import ScriptedCluster
-from testkit.show import Identity, Message, Recording, Row
 from testkit.sim.loading import load
+from testkit.visualize import Identity, Message, Recording, Row
 
 HERE = Path(__file__).resolve().parent
 runner = load(str(HERE / "run.py"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from lock_manager.core.raft import AppendEntries, AppendReply, RaftCore, RequestVote, VoteReply
-from testkit.show import Box, Message, Row, fields
+from testkit.visualize import Box, Message, Row, fields
 
 LEGEND = (
     "A log shows the term of each entry, as in the paper; an entry is settled once its node knows"

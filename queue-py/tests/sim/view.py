@@ -13,7 +13,7 @@ from message_queue.core.messages import (
     PeerMessage,
 )
 from message_queue.core.replication import Replicator
-from testkit.show import Box, Message, Row, fields
+from testkit.visualize import Box, Message, Row, fields
 
 LEGEND = (
     "A partition's leader (its owner) serves only while a majority renews its lease. An epoch is"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from testkit.show import Box, Message, Row, fields
+from testkit.visualize import Box, Message, Row, fields
 
 LEGEND = (
     "Records are numbered: the last one appended, the last on disk, the last that readers see."

@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Sequence
 from typing import Final
 
-from testkit.show.recording import Cell, Recording
+from testkit.visualize.recording import Cell, Recording
 
 WIDTH: Final = 100
 PROMPT: Final = "Enter: next   n: next caption   b: back   q: quit > "

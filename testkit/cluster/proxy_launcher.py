@@ -1,4 +1,4 @@
-"""Starts a program whose outgoing connections take detours: `python rerouted.py ROUTES main.py …`,
+"""Starts a program whose outgoing connections take detours: `python proxy_launcher.py ROUTES main.py …`,
 ROUTES as `host:port=host:port,…` (dialled=through).
 
 So every link of a node can pass a proxy, also those to addresses that it learns while it runs (a

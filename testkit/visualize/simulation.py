@@ -6,12 +6,12 @@ from collections.abc import Hashable
 from pathlib import Path
 from typing import Any, Protocol
 
-from testkit.show.recording import Message, Recording, Row, fields
 from testkit.sim.driver import Scenario, SimFailure, run
 from testkit.sim.loading import load
 from testkit.sim.network import Fate
 from testkit.sim.trace import Event
 from testkit.sim.world import World
+from testkit.visualize.recording import Message, Recording, Row, fields
 
 
 class View(Protocol):

@@ -8,8 +8,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from testkit.show import page, terminal
-from testkit.show.recording import MAX_FRAMES, Recording
+from testkit.visualize import page, terminal
+from testkit.visualize.recording import MAX_FRAMES, Recording
 
 
 def _count(text: str) -> int:

@@ -8,7 +8,7 @@ from string import Template
 
 import msgspec
 
-from testkit.show.recording import Recording
+from testkit.visualize.recording import Recording
 
 _SHOWN = ("title", "source", "legend", "failure", "verdict", "columns", "frames", "arrows")
 

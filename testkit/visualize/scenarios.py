@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from testkit.show import options
-from testkit.show.recording import Recording
 from testkit.sim.loading import load
+from testkit.visualize import options
+from testkit.visualize.recording import Recording
 
 Scenario = dict[str, Any]
 

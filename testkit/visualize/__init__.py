@@ -5,6 +5,6 @@ A run is recorded first (recording.py), then shown in a terminal (terminal.py) o
 `tests/sim/view.py`; scenarios.py and simulation.py are the command lines.
 """
 
-from testkit.show.recording import Box, Identity, Message, Recording, Row, fields
+from testkit.visualize.recording import Box, Identity, Message, Recording, Row, fields
 
 __all__ = ["Box", "Identity", "Message", "Recording", "Row", "fields"]
