@@ -73,7 +73,7 @@ async def test_it_shows_nodes_locks_and_waits_and_lights_up_a_refused_deadlock(
 
     refused = await acquire(cluster, leader, "ann", "customers", wait_ms=60_000)
     assert refused.json["status"] == "deadlock"
-    await expect(page.get_by_role("alert")).to_contain_text("ann asked for customers")
+    await expect(page.get_by_role("alert")).to_contain_text("ann requested customers")
     await expect(page.locator("svg .client.lit")).to_have_count(2)
     await page.get_by_role("button", name="orders").click()
     await expect(page.get_by_role("table", name="waiters")).to_contain_text("<b>bob</b>")
@@ -98,15 +98,15 @@ async def test_a_lock_is_freed_by_hand_with_the_keyboard_and_the_log_says_why(
     next_one = asyncio.create_task(acquire(cluster, leader, "cat", "backup", wait_ms=60_000))
     await expect(page.get_by_role("row", name="backup")).to_contain_text("cat")
     await page.get_by_role("button", name="backup").press("Enter")
-    await page.get_by_role("button", name="Free…").press("Enter")
-    dialog = page.get_by_role("dialog", name="Free backup?")
+    await page.get_by_role("button", name="Release…").press("Enter")
+    dialog = page.get_by_role("dialog", name="Force-release backup?")
     await page.keyboard.press("Escape")  # on second thoughts …
     await expect(dialog).to_be_hidden()
-    await page.get_by_role("button", name="Free…").press("Enter")
+    await page.get_by_role("button", name="Release…").press("Enter")
     await page.keyboard.type("its host burnt down")
     await page.keyboard.press("Enter")
     assert (await next_one).status == 200
-    await expect(page.get_by_text("backup was taken from a-dead-host", exact=True)).to_be_visible()
+    await expect(page.get_by_text("Released backup from a-dead-host", exact=True)).to_be_visible()
     await expect(page.get_by_role("row", name="backup")).to_contain_text("cat")
     assert "its host burnt down" in cluster.nodes[leader].log.read_text("utf-8")
 
@@ -127,7 +127,7 @@ async def test_the_first_hundred_are_shown_and_others_are_found_on_a_phone_as_we
     await expect(rows).to_have_count(1)
     await expect(rows).to_contain_text("clerk3")
     await rows.get_by_role("button").click()
-    free = await page.get_by_role("button", name="Free…").bounding_box()
+    free = await page.get_by_role("button", name="Release…").bounding_box()
     assert free is not None
     assert free["x"] + free["width"] <= PHONE[0]
     await expect(page.locator("body")).to_have_css("background-color", "rgb(19, 21, 24)")  # dark
@@ -167,12 +167,12 @@ async def test_an_election_is_seen_as_it_happens_and_a_lost_connection_comes_bac
     cluster.pause(leader)
     others = tuple(i for i in range(cluster.size) if i != leader)
     elected = await cluster.leader(among=others)
-    happened = page.get_by_role("region", name="What happened")
+    happened = page.get_by_role("region", name="Recent events")
     await expect(happened).to_contain_text("No leader in term")
-    await expect(happened).to_contain_text(f"node{elected + 1} leads term")
+    await expect(happened).to_contain_text(f"node{elected + 1} is the leader in term")
     nodes = page.get_by_role("table", name="nodes").locator("tbody tr")
     await expect(nodes.filter(has_text=f"node{elected + 1}")).to_contain_text("Leader")
-    await expect(nodes.filter(has_text=f"node{leader + 1}")).to_contain_text("Away")
+    await expect(nodes.filter(has_text=f"node{leader + 1}")).to_contain_text("Unreachable")
     cluster.resume(leader)
 
     visitor.expect_error("ERR_")
@@ -201,4 +201,4 @@ async def test_of_ten_thousand_locks_any_is_found_and_none_is_asked_for_while_no
     await expect(rows).to_contain_text("one-of-many197")
     await comes_to_rest(page, "/overview", beat="/nodes")
     await cluster.ask(await cluster.leader(), "/release_all", {"client_id": "one-of-many197"})
-    await expect(page.get_by_text("Nothing here has")).to_be_visible()
+    await expect(page.get_by_text("No rows match")).to_be_visible()

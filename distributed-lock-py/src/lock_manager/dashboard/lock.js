@@ -1,122 +1,122 @@
-// The lock manager's page: nodes and elections, who waits for whom, locks.
+// The lock manager's dashboard: nodes, recent events, the wait-for graph and locks.
 
 import { waitGraph } from "./graph.js";
 import { Bar, Frame, Live, Loader, Spark, Table, askFirst, attempt, clock, count, draw, html, lasting, moment, redraw } from "./kit.js";
 
-const MINUTE = 120; // figures come twice a second
-const KEPT = 30; // events shown
-const EDGES = 200;
-const LIT_MS = 60_000; // a refused deadlock
+const SAMPLES_PER_MINUTE = 120; // Metrics arrive twice per second.
+const MAX_EVENTS = 30;
+const MAX_EDGES = 200;
+const DEADLOCK_HIGHLIGHT_MS = 60_000;
 
 let nodes = [];
-let figures = {};
+let metrics = {};
 let locks = { locks: [], matching: 0, at: 0 };
 let edges = { edges: [] };
-let sought = "";
-let opened = null; // { lock_name, holders, waiters, at }
-let refused = null; // the last deadlock
-let happened = [];
-let grants = []; // a second, for the last minute
+let searchText = "";
+let expandedLock = null; // The expanded lock: { lock_name, holders, waiters, at }.
+let lastDeadlock = null;
+let recentEvents = [];
+let grants = []; // Grants per second over the last minute.
 
 const live = new Live({
   kinds: ["past", "figures", "leader", "expired", "deadlock", "forced", "lecture"],
   async begin() {
     grants = [];
-    figures = {};
-    await Promise.all([nodesNow.now(), locksNow.now()]);
+    metrics = {};
+    await Promise.all([nodesLoader.now(), locksLoader.now()]);
   },
-  event,
+  event: handleEvent,
   changed: redraw,
 });
 
-const nodesNow = new Loader(async () => {
+const nodesLoader = new Loader(async () => {
   nodes = (await live.ask("nodes")).nodes;
   return 900;
 });
 
-const locksNow = new Loader(async (isWanted) => {
-  const found = await live.ask(`overview?search=${encodeURIComponent(sought)}`);
-  const graph = (sought || found.locks.some((lock) => lock.waited_for_by)) && await live.ask(`wait-graph?consistency=stale&most=${EDGES}`);
-  const name = opened?.lock_name;
-  const one = name && (/^\.\.?$/.test(name) // which browsers take out of a path
-    ? found.locks.find((lock) => lock.lock_name === name)
+const locksLoader = new Loader(async (isWanted) => {
+  const overview = await live.ask(`overview?search=${encodeURIComponent(searchText)}`);
+  const graph = (searchText || overview.locks.some((lock) => lock.waited_for_by)) && await live.ask(`wait-graph?consistency=stale&most=${MAX_EDGES}`);
+  const name = expandedLock?.lock_name;
+  const details = name && (/^\.\.?$/.test(name) // Browsers remove "." and ".." from URL paths.
+    ? overview.locks.find((lock) => lock.lock_name === name)
     : await live.ask(`locks/${encodeURIComponent(name)}?consistency=stale`));
   if (isWanted()) {
-    locks = { ...found, at: performance.now() };
+    locks = { ...overview, at: performance.now() };
     edges = graph || { edges: [] };
-    if (opened && one?.lock_name === opened.lock_name) opened = { ...one, at: performance.now() };
+    if (expandedLock && details?.lock_name === expandedLock.lock_name) expandedLock = { ...details, at: performance.now() };
   }
-  return Math.max(450, figures.locks / 10 || 0);
+  return Math.max(450, metrics.locks / 10 || 0);
 });
 
-function event(kind, data) {
+function handleEvent(kind, data) {
   if (kind === "figures") {
-    if (figures.grants !== undefined) grants = [...grants, 2 * (data.grants - figures.grants)].slice(-MINUTE);
-    if (data.commands !== figures.commands) locksNow.soon();
-    figures = data;
-    nodesNow.soon();
+    if (metrics.grants !== undefined) grants = [...grants, 2 * (data.grants - metrics.grants)].slice(-SAMPLES_PER_MINUTE);
+    if (data.commands !== metrics.commands) locksLoader.soon();
+    metrics = data;
+    nodesLoader.soon();
   } else if (kind === "past") {
-    happened = [];
-    for (const each of data.events) tellOf(each.kind, each, each.at_ms);
+    recentEvents = [];
+    for (const event of data.events) recordEvent(event.kind, event, event.at_ms);
   } else {
-    tellOf(kind, data);
-    if (kind === "leader") lead(data);
-    if (kind === "deadlock") refused = { ...data, at: Date.now() };
+    recordEvent(kind, data);
+    if (kind === "leader") showNewLeader(data);
+    if (kind === "deadlock") lastDeadlock = { ...data, at: Date.now() };
   }
   redraw();
 }
 
-/** Show a new leader at once; what the nodes say of themselves follows. */
-function lead({ term, leader_id: leader }) {
+/** Show a new leader immediately, then reload the status of all nodes. */
+function showNewLeader({ term, leader_id: leader }) {
   for (const { id, status } of nodes) {
     if (!status) continue;
     if (id === leader) Object.assign(status, { state: "LEADER", term });
     else if (status.state === "LEADER") status.state = "FOLLOWER";
   }
-  nodesNow.now();
+  nodesLoader.now();
 }
 
-// --- what happened -----------------------------------------------------------------------------------
+// Recent events
 
-const TOLD = {
-  lecture: ({ text }) => text, // votes; and every step, with --log_level=lecture
-  leader: ({ leader_id: leader, term }) => (leader ? `${leader} leads term ${term}` : `No leader in term ${term}`),
+const EVENT_FORMATTERS = {
+  lecture: ({ text }) => text, // Votes, and every protocol step with --log_level=lecture.
+  leader: ({ leader_id: leader, term }) => (leader ? `${leader} is the leader in term ${term}` : `No leader in term ${term}`),
   expired: ({ lock_name: lock, client_id: client, reason }) =>
-    (reason === "lease" ? `The lease of ${client} on ${lock} ended` : `${client} never heard that it got ${lock}: free again`),
-  deadlock: ({ cycle, locks: asked }) => `Deadlock refused: ${cycle[0]} asked for ${asked.join(", ")}`,
-  forced: ({ lock_name: lock, client_id: client, reason }) => `${lock} was taken from ${client ?? "all holders"} by hand: ${reason}`,
+    (reason === "lease" ? `The lease of ${client} on ${lock} expired` : `Reclaimed ${lock}: the grant never reached ${client}`),
+  deadlock: ({ cycle, locks: requested }) => `Deadlock prevented: ${cycle[0]} requested ${requested.join(", ")}`,
+  forced: ({ lock_name: lock, client_id: client, reason }) => `Force-released ${lock} from ${client ?? "all holders"}: ${reason}`,
 };
 
-function tellOf(kind, data, at = Date.now()) {
-  const text = TOLD[kind](data);
-  if (happened[0]?.text === text) happened[0].times += 1;
-  else happened = [{ text, at, times: 1, bad: kind === "deadlock" || data.leader_id === null }, ...happened].slice(0, KEPT);
+function recordEvent(kind, data, at = Date.now()) {
+  const text = EVENT_FORMATTERS[kind](data);
+  if (recentEvents[0]?.text === text) recentEvents[0].times += 1;
+  else recentEvents = [{ text, at, times: 1, bad: kind === "deadlock" || data.leader_id === null }, ...recentEvents].slice(0, MAX_EVENTS);
 }
 
-const Happened = () => html`
-  <section aria-labelledby="happened">
-    <div class="head"><h2 id="happened">What happened</h2></div>
-    ${happened.length === 0 && html`<p class="empty">Nothing since this node was started.</p>`}
-    <ol class="events">${happened.map(({ text, at, times, bad }) => html`
+const RecentEvents = () => html`
+  <section aria-labelledby="events">
+    <div class="head"><h2 id="events">Recent events</h2></div>
+    ${recentEvents.length === 0 && html`<p class="empty">No events since this node started.</p>`}
+    <ol class="events">${recentEvents.map(({ text, at, times, bad }) => html`
       <li key=${at + text}><time class="soft">${moment(at)}</time> <span class=${bad ? "bad" : ""}>${text}${times > 1 && ` (${times} times)`}</span></li>`)}
     </ol>
   </section>`;
 
-// --- nodes -------------------------------------------------------------------------------------------
+// Nodes
 
 const ROLES = { LEADER: "Leader", FOLLOWER: "Follower", CANDIDATE: "Candidate" };
 
 function Nodes() {
-  const furthest = Math.max(...nodes.map(({ status }) => status?.commit_index ?? 0), 1);
+  const highestCommitIndex = Math.max(...nodes.map(({ status }) => status?.commit_index ?? 0), 1);
   const leader = nodes.find(({ status }) => status?.state === "LEADER");
   const role = ({ status }) => (status
     ? html`<span class="tag ${status.state === "LEADER" ? "strong" : status.state === "CANDIDATE" ? "warn" : "soft"}">${ROLES[status.state]}</span>`
-    : html`<span class="tag bad">Away</span>`);
+    : html`<span class="tag bad">Unreachable</span>`);
   const applied = ({ status, error }) => {
     if (!status) return html`<span class="bad">${error}</span>`;
-    const behind = furthest - status.applied_index;
+    const behind = highestCommitIndex - status.applied_index;
     return html`
-      <span class="beside">${count(status.applied_index)}<${Bar} value=${status.applied_index} most=${furthest} what="applied ${count(status.applied_index)} of ${count(furthest)}" />
+      <span class="beside">${count(status.applied_index)}<${Bar} value=${status.applied_index} most=${highestCommitIndex} what="applied ${count(status.applied_index)} of ${count(highestCommitIndex)}" />
       <span class=${behind > 1000 ? "warn" : "soft"}>${behind > 0 ? `${count(behind)} behind` : "up to date"}</span></span>`;
   };
   return html`
@@ -124,7 +124,7 @@ function Nodes() {
       <div class="head">
         <h2 id="nodes">Nodes</h2>
         <span role="status" class=${leader ? "soft" : "bad"}>
-          ${leader ? `${leader.id} leads term ${leader.status.term}` : nodes.length > 0 && "No leader: nothing is granted until one is elected"}
+          ${leader ? `${leader.id} is the leader in term ${leader.status.term}` : nodes.length > 0 && "No leader: no locks can be granted until one is elected"}
         </span>
       </div>
       <${Table} label="nodes" rows=${nodes} keyOf=${(node) => node.id} columns=${[
@@ -136,61 +136,61 @@ function Nodes() {
     </section>`;
 }
 
-// --- locks -------------------------------------------------------------------------------------------
+// Locks
 
-/** What is left of a lease that had `expires_in_ms` left at `at`. */
+/** Render the remaining time of a lease. `hold.expires_in_ms` was measured at the time `at`. */
 function Lease({ hold, at }) {
   if (hold.expires_in_ms == null) return html`<span class="soft">until released</span>`;
-  const left = Math.max(0, hold.expires_in_ms - (performance.now() - at));
-  const part = left / (hold.ttl_ms ?? hold.expires_in_ms);
+  const remainingMs = Math.max(0, hold.expires_in_ms - (performance.now() - at));
+  const fraction = remainingMs / (hold.ttl_ms ?? hold.expires_in_ms);
   return html`<span class="beside">
-    ${hold.ttl_ms && html`<${Bar} value=${left} most=${hold.ttl_ms} what="${lasting(left)} of ${lasting(hold.ttl_ms)} left" tone=${part < 0.2 ? "warn" : ""} />`}
-    <span>${lasting(left)} left</span></span>`;
+    ${hold.ttl_ms && html`<${Bar} value=${remainingMs} most=${hold.ttl_ms} what="${lasting(remainingMs)} of ${lasting(hold.ttl_ms)} left" tone=${fraction < 0.2 ? "warn" : ""} />`}
+    <span>${lasting(remainingMs)} left</span></span>`;
 }
 
-async function free(lock, client) {
-  const given = await askFirst({
-    title: `Free ${lock}?`,
-    text: `${client} holds it, and will not be asked. If it still works, two will work at once: only its fencing token then tells them apart.`,
-    fields: [{ name: "reason", label: "Why (for the log)", required: true }],
-    action: "Free it",
+async function forceRelease(lock, client) {
+  const form = await askFirst({
+    title: `Force-release ${lock}?`,
+    text: `${client} holds this lock and will not be notified. If it is still running, two clients may use the resource at once, and only their fencing tokens will distinguish them.`,
+    fields: [{ name: "reason", label: "Reason (logged by the leader)", required: true }],
+    action: "Release",
     danger: true,
   });
-  if (!given) return;
-  const body = { lock_name: lock, client_id: client, reason: given.reason };
+  if (!form) return;
+  const body = { lock_name: lock, client_id: client, reason: form.reason };
   await attempt(
     () => live.ask("admin/force_release?forward=true", { method: "POST", body }),
-    ({ count: freed }) => (freed ? `${lock} was taken from ${client}` : `${client} did not hold ${lock} any more`),
+    ({ count: released }) => (released ? `Released ${lock} from ${client}` : `${client} no longer holds ${lock}`),
   );
-  locksNow.now();
+  locksLoader.now();
 }
 
-function open(name) {
-  opened = opened?.lock_name === name ? null : { lock_name: name, holders: [], waiters: [], at: 0 };
+function toggleDetails(name) {
+  expandedLock = expandedLock?.lock_name === name ? null : { lock_name: name, holders: [], waiters: [], at: 0 };
   redraw();
-  locksNow.now();
+  locksLoader.now();
 }
 
-const People = ({ first, all }) => html`${first.join(", ")}${all > first.length && html`<span class="soft"> and ${count(all - first.length)} more</span>`}`;
+const ClientList = ({ first, all }) => html`${first.join(", ")}${all > first.length && html`<span class="soft"> and ${count(all - first.length)} more</span>`}`;
 
-function Opened({ lock }) {
+function LockDetails({ lock }) {
   const { holders, waiters, at } = lock;
   return html`
     <div class="columns">
       <div><h3>Holders</h3>
-        <${Table} label="holders" rows=${holders} keyOf=${(hold) => hold.client_id} empty="Nobody holds it." columns=${[
+        <${Table} label="holders" rows=${holders} keyOf=${(hold) => hold.client_id} empty="No holders." columns=${[
           { title: "Client", cell: (hold) => hold.client_id, name: true },
-          { title: "As", cell: (hold) => (hold.permits ? `${hold.permits} of ${lock.limit}` : hold.lock_type) },
+          { title: "Type", cell: (hold) => (hold.permits ? `${hold.permits} of ${lock.limit}` : hold.lock_type) },
           { title: "Fencing token", cell: (hold) => hold.fencing_token, number: true, spare: true },
           { title: "Lease", cell: (hold) => html`<${Lease} hold=${hold} at=${at} />` },
-          { title: "", cell: (hold) => html`<button class="small" onClick=${() => free(lock.lock_name, hold.client_id)}>Free…</button>` },
+          { title: "", cell: (hold) => html`<button class="small" onClick=${() => forceRelease(lock.lock_name, hold.client_id)}>Release…</button>` },
         ]} />
       </div>
-      <div><h3>Waiting, in this order</h3>
-        <${Table} label="waiters" rows=${waiters} keyOf=${(waiter) => waiter.position + waiter.client_id} textOf=${(waiter) => waiter.client_id} empty="Nobody waits." columns=${[
+      <div><h3>Waiters, in queue order</h3>
+        <${Table} label="waiters" rows=${waiters} keyOf=${(waiter) => waiter.position + waiter.client_id} textOf=${(waiter) => waiter.client_id} empty="No waiters." columns=${[
           { title: "Client", cell: (waiter) => waiter.client_id, name: true },
-          { title: "For", cell: (waiter) => waiter.lock_type },
-          { title: "Since", cell: (waiter) => lasting(waiter.waiting_ms), number: true },
+          { title: "Type", cell: (waiter) => waiter.lock_type },
+          { title: "Waiting for", cell: (waiter) => lasting(waiter.waiting_ms), number: true },
         ]} />
       </div>
     </div>`;
@@ -200,33 +200,33 @@ const Locks = () => html`
   <section aria-labelledby="locks">
     <div class="head">
       <h2 id="locks">Locks</h2>
-      <span class="soft">${count(figures.locks ?? locks.matching)} in use, ${count(figures.waiters ?? 0)} ${figures.waiters === 1 ? "client waits" : "clients wait"}</span>
-      <span class="right"><span class="soft">${count(grants.at(-1) ?? 0)} granted a second</span><${Spark} values=${grants} what="Locks granted a second" /></span>
+      <span class="soft">${count(metrics.locks ?? locks.matching)} in use, ${count(metrics.waiters ?? 0)} ${metrics.waiters === 1 ? "client waiting" : "clients waiting"}</span>
+      <span class="right"><span class="soft">${count(grants.at(-1) ?? 0)} grants/s</span><${Spark} values=${grants} what="Grants per second" /></span>
     </div>
-    <${Table} label="locks" rows=${locks.locks} keyOf=${(lock) => lock.lock_name} total=${locks.matching} empty="No lock is in use."
-      search=${(text) => { sought = text; locksNow.now(); }}
-      opened=${opened?.lock_name} detail=${() => opened && html`<${Opened} lock=${opened} />`} columns=${[
+    <${Table} label="locks" rows=${locks.locks} keyOf=${(lock) => lock.lock_name} total=${locks.matching} empty="No locks are in use."
+      search=${(text) => { searchText = text; locksLoader.now(); }}
+      opened=${expandedLock?.lock_name} detail=${() => expandedLock && html`<${LockDetails} lock=${expandedLock} />`} columns=${[
         { title: "Lock", name: true, cell: ({ lock_name: name }) => html`
-          <button class="plain" aria-expanded=${String(opened?.lock_name === name)} onClick=${() => open(name)}>${name}</button>` },
-        { title: "Held by", name: true, cell: (lock) => html`<${People} first=${lock.holders.map((hold) => hold.client_id)} all=${lock.held_by} />` },
+          <button class="plain" aria-expanded=${String(expandedLock?.lock_name === name)} onClick=${() => toggleDetails(name)}>${name}</button>` },
+        { title: "Held by", name: true, cell: (lock) => html`<${ClientList} first=${lock.holders.map((hold) => hold.client_id)} all=${lock.held_by} />` },
         { title: "Lease", cell: (lock) => lock.holders[0] && html`<${Lease} hold=${lock.holders[0]} at=${locks.at} />` },
-        { title: "Waiting", name: true, cell: (lock) => html`<${People} first=${lock.waiters.map((waiter) => waiter.client_id)} all=${lock.waited_for_by} />` },
+        { title: "Waiting", name: true, cell: (lock) => html`<${ClientList} first=${lock.waiters.map((waiter) => waiter.client_id)} all=${lock.waited_for_by} />` },
       ]} />
   </section>`;
 
-// --- who waits for whom ------------------------------------------------------------------------------
+// Wait-for graph
 
 function Waits() {
-  const cycle = refused && Date.now() - refused.at < LIT_MS ? refused : null;
+  const cycle = lastDeadlock && Date.now() - lastDeadlock.at < DEADLOCK_HIGHLIGHT_MS ? lastDeadlock : null;
   if (edges.edges.length === 0 && !cycle) return null;
   return html`
     <section aria-labelledby="waits">
-      <div class="head"><h2 id="waits">Who waits for whom</h2>
-        ${edges.truncated && html`<span class="soft">those who have waited longest</span>`}
+      <div class="head"><h2 id="waits">Wait-for graph</h2>
+        ${edges.truncated && html`<span class="soft">Showing the longest waits</span>`}
       </div>
       ${cycle && html`<p class="bad" role="alert">
-        Deadlock refused at ${clock(cycle.at)}: ${cycle.cycle[0]} asked for ${cycle.locks.join(", ")}, and would have waited for
-        ${" "}${[...cycle.cycle.slice(1), cycle.cycle[0]].join(", who waits for ")}.
+        Deadlock prevented at ${clock(cycle.at)}: ${cycle.cycle[0]} requested ${cycle.locks.join(", ")} and would have waited for
+        ${" "}${[...cycle.cycle.slice(1), cycle.cycle[0]].join(", which waits for ")}.
       </p>`}
       ${waitGraph(edges.edges, cycle)}
     </section>`;
@@ -234,7 +234,7 @@ function Waits() {
 
 draw(() => html`
   <${Frame} name="Lock manager" node=${nodes[0]?.id} live=${live}>
-    <div class="columns"><${Nodes} /><${Happened} /></div>
+    <div class="columns"><${Nodes} /><${RecentEvents} /></div>
     <${Waits} />
     <${Locks} />
   <//>`);
