@@ -1,7 +1,8 @@
-"""Errors as clients see them: `{"error": "<stable sentence>", …details}`, or RFC 9457 if they ask.
+"""Error responses and request IDs.
 
-A reply that leaves the outcome unknown says `"definite": false`, so that clients know whether a
-retry can double an effect.
+An error body has the form `{"error": "<stable message>", ...details}`, or follows RFC 9457 if the
+client accepts `application/problem+json`. If the outcome of the request is unknown, the body
+contains `"definite": false`. The client then knows that a retry might apply the operation twice.
 """
 
 from __future__ import annotations
@@ -19,19 +20,19 @@ Headers = tuple[tuple[str, str], ...]
 JSON = "application/json; charset=utf-8"
 PROBLEM = "application/problem+json"
 REQUEST_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}", re.ASCII)
-# Unique without asking the kernel for randomness at every request.
+# A random prefix and a counter make IDs unique without a system call for each request.
 _LIFE, _numbers = secrets.token_hex(6), itertools.count(1)
 _encode = msgspec.json.Encoder().encode
 
 
 class ApiError(Exception):
-    """An answer other than success: `status`, the stable sentence, details, headers."""
+    """An error response. `error` is a stable message, and `details` are further JSON fields."""
 
     def __init__(
         self,
         status: int,
         error: str,
-        /,  # so that details may have these names too
+        /,  # Positional-only, so that details can be named `status` or `error`.
         *,
         headers: Mapping[str, str] | None = None,
         **details: object,
@@ -43,15 +44,19 @@ class ApiError(Exception):
         self.headers: Headers = tuple((headers or {}).items())
 
     def __reduce__(self) -> tuple[object, ...]:
-        """It may be raised in another process."""
+        """Support pickling, because the offload worker process may raise this error."""
         return type(self), (self.status, self.error), vars(self)
 
     def body(self) -> bytes:
+        """Encode the error as JSON."""
         return _encode({"error": self.error, **self.details})
 
     def problem(self, path: str) -> bytes:
-        """The body by RFC 9457, which uses two of our names itself: its status is the number, its
-        detail the error."""
+        """Encode the error as RFC 9457 problem details.
+
+        The RFC reserves `status` for the status code and `detail` for the message, so details with
+        these names are renamed to `code` and `hint`.
+        """
         renamed = {"status": "code", "detail": "hint"}
         details = {renamed.get(name, name): value for name, value in self.details.items()}
         return _encode(
@@ -67,14 +72,15 @@ class ApiError(Exception):
 
 
 def internal_error() -> ApiError:
-    """For what nobody foresaw, after it was logged."""
+    """Return the error for an unexpected exception. The caller logs the exception."""
     return ApiError(500, "Internal error", definite=False)
 
 
 def new_request_id() -> str:
+    """Generate a unique request ID."""
     return f"{_LIFE}-{next(_numbers):x}"
 
 
 def clean_request_id(given: str | None) -> str:
-    """The client's X-Request-Id if it is a clean one, else a new one."""
+    """Return the client's `X-Request-Id` if it is well formed, or else a new ID."""
     return given if given is not None and REQUEST_ID.fullmatch(given) else new_request_id()

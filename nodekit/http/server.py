@@ -1,16 +1,13 @@
-"""A node's one listener: what speaks to a client before aiohttp does.
+"""The HTTP server of a node: a fast path for ordinary requests, with aiohttp as the fallback.
 
-    bytes ──▶ Connection ── plain, and no stream ──▶ Api.run ──▶ the answer, now or later
-                  │
-                  └── anything else ──▶ aiohttp's connection, which from then on has the client
+aiohttp spends on the order of 100 microseconds per request, mostly on features that the clients of
+a node never use. `Connection` therefore serves a request itself if the request is simple (see
+`parser.py`) and its route does not stream. At the first request of any other kind (a stream, an
+upgrade, an unusual header or malformed HTTP), it passes the transport and all unprocessed bytes to
+aiohttp. aiohttp then serves that connection until it closes.
 
-aiohttp costs about a hundred microseconds a request, most of it for what a node's clients never
-send. So a plain request (see http/parser.py) for a route whose handler takes a `Call` is answered here.
-At the first one that is anything else (a stream, an unusual header, an upgrade, broken HTTP), the
-bytes of that request go to an aiohttp connection, which takes over the transport.
-
-Requests are answered one after the other, whatever a client sends ahead. Whoever is slow, silent
-or deaf, or one too many, is shown out: see the limits below.
+Pipelined requests are handled one at a time, in order. The server closes connections that are idle,
+send too slowly or stop reading, and it limits the total number of connections.
 """
 
 from __future__ import annotations
@@ -38,34 +35,39 @@ from .unconfirmed_responses import Untold
 
 log = logging.getLogger(__name__)
 
-HEAD_S = 10.0  # from a request's first byte until its head is there
-BODY_S = 60.0  # between two pieces of a body
-IDLE_S = 75.0  # longer than balancers keep an unused connection: they close first
-DEAF_S = 60.0  # an answer that nobody takes
-LOOK_S = 2.0  # how often these are looked at
+HEAD_S = 10.0  # From the first byte of a request to the end of its headers.
+BODY_S = 60.0  # Between two parts of a body.
+IDLE_S = 75.0  # Longer than load balancers' idle timeouts, so that they close first.
+DEAF_S = 60.0  # For a client that has stopped reading its responses.
+LOOK_S = 2.0  # How often the timeouts above are checked.
 MAX_HEAD_BYTES = 16 << 10
 MAX_TARGET_BYTES = 8000
-MAX_BODY_BYTES = 256 << 10  # a longer one is aiohttp's to gather
-MAX_AHEAD_BYTES = 64 << 10  # that a client may send while its request is under way
-_TOO_MANY = "more connections than descriptors allow"
+MAX_BODY_BYTES = 256 << 10  # Requests with larger bodies are passed to aiohttp.
+MAX_AHEAD_BYTES = 64 << 10  # Buffered while an earlier request is in flight.
+_TOO_MANY = "the connection limit (derived from the file descriptor limit) is reached"
 
 Factory = Callable[[], asyncio.Protocol]
-# Accepts on a socket, by TLS or not; gives what ends that.
+# Starts accepting connections on a socket, optionally with TLS, and returns a function that stops
+# accepting.
 Accept = Callable[[socket, Factory, ssl.SSLContext | None], Awaitable[Callable[[], None]]]
 
 
 class Front:
-    """Listens for the node's whole life; first it explains why nobody is served yet."""
+    """An HTTP server that listens for the whole lifetime of a node.
+
+    Until `serve` is called, it responds with status 503 and the reason why the node is not ready.
+    """
 
     def __init__(self, name: str, most_connections: int = 1 << 20) -> None:
-        """`name` stands in `Server`. Made on the running event loop."""
-        self.now_s = 0.0  # of the last look
-        self.requests = self.errors = 0  # until `serve`
+        """Create a server on the running event loop. `name` is sent in the `Server` header."""
+        self.now_s = 0.0  # Time of the last timeout sweep.
+        self.requests = self.errors = 0  # Counted here until `serve` installs the real API.
         self.most_connections = most_connections
         self.connections: set[Connection] = set()
-        # Whoever's they are: unsent bytes (-1: it is closing), and since when.
+        # All transports, including aiohttp's. Each maps to its number of unsent bytes (-1 if it is
+        # closing) and the time when that number last changed.
         self.transports: dict[asyncio.Transport, tuple[int, float]] = {}
-        self.answered: dict[asyncio.Transport, None] = {}  # aiohttp's idle ones, oldest first
+        self.answered: dict[asyncio.Transport, None] = {}  # An ordered set, oldest first.
         self.is_stopping = False
         self.untold = Untold()
         self._name = name
@@ -77,13 +79,18 @@ class Front:
         self._sparing = Sparing()
         self.explain("starting")
 
-    # --- its life ---------------------------------------------------------------------------------
+    # --- Lifecycle ---
 
     async def listen(
         self, listening: socket, tls: ssl.SSLContext | None, accept: Accept | None = None
     ) -> None:
-        """Accept clients, by `accept` if that is not the event loop's own way. Until `serve` they
-        are told that the node is alive, and why it does not serve yet. Asked again, it goes on."""
+        """Start accepting connections. Do nothing if the server is already listening.
+
+        Args:
+            listener: A bound socket.
+            tls: The server's TLS context, or None for plain HTTP.
+            accept: A replacement for the event loop's `create_server`.
+        """
         if self._timer is not None:
             return
         self._tick()
@@ -97,25 +104,25 @@ class Front:
         return server.close
 
     def explain(self, reason: str) -> None:
-        """200 for /healthz, 503 with `reason` for the rest."""
+        """Respond to `/healthz` with status 200, and to all other paths with 503 and `reason`."""
 
         def healthz(call: Call) -> None:
             call.answer(b'{"status":"alive"}')
 
-        alive = Route("GET", "/healthz", healthz, "The process is alive", None)
+        alive = Route("GET", "/healthz", healthz, "Liveness check", None)
         self.api = Api(self._name, (alive,), self, otherwise=lambda: not_ready(reason))
 
     def serve(self, api: Api) -> None:
-        """From here on `api` answers, also those who are connected already."""
+        """Route all further requests to `api`, including those on existing connections."""
         self.api = api
 
     def close(self) -> None:
-        """Accept nobody any more; who is connected is served as before."""
+        """Stop accepting connections, but keep serving the existing ones."""
         close, self._close = self._close, lambda: None
         close()
 
     async def stop(self, within_s: float) -> None:
-        """Accept nobody any more; answer what is under way, close the rest."""
+        """Stop accepting, give requests in flight `timeout_s` to finish, and close all connections."""
         self.is_stopping = True
         self.close()
         self._aiohttp.pre_shutdown()
@@ -132,26 +139,29 @@ class Front:
         for connection in list(self.connections):
             connection.abort()
 
-    # --- its connections --------------------------------------------------------------------------
+    # --- Connection tracking ---
 
     def came(self, connection: Connection, transport: asyncio.Transport) -> bool:
-        """Note a new connection. False: there are too many, and none is idle."""
+        """Track a new connection.
+
+        Return False if the limit is reached and no connection is idle.
+        """
         if len(self.transports) >= self.most_connections and not self._make_room():
-            self._say(f"refused a client: {_TOO_MANY}")
+            self._say(f"rejected a connection: {_TOO_MANY}")
             return False
         self.connections.add(connection)
         self.transports[transport] = (0, self.now_s)
         return True
 
     def went(self, connection: Connection) -> None:
-        """It is closed, or aiohttp's."""
+        """Stop tracking a connection that was closed or handed over to aiohttp."""
         self.connections.discard(connection)
         if not self.connections and self._all_gone is not None and not self._all_gone.done():
             self._all_gone.set_result(None)
 
     def hand_over(self, transport: asyncio.Transport, data: bytes) -> None:
-        """Make the connection aiohttp's; `data` is all that it has not answered."""
-        no_log: Any = None  # aiohttp's own callers pass None, its annotation forgot that
+        """Pass a transport to aiohttp, together with the bytes that have not been processed yet."""
+        no_log: Any = None  # aiohttp accepts None here, although its annotation does not.
         taker = _Aiohttp(
             self,
             transport,
@@ -168,7 +178,8 @@ class Front:
 
     async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
         transport = request.transport
-        if transport is not None:  # it may have been sent ahead
+        # This may be a pipelined request on a connection that was marked idle.
+        if transport is not None:
             self.answered.pop(transport, None)
         response = await self.api.respond(request)
         if transport is not None and transport in self.transports:
@@ -181,20 +192,23 @@ class Front:
         return response
 
     def _make_room(self) -> bool:
-        """Close those that have been idle longest: a sixteenth of all, so that not every newcomer
-        has to look through them."""
+        """Close the longest-idle connections, and return whether there were any.
+
+        This closes a sixteenth of the idle connections at once, so that the server does not have to
+        sort them for every new connection.
+        """
         answered = list(self.answered)[: 1 + len(self.answered) // 16]
         for transport in answered:
             del self.answered[transport]
             self.transports.pop(transport, None)
-            self.loop.call_soon(transport.close)  # what is written still leaves
+            self.loop.call_soon(transport.close)  # Buffered data is still sent.
         idle = sorted((c for c in self.connections if c.is_idle), key=lambda c: c.deadline_s)
         for connection in idle[: 1 + len(idle) // 16]:
             if connection.transport is not None:
                 self.transports.pop(connection.transport, None)
             connection.abort()
         if idle or answered:
-            self._say(f"closed idle clients: {_TOO_MANY}")
+            self._say(f"closed idle connections: {_TOO_MANY}")
         return bool(idle or answered)
 
     def _tick(self) -> None:
@@ -202,7 +216,7 @@ class Front:
         self.look(self.loop.time())
 
     def look(self, now_s: float) -> None:
-        """Show out who has used up his time."""
+        """Close connections that have timed out."""
         self.now_s = now_s
         for connection in [c for c in self.connections if c.deadline_s < now_s]:
             connection.expire()
@@ -220,7 +234,7 @@ class Front:
 
 
 class Connection(asyncio.Protocol):
-    """One client, until it is aiohttp's."""
+    """A client connection on the fast path."""
 
     __slots__ = (
         "_call",
@@ -238,15 +252,16 @@ class Connection(asyncio.Protocol):
         self._front = front
         self.transport: asyncio.Transport | None = None
         self._remote = ""
-        self._held = bytearray()  # came, and is not looked at: incomplete, or not its turn
-        self._needed = 0  # so many bytes must be held before it is worth a look
-        self._call: Call | None = None  # under way
-        self._is_full = False  # the client does not take its answers
+        self._held = bytearray()  # Input that is incomplete or waits behind the current request.
+        self._needed = 0  # Parsing resumes when the buffer has reached this size.
+        self._call: Call | None = None  # The request in flight.
+        self._is_full = False  # The client is not reading its responses.
 
-    # --- in ---------------------------------------------------------------------------------------
+    # --- Reading ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are not registered as asyncio.Transport, but behave like it.
+        """Register the connection, or abort it if the server is at its limit."""
+        # uvloop's transports implement asyncio.Transport without inheriting from it.
         self.transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername")
         self._remote = str(peer[0]) if isinstance(peer, tuple) else ""
@@ -254,6 +269,7 @@ class Connection(asyncio.Protocol):
             self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
+        """Process new input, or buffer it while a request is in flight or incomplete."""
         if self._front.untold and self.transport is not None:
             self._front.untold.heard(self.transport)
         if self._call is not None or self._is_full:
@@ -267,14 +283,14 @@ class Connection(asyncio.Protocol):
                 self.deadline_s = self._front.now_s + BODY_S
                 return
             data = self._take_held()
-        self._work(bytes(data))  # (Windows' event loop brings bytearrays up to Python 3.11)
+        self._work(bytes(data))  # Up to Python 3.11, the Windows event loop passes bytearrays.
 
     def _take_held(self) -> bytes:
         held, self._held = bytes(self._held), bytearray()
         return held
 
     def _work(self, data: bytes) -> None:
-        """Answer what is whole, one request after the other, until one takes its time."""
+        """Handle complete requests in order, until a handler does not respond immediately."""
         while data and self.transport is not None:
             if self._call is not None or self._is_full:
                 self._held += data
@@ -289,7 +305,8 @@ class Connection(asyncio.Protocol):
             data = self._begin(data, end)
 
     def _wait_for_head(self, data: bytes) -> None:
-        if not data[:1].isalpha():  # no method begins so: it may be TLS, which should hear at once
+        # Not an HTTP method. This may be a TLS handshake, so let aiohttp reject it now.
+        if not data[:1].isalpha():
             self._hand_over(data)
         elif b"\n" not in data[:MAX_TARGET_BYTES] and len(data) > MAX_TARGET_BYTES:
             self._refuse(ApiError(414, "URL too long"))
@@ -302,7 +319,7 @@ class Connection(asyncio.Protocol):
             self._needed = 1
 
     def _begin(self, data: bytes, end: int) -> bytes:
-        """Begin on the request whose head ends at `end`; gives what follows it."""
+        """Start the request whose head ends at offset `end`, and return the remaining input."""
         front = self._front
         api = front.api
         head = read_head(data, end)
@@ -316,7 +333,7 @@ class Connection(asyncio.Protocol):
                 unquoted(query)
                 if "&" in query:
                     read_query(target)
-        except ApiError:  # aiohttp's way meets the same error, and words the answer
+        except ApiError:  # aiohttp's path hits the same error and formats the response.
             return self._hand_over(data)
         size = end + fields.length
         if route.streams or fields.length > min(MAX_BODY_BYTES, api.max_body_bytes):
@@ -353,21 +370,23 @@ class Connection(asyncio.Protocol):
             self._front.hand_over(transport, data)
         return b""
 
-    # --- out --------------------------------------------------------------------------------------
+    # --- Writing ---
 
     def _reply(self, status: int, headers: Headers, content_type: str, body: bytes) -> None:
         call, self._call = self._call, None
         if self.transport is None or call is None:
             return
-        if self.transport.is_closing():  # not now: the node may be in the middle of something
+        # Defer the callback, because the caller may be in the middle of a state change.
+        if self.transport.is_closing():
             self._front.loop.call_soon(unheard, call)
             return
-        if self._front.is_stopping:  # else the client's next request would be sent in vain
+        # Prevent the client from sending another request on this connection.
+        if self._front.is_stopping:
             headers = (*headers, ("Connection", "close"))
         api, request_id = self._front.api, call.request_id
         if len(body) < LARGE_BYTES:
             self.transport.write(api.wire(request_id, status, headers, content_type, body))
-        else:  # a copy of it would hold the loop up
+        else:  # Concatenating a large body with the head would block the event loop.
             self.transport.write(api.head(request_id, status, headers, content_type, len(body)))
             self.transport.write(body)
         if call.on_untold is not None:
@@ -375,11 +394,12 @@ class Connection(asyncio.Protocol):
         self.deadline_s = self._front.now_s + IDLE_S
         if self._front.is_stopping:
             self.transport.close()
-        elif self._held:  # not now: the node may be in the middle of telling its answers
+        elif self._held:
+            # Defer the next request, because the caller may be sending a batch of responses.
             self._front.loop.call_soon(self._go_on)
 
     def _refuse(self, error: ApiError) -> None:
-        """Answer what was no whole request, and close."""
+        """Send an error response for an incomplete request, and close the connection."""
         transport, self.transport = self.transport, None
         self._front.went(self)
         if transport is not None:
@@ -389,22 +409,25 @@ class Connection(asyncio.Protocol):
             transport.set_protocol(_Farewell(self._front, transport))
 
     def _go_on(self) -> None:
-        """Look at what came meanwhile."""
+        """Resume reading and process any buffered input."""
         if self._call is None and not self._is_full and self.transport is not None:
             self.transport.resume_reading()
             if self._held and len(self._held) >= self._needed:
                 self._work(self._take_held())
 
     def pause_writing(self) -> None:
+        """Stop processing requests until the client has read its responses."""
         self._is_full = True
 
     def resume_writing(self) -> None:
+        """Continue with buffered requests."""
         self._is_full = False
         self._go_on()
 
-    # --- its end ----------------------------------------------------------------------------------
+    # --- Closing ---
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Unregister the connection and notify the request in flight, if there is one."""
         if self.transport is not None:
             self._front.transports.pop(self.transport, None)
             self._front.untold.lost(self.transport, exc)
@@ -415,34 +438,44 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_idle(self) -> bool:
+        """Whether no request is in flight or partially received."""
         return self._call is None and not self._held
 
     def finish(self) -> None:
-        """The node stops: close now, or when the call under way is answered."""
+        """Close the connection for shutdown, unless a request is in flight.
+
+        In that case, the connection closes after the response has been written.
+        """
         if self._call is None and self.transport is not None:
             self.transport.close()
 
     def expire(self) -> None:
-        """Its time is up."""
+        """Close the connection after a timeout, with status 408 if a request was partially
+        received.
+        """
         if self._held:
             self._refuse(ApiError(408, "The request stopped coming"))
         elif self.transport is not None:
             self.transport.close()
 
     def abort(self) -> None:
-        """Close at once, whatever is unsent."""
+        """Close the connection immediately and discard unsent data."""
         if self.transport is not None:
             self.transport.abort()
 
 
 def _is_too_long(data: bytes, end: int) -> bool:
-    """The head that ends at `end`, or its first line."""
+    """Return whether the head that ends at offset `end`, or its request line, exceeds its limit."""
     return end > MAX_HEAD_BYTES or data.find(b"\n") >= MAX_TARGET_BYTES
 
 
 class _Farewell(asyncio.Protocol):
-    """Lets a refused client read why: closed while it still sends, the connection would be reset,
-    and the answer lost."""
+    """A protocol that discards input for a short time, so that the client can read an error
+    response.
+
+    Closing a socket while the client is still sending causes a TCP reset, which may destroy the
+    response before the client has read it.
+    """
 
     def __init__(self, front: Front, transport: asyncio.Transport) -> None:
         self._front = front
@@ -457,7 +490,7 @@ class _Farewell(asyncio.Protocol):
 
 
 class _Aiohttp(web.RequestHandler):
-    """aiohttp's connection, but who speaks broken HTTP sees JSON as everywhere."""
+    """An aiohttp connection handler that reports protocol errors in the API's JSON format."""
 
     def __init__(self, front: Front, taken: asyncio.Transport, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -476,7 +509,7 @@ class _Aiohttp(web.RequestHandler):
         super().data_received(data)
 
     def log_exception(self, *args: Any, **kwargs: Any) -> None:
-        """A body that cannot be read is its client's fault, who has been told (400)."""
+        """Log an exception, except for an unreadable body, which is a client error (status 400)."""
         if not isinstance(kwargs.get("exc_info"), web.RequestPayloadError):
             super().log_exception(*args, **kwargs)
 
@@ -487,9 +520,9 @@ class _Aiohttp(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer a request that could not be parsed, or that failed outside of the api."""
-        if request.writer.output_size > 0:  # a half-sent answer cannot be mended, only cut off
-            raise ConnectionError("an error after the answer had begun") from exc
+        """Respond to a request that could not be parsed or that failed outside the API."""
+        if request.writer.output_size > 0:  # A partially sent response can only be aborted.
+            raise ConnectionError("an error occurred after part of the response was sent") from exc
         if status >= 500:
             log.error("error in a connection from %s", request.remote, exc_info=exc)
             error = internal_error()

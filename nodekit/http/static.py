@@ -1,8 +1,8 @@
-"""The page at `/`: index.html of the service's folder `dashboard`, and what it loads from there and
-from `page/` here, which all services share.
+"""Static files of the dashboard.
 
-Pages load nothing from elsewhere and hold no script or style in their HTML, so that no text of a
-user can become one (Content Security Policy, level 3).
+The files come from the service's `dashboard` package and from nodekit's shared `dashboard`
+directory. The Content Security Policy (level 3) forbids external resources and inline scripts and
+styles, so that user data can never be executed.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ _TYPES = {
 
 
 class Pages:
-    """The files of a service's page, in memory. `dashboard`: the package that holds its own."""
+    """An in-memory copy of a dashboard's files.
+
+    `dashboard` names the service's dashboard package.
+    """
 
     def __init__(self, dashboard: str) -> None:
         folders = files(_NODEKIT).joinpath("dashboard"), files(dashboard)
@@ -43,7 +46,7 @@ class Pages:
         }
 
     def find(self, name: str) -> tuple[bytes, str]:
-        """A file and its type. Raises ApiError 404."""
+        """Return a file's content and content type, or raise `ApiError` with status 404."""
         found = self._files.get(name)
         if found is None:
             raise ApiError(404, "No such file", file=name[:256])
