@@ -15,14 +15,19 @@ from typing import Any
 
 from secure_store import client
 from secure_store.client import (
+    Change,
     Conflict,
+    Entry,
     Forbidden,
+    NewToken,
     NotFound,
     Refused,
     SecureError,
     Unauthenticated,
+    Unavailable,
+    Untrusted,
+    Written,
 )
-from secure_store.client.errors import Change, Entry, NewToken, Unavailable, Untrusted, Written
 from secure_store.client.trust import Trust
 from secure_store.vendor.nodekit.client.blocking import Blocking, iterator, like, method, same
 

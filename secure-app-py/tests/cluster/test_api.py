@@ -7,23 +7,26 @@ import json
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import pytest
 
+from store_support.cluster import (
+    eventually,
+    http_get,
+    http_request,
+    json_body,
+    running_pair,
+    set_value,
+)
 from testkit.cluster import Cluster, HttpClient
-from testkit.sim.loading import load
 
 pytestmark = pytest.mark.cluster
 
 
-kit = load(str(Path(__file__).with_name("pair.py")))
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with kit.running(tmp_path_factory.mktemp("api")) as cluster:
+    with running_pair(tmp_path_factory.mktemp("api")) as cluster:
         yield cluster
 
 
@@ -33,7 +36,7 @@ async def admin(cluster: Cluster):
         yield client
 
 
-call = kit.call
+call = http_request
 
 
 async def new_token(cluster: Cluster, admin: HttpClient, **fields: Any) -> tuple[HttpClient, str]:
@@ -45,14 +48,14 @@ async def new_token(cluster: Cluster, admin: HttpClient, **fields: Any) -> tuple
 
 async def test_any_json_value_comes_back_as_it_was(cluster: Cluster, admin: HttpClient) -> None:
     for value in (None, True, 0, -1.5, "", "ünï", [1, [2]], {"a": {"b": []}}, "x" * 100_000):
-        assert (await kit.set_value(admin, "any", value)).json["value"] == value
+        assert (await set_value(admin, "any", value)).json["value"] == value
         for index in (0, 1):
             async with cluster.client(index) as client:
-                assert (await kit.get(client, "/get?key=any")).json == {
+                assert (await http_get(client, "/get?key=any")).json == {
                     "key": "any",
                     "value": value,
                 }
-    too_long = await kit.set_value(admin, "any", "x" * (1 << 20))
+    too_long = await set_value(admin, "any", "x" * (1 << 20))
     assert (too_long.status, too_long.json["error"]) == (413, "Value too large")
 
 
@@ -71,7 +74,7 @@ async def test_a_numbers_text_comes_back_as_it_was(
     for index in (0, 1):
         async with cluster.client(index) as client:
             for key in (b"n", b"m"):
-                found = await kit.get(client, f"/get?key={key.decode()}")
+                found = await http_get(client, f"/get?key={key.decode()}")
                 assert found.body == b'{"key":"%s","value":%s}' % (key, value)
     for infinite in (b"1e400", b"9" * 400, b"NaN"):
         refused = await admin.request("POST", "/set", body=b'{"key":"n","value":%s}' % infinite)
@@ -112,7 +115,7 @@ async def test_a_rule_that_stands_twice_is_refused(admin: HttpClient) -> None:
         refused = await admin.request("PUT", path, body=body.encode())
         assert (refused.status, refused.json["error"]) == (400, "Duplicate field")
         assert f"'{name}'" in refused.json["detail"]
-    assert (await kit.get(admin, "/policies/twice")).status == 404
+    assert (await http_get(admin, "/policies/twice")).status == 404
     roles = b'{"roles":["user"],"roles":["admin"]}'
     assert (await admin.request("POST", "/tokens", body=roles)).status == 400
 
@@ -143,11 +146,9 @@ async def test_a_value_of_many_parts_is_taken_by_every_route(admin: HttpClient) 
         ("PATCH", "/v1/secret/data/many/3", {"data": {"absent": None}}, "many/3"),
         ("POST", "/terraform/many", many, "terraform/many"),
     ):
-        assert (
-            await admin.request(method, path, body=kit.json_body(body), timeout_s=60)
-        ).status == 200
-        assert (await kit.get(admin, f"/get?key={key}")).json["value"] == many
-    names = await kit.get(admin, "/v1/secret/subkeys/many/3")
+        assert (await admin.request(method, path, body=json_body(body), timeout_s=60)).status == 200
+        assert (await http_get(admin, f"/get?key={key}")).json["value"] == many
+    names = await http_get(admin, "/v1/secret/subkeys/many/3")
     assert names.json["data"]["subkeys"] == dict.fromkeys(many)
 
 
@@ -155,11 +156,13 @@ async def test_a_page_of_a_list_ends_in_a_long_stretch_of_deleted_keys(admin: Ht
     for batch in range(16):
         keys = [f"~gone/{batch}-{n}" for n in range(128)]
         for op in ({"op": "set", "value": 1}, {"op": "delete"}):
-            done = await kit.call(admin, "POST", "/txn", {"ops": [{**op, "key": k} for k in keys]})
+            done = await http_request(
+                admin, "POST", "/txn", {"ops": [{**op, "key": k} for k in keys]}
+            )
             assert done.status == 200
-    await kit.set_value(admin, "~gone/last", 1)
-    first = (await kit.get(admin, "/list?prefix=~gone/")).json
-    rest = (await kit.get(admin, f"/list?prefix=~gone/&after={first['next']}")).json
+    await set_value(admin, "~gone/last", 1)
+    first = (await http_get(admin, "/list?prefix=~gone/")).json
+    rest = (await http_get(admin, f"/list?prefix=~gone/&after={first['next']}")).json
     assert (first["keys"], rest["keys"]) == ([], ["~gone/last"])
 
 
@@ -167,31 +170,31 @@ async def test_depth_is_that_of_brackets_outside_of_strings(admin: HttpClient) -
     value: object = '"[[[\\'
     for n in range(63):
         value = ["\\", "]", "", value] if n % 2 else {'"}': value}
-    assert (await kit.set_value(admin, "deep", value)).status == 200
-    assert (await kit.set_value(admin, "deep", [value])).json["error"] == "JSON nested too deeply"
+    assert (await set_value(admin, "deep", value)).status == 200
+    assert (await set_value(admin, "deep", [value])).json["error"] == "JSON nested too deeply"
 
 
 async def test_versions_deletes_and_history(admin: HttpClient) -> None:
-    assert (await kit.set_value(admin, "v", 1, expected_version=0)).headers["etag"] == '"1"'
-    clash = await kit.set_value(admin, "v", 2, expected_version=0)
+    assert (await set_value(admin, "v", 1, expected_version=0)).headers["etag"] == '"1"'
+    clash = await set_value(admin, "v", 2, expected_version=0)
     assert (clash.status, clash.json["current_version"]) == (409, 1)
-    await kit.set_value(admin, "v", 2, expected_version=1)
-    assert (await kit.get(admin, "/get?key=v&version=1")).json["value"] == 1
+    await set_value(admin, "v", 2, expected_version=1)
+    assert (await http_get(admin, "/get?key=v&version=1")).json["value"] == 1
     assert (await call(admin, "POST", "/delete", {"key": "v"})).json == {"status": "ok", "key": "v"}
-    gone = await kit.get(admin, "/get?key=v")
+    gone = await http_get(admin, "/get?key=v")
     assert (gone.status, gone.body) == (404, b'{"error":"Key not found"}')
     assert (await call(admin, "POST", "/delete", {"key": "v"})).status == 404
     assert (await call(admin, "POST", "/undelete", {"key": "v"})).status == 200
-    assert (await kit.get(admin, "/get?key=v")).json["value"] == 2
+    assert (await http_get(admin, "/get?key=v")).json["value"] == 2
     assert (await call(admin, "POST", "/destroy", {"key": "v", "version": 1})).status == 200
-    assert (await kit.get(admin, "/get?key=v&version=1")).status == 404
-    versions = (await kit.get(admin, "/history?key=v")).json["versions"]
+    assert (await http_get(admin, "/get?key=v&version=1")).status == 404
+    versions = (await http_get(admin, "/history?key=v")).json["versions"]
     assert [(v["version"], v["destroyed"], v["readable"]) for v in versions] == [
         (1, True, False),
         (2, False, True),
     ]
     assert (await call(admin, "POST", "/destroy", {"key": "v"})).status == 200
-    assert (await kit.get(admin, "/history?key=v")).status == 404
+    assert (await http_get(admin, "/history?key=v")).status == 404
 
 
 async def test_a_request_for_one_version_meets_no_other(admin: HttpClient) -> None:
@@ -224,23 +227,23 @@ async def test_a_request_for_one_version_meets_no_other(admin: HttpClient) -> No
 
 
 async def test_a_value_with_a_ttl_goes_away_on_both_nodes(cluster: Cluster, admin) -> None:
-    await kit.set_value(admin, "brief", 1, ttl_ms=300)
-    assert (await kit.get(admin, "/get?key=brief")).status == 200
+    await set_value(admin, "brief", 1, ttl_ms=300)
+    assert (await http_get(admin, "/get?key=brief")).status == 200
 
     async def gone() -> bool:
         async with cluster.client(1) as replica:
-            return (await kit.get(replica, "/get?key=brief")).status == 404
+            return (await http_get(replica, "/get?key=brief")).status == 404
 
-    await kit.eventually(gone)
-    assert (await kit.get(admin, "/get?key=brief")).status == 404
+    await eventually(gone)
+    assert (await http_get(admin, "/get?key=brief")).status == 404
 
 
 async def test_a_value_whose_time_is_over_is_destroyed_on_both_disks(
     cluster: Cluster, admin: HttpClient
 ) -> None:
-    await kit.set_value(admin, "kept", 1, ttl_ms=600_000)
-    await kit.set_value(admin, "over", "v1", ttl_ms=50)
-    await kit.set_value(admin, "over", "v2")
+    await set_value(admin, "kept", 1, ttl_ms=600_000)
+    await set_value(admin, "over", "v1", ttl_ms=50)
+    await set_value(admin, "over", "v2")
 
     def stored(index: int) -> list[tuple[str, int]]:
         path = cluster.root / "data" / f"node{'AB'[index]}" / "store.db"
@@ -252,16 +255,16 @@ async def test_a_value_whose_time_is_over_is_destroyed_on_both_disks(
     async def gone() -> bool:
         return all(stored(index) == [("kept", 1), ("over", 2)] for index in (0, 1))
 
-    await kit.eventually(gone)
+    await eventually(gone)
     for index in (0, 1):
         async with cluster.client(index) as client:
-            versions = (await kit.get(client, "/history?key=over")).json["versions"]
+            versions = (await http_get(client, "/history?key=over")).json["versions"]
             assert [v["destroyed"] for v in versions] == [True, False]
-            assert (await kit.get(client, "/get?key=over")).json["value"] == "v2"
-            assert (await kit.get(client, "/get?key=over&version=1")).status == 404
-            assert (await kit.get(client, "/get?key=kept")).json["value"] == 1
-    assert (await kit.get(admin, "/metrics")).json["values_expired"] >= 1
-    entries = (await kit.get(admin, "/audit?limit=1000")).json["entries"]
+            assert (await http_get(client, "/get?key=over")).json["value"] == "v2"
+            assert (await http_get(client, "/get?key=over&version=1")).status == 404
+            assert (await http_get(client, "/get?key=kept")).json["value"] == 1
+    assert (await http_get(admin, "/metrics")).json["values_expired"] >= 1
+    entries = (await http_get(admin, "/audit?limit=1000")).json["entries"]
     told = [e for e in entries if e["action"] == "expire" and "over" in e["key"].split()]
     assert [(e["who"], e["outcome"], e["record"] > 0) for e in told] == [
         ("node:nodeA", "allowed", True)
@@ -275,7 +278,7 @@ async def test_a_transaction_is_all_or_nothing(cluster: Cluster, admin: HttpClie
     ops = [{"op": "delete", "key": "t/a"}, {"op": "check", "key": "t/b", "expected_version": 7}]
     failed = await call(admin, "POST", "/txn", {"ops": ops})
     assert (failed.status, failed.json["index"]) == (409, 1)
-    assert (await kit.get(admin, "/get?key=t/a")).status == 200
+    assert (await http_get(admin, "/get?key=t/a")).status == 200
     await call(
         admin,
         "PUT",
@@ -291,13 +294,13 @@ async def test_a_transaction_is_all_or_nothing(cluster: Cluster, admin: HttpClie
     async with half:
         ops = [{"op": "set", "key": "t/a", "value": 9}, {"op": "set", "key": "t/b", "value": 9}]
         assert (await call(half, "POST", "/txn", {"ops": ops})).status == 403
-        assert (await kit.get(half, "/get?key=t/a")).json["value"] == 1
+        assert (await http_get(half, "/get?key=t/a")).json["value"] == 1
         assert (await call(half, "POST", "/txn", {"ops": ops[:1]})).status == 200
 
 
 async def test_a_list_shows_only_what_the_caller_may_list(cluster: Cluster, admin) -> None:
     for key in ("l/a", "l/b", "l/secret/x", "l/c"):
-        await kit.set_value(admin, key, 1)
+        await set_value(admin, key, 1)
     await call(
         admin,
         "PUT",
@@ -311,16 +314,16 @@ async def test_a_list_shows_only_what_the_caller_may_list(cluster: Cluster, admi
     )
     lister, _ = await new_token(cluster, admin, roles=["lister"])
     async with lister:
-        assert (await kit.get(lister, "/list?prefix=l/")).json == {
+        assert (await http_get(lister, "/list?prefix=l/")).json == {
             "keys": ["l/a", "l/b", "l/c"],
             "next": None,
         }
-        page = (await kit.get(lister, "/list?prefix=l/&limit=2")).json
+        page = (await http_get(lister, "/list?prefix=l/&limit=2")).json
         assert page == {"keys": ["l/a", "l/b"], "next": "l/b"}
-        rest = (await kit.get(lister, "/list?prefix=l/&limit=2&after=l/b")).json
+        rest = (await http_get(lister, "/list?prefix=l/&limit=2&after=l/b")).json
         assert rest["keys"] == ["l/c"]
-        assert (await kit.get(lister, "/get?key=l/a")).status == 403
-    assert "l/secret/x" in (await kit.get(admin, "/list?prefix=l/")).json["keys"]
+        assert (await http_get(lister, "/get?key=l/a")).status == 403
+    assert "l/secret/x" in (await http_get(admin, "/list?prefix=l/")).json["keys"]
 
 
 async def test_pages_of_tokens_skip_none_though_some_are_revoked_meanwhile(
@@ -328,11 +331,11 @@ async def test_pages_of_tokens_skip_none_though_some_are_revoked_meanwhile(
 ) -> None:
     for _ in range(5):
         await call(admin, "POST", "/tokens", {"roles": ["user"], "name": "paged"})
-    every = (await kit.get(admin, "/tokens")).json["tokens"]
-    assert (await kit.get(admin, "/tokens?limit=1")).json["total"] == len(every)
+    every = (await http_get(admin, "/tokens")).json["tokens"]
+    assert (await http_get(admin, "/tokens?limit=1")).json["total"] == len(every)
     seen, after = [], ""
     while after is not None:
-        page = (await kit.get(admin, f"/tokens?limit=2&after={after}")).json
+        page = (await http_get(admin, f"/tokens?limit=2&after={after}")).json
         assert len(page["tokens"]) <= 2
         seen += [token["accessor"] for token in page["tokens"]]
         for token in page["tokens"]:
@@ -340,7 +343,7 @@ async def test_pages_of_tokens_skip_none_though_some_are_revoked_meanwhile(
                 await call(admin, "DELETE", "/tokens", {"accessor": token["accessor"]})
         after = page["next"]
     assert seen == sorted(token["accessor"] for token in every)
-    assert (await kit.get(admin, "/tokens?limit=0")).json["field"] == "limit"
+    assert (await http_get(admin, "/tokens?limit=0")).json["field"] == "limit"
 
 
 async def test_tokens_expire_are_counted_and_are_revoked_with_their_children(
@@ -348,23 +351,23 @@ async def test_tokens_expire_are_counted_and_are_revoked_with_their_children(
 ) -> None:
     parent, accessor = await new_token(cluster, admin, roles=["admin"])
     child, _ = await new_token(cluster, parent, roles=["user"])
-    listed = (await kit.get(admin, "/tokens")).json["tokens"]
+    listed = (await http_get(admin, "/tokens")).json["tokens"]
     assert {t["accessor"]: t for t in listed}[accessor]["roles"] == ["admin"]
     assert "token" not in listed[0]
     async with parent, child:
-        assert (await kit.get(child, "/list")).status == 200
+        assert (await http_get(child, "/list")).status == 200
         revoked = await call(admin, "DELETE", "/tokens", {"accessor": accessor})
         assert revoked.status == 200
-        unknown = await kit.get(parent, "/list")
+        unknown = await http_get(parent, "/list")
         assert unknown.status == 401
         for index in (0, 1):
             async with cluster.client(index, headers={"Authorization": "Bearer never"}) as never:
-                assert (await kit.get(never, "/list")).body == unknown.body
-        assert (await kit.get(child, "/list")).status == 401
+                assert (await http_get(never, "/list")).body == unknown.body
+        assert (await http_get(child, "/list")).status == 401
     assert (await call(admin, "DELETE", "/tokens", {"accessor": accessor})).status == 404
     twice, _ = await new_token(cluster, admin, roles=["user"], uses=2)
     async with twice:
-        statuses = [(await kit.get(twice, "/list")).status for _ in range(3)]
+        statuses = [(await http_get(twice, "/list")).status for _ in range(3)]
     assert statuses == [200, 200, 401]
 
 
@@ -378,7 +381,7 @@ async def test_a_repeated_idempotency_key_does_it_once(admin: HttpClient) -> Non
         admin, "POST", "/set", {"key": "idem", "value": 2}, **{"Idempotency-Key": "k1"}
     )
     assert other.status == 422
-    assert len((await kit.get(admin, "/history?key=idem")).json["versions"]) == 1
+    assert len((await http_get(admin, "/history?key=idem")).json["versions"]) == 1
 
 
 async def test_a_watch_gets_what_its_token_may_read_and_ends_when_it_is_revoked(
@@ -406,9 +409,9 @@ async def test_a_watch_gets_what_its_token_may_read_and_ends_when_it_is_revoked(
         head = await reader.readuntil(b": connected")
         assert b"text/event-stream" in head
         assert b"Strict-Transport-Security" in head
-        await kit.set_value(admin, "w/no", 1)
-        await kit.set_value(admin, "other", 1)
-        await kit.set_value(admin, "w/yes", [1])
+        await set_value(admin, "w/no", 1)
+        await set_value(admin, "other", 1)
+        await set_value(admin, "w/yes", [1])
         seen = await reader.readuntil(b"}\n\n")
         assert b'data: {"key":"w/yes","version":1,"value":[1]}' in seen
         await call(admin, "DELETE", "/tokens", {"accessor": made["accessor"]})
@@ -428,8 +431,8 @@ async def test_policies_are_checked_and_take_effect_on_both_nodes(cluster, admin
     for rules in bad:
         assert (await call(admin, "PUT", "/policies/x", {"rules": rules})).status == 400
     assert (await call(admin, "PUT", "/policies/Root", {"rules": []})).status == 400
-    assert (await kit.get(admin, "/policies/none")).status == 404
-    await kit.set_value(admin, "p/a", 1)
+    assert (await http_get(admin, "/policies/none")).status == 404
+    await set_value(admin, "p/a", 1)
     rules = [{"pattern": "p/*", "verbs": ["read"]}]
     await call(admin, "PUT", "/policies/both", {"rules": rules})
     made = (await call(admin, "POST", "/tokens", {"roles": ["both"]})).json
@@ -437,9 +440,9 @@ async def test_policies_are_checked_and_take_effect_on_both_nodes(cluster, admin
         async with cluster.client(
             index, headers={"Authorization": f"Bearer {made['token']}"}
         ) as client:
-            assert (await kit.get(client, "/get?key=p/a")).status == 200
-            assert (await kit.get(client, "/get?key=q")).status == 403
-            assert (await kit.get(client, "/audit")).status == 403
+            assert (await http_get(client, "/get?key=p/a")).status == 200
+            assert (await http_get(client, "/get?key=q")).status == 403
+            assert (await http_get(client, "/audit")).status == 403
 
 
 async def test_the_audit_log_names_who_did_what_and_never_a_value(admin: HttpClient) -> None:
@@ -448,7 +451,7 @@ async def test_the_audit_log_names_who_did_what_and_never_a_value(admin: HttpCli
     )
     entries: list[dict] = []
     after = 0
-    while page := (await kit.get(admin, f"/audit?after={after}&limit=1000")).json["entries"]:
+    while page := (await http_get(admin, f"/audit?after={after}&limit=1000")).json["entries"]:
         entries += page
         after = page[-1]["seq"]
         if any(e["request_id"] == "my-req" for e in page):
@@ -465,9 +468,9 @@ async def test_the_audit_log_names_who_did_what_and_never_a_value(admin: HttpCli
 
 
 async def test_a_rotated_data_key_keeps_old_values_readable(admin: HttpClient) -> None:
-    await kit.set_value(admin, "rot", "old")
-    before = (await kit.get(admin, "/status")).json["data_key"]
+    await set_value(admin, "rot", "old")
+    before = (await http_get(admin, "/status")).json["data_key"]
     assert (await call(admin, "POST", "/admin/rotate", {})).json["data_key"] == before + 1
-    await kit.set_value(admin, "rot2", "new")
-    assert (await kit.get(admin, "/get?key=rot")).json["value"] == "old"
-    assert (await kit.get(admin, "/get?key=rot2")).json["value"] == "new"
+    await set_value(admin, "rot2", "new")
+    assert (await http_get(admin, "/get?key=rot")).json["value"] == "old"
+    assert (await http_get(admin, "/get?key=rot2")).json["value"] == "new"

@@ -8,15 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from store_support.cluster import ADMIN, MAIN, Pair, eventually, http_get, http_request, set_value
 from testkit.cluster import Cluster, HttpClient, NodeView
-from testkit.sim.loading import load
 
 pytestmark = pytest.mark.cluster
 
-kit = load(str(Path(__file__).with_name("pair.py")))
 NODE = f"""
 import sqlite3, sys
-sys.path.insert(0, {str(kit.MAIN.parent)!r})
+sys.path.insert(0, {str(MAIN.parent)!r})
 from secure_store import cli
 from secure_store.storage import connection, space
 space.LOOK_S = 0
@@ -36,19 +35,19 @@ async def test_a_full_disk_refuses_new_values_and_recovers(tmp_path: Path) -> No
     def argv(view: NodeView) -> list[str]:
         return [sys.executable, "-c", NODE, "--id=a", f"--addr={view.bind()}"]
 
-    cluster = Cluster(argv, 1, root=tmp_path, cwd=tmp_path, scheme="https", headers=kit.ADMIN)
+    cluster = Cluster(argv, 1, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN)
     body, once = {"key": "a", "value": 1}, {"Idempotency-Key": "once"}
     async with cluster, cluster.client(0) as admin:
-        assert (await kit.call(admin, "POST", "/set", body, **once)).status == 200
+        assert (await http_request(admin, "POST", "/set", body, **once)).status == 200
         (tmp_path / "data/a/full").touch()
-        refused = await kit.set_value(admin, "a", 2)
+        refused = await set_value(admin, "a", 2)
         assert (refused.status, refused.json) == (503, {"error": "Disk full", "definite": True})
-        assert (await kit.get(admin, "/readyz")).json["reason"] == "Disk full"
-        assert (await kit.call(admin, "POST", "/set", body, **once)).status == 200
-        assert (await kit.get(admin, "/get?key=a")).json == body
-        assert (await kit.call(admin, "POST", "/delete", {"key": "a"})).status == 200
+        assert (await http_get(admin, "/readyz")).json["reason"] == "Disk full"
+        assert (await http_request(admin, "POST", "/set", body, **once)).status == 200
+        assert (await http_get(admin, "/get?key=a")).json == body
+        assert (await http_request(admin, "POST", "/delete", {"key": "a"})).status == 200
         (tmp_path / "data/a/full").unlink()
-        assert (await kit.set_value(admin, "a", 3)).status == 200
+        assert (await set_value(admin, "a", 3)).status == 200
 
 
 async def test_either_node_of_a_pair_outlives_a_full_disk(tmp_path: Path) -> None:
@@ -56,20 +55,20 @@ async def test_either_node_of_a_pair_outlives_a_full_disk(tmp_path: Path) -> Non
         own = ["--id=b"] if view.index else ["--id=a", f"--replica=https://{view.real(1)}"]
         return [sys.executable, "-c", NODE, f"--addr={view.bind()}", *own]
 
-    pair = kit.Pair(argv, 2, root=tmp_path, cwd=tmp_path, scheme="https", headers=kit.ADMIN)
+    pair = Pair(argv, 2, root=tmp_path, cwd=tmp_path, scheme="https", headers=ADMIN)
     async with pair, pair.client(0) as primary, pair.client(1) as replica:
 
         async def says(client: HttpClient, path: str, text: str) -> None:
             async def is_said() -> bool:
-                return text in str((await kit.get(client, path)).json)
+                return text in str((await http_get(client, path)).json)
 
-            await kit.eventually(is_said)
+            await eventually(is_said)
 
-        assert (await kit.set_value(primary, "old", "kept")).status == 200
+        assert (await set_value(primary, "old", "kept")).status == 200
         await says(replica, "/get?key=old", "kept")
         for how in ("full", "brimful"):
             (tmp_path / "data/b" / how).touch()
-            alone = await kit.set_value(primary, how, "caught up")
+            alone = await set_value(primary, how, "caught up")
             assert (alone.status, alone.headers["x-replication"]) == (200, "degraded")
             await says(primary, "/status", "Disk full")
             await says(replica, "/readyz", "Disk full")
@@ -79,12 +78,12 @@ async def test_either_node_of_a_pair_outlives_a_full_disk(tmp_path: Path) -> Non
             await pair.linked()
 
         (tmp_path / "data/a/brimful").touch()
-        assert (await kit.set_value(primary, "open", 1)).json["error"] == "Disk full"
-        refused = await kit.call(primary, "POST", "/delete", {"key": "old"})
+        assert (await set_value(primary, "open", 1)).json["error"] == "Disk full"
+        refused = await http_request(primary, "POST", "/delete", {"key": "old"})
         assert refused.json == {"error": "Disk full", "definite": True}
         (tmp_path / "data/a/brimful").unlink()
         await pair.ready(0)
-        assert (await kit.set_value(primary, "new", "taken")).status == 200
+        assert (await set_value(primary, "new", "taken")).status == 200
         await says(replica, "/get?key=new", "taken")
         await says(primary, "/get?key=old", "kept")
         assert await pair.terminate_all() == [0, 0]

@@ -13,19 +13,16 @@ from pathlib import Path
 
 import pytest
 
+from store_support.cluster import eventually, http_get, make_pair, run_command
 from testkit.checkers import linearizable
 from testkit.cluster import Cluster, NoReply, Reply
 from testkit.cluster.waiting import PATIENCE
 from testkit.history import History
-from testkit.sim.loading import load
 
 pytestmark = pytest.mark.cluster
 
 SECONDS = 60 * float(os.environ.get("SOAK", "0")) or 7.0
 KEYS = ("x", "y", "z")
-
-
-kit = load(str(Path(__file__).with_name("pair.py")))
 
 
 async def client(cluster: Cluster, history: History, name: str, until: float) -> None:
@@ -122,29 +119,29 @@ async def faults(cluster: Cluster, until: float) -> None:
 @pytest.mark.timeout(120 * PATIENCE + 2 * SECONDS)
 async def test_the_history_of_a_tormented_pair_is_linearizable(tmp_path: Path) -> None:
     history = History()
-    async with kit.pair(tmp_path, proxied=True) as cluster:
+    async with make_pair(tmp_path, proxied=True) as cluster:
         until = time.monotonic() + SECONDS
         clients = [client(cluster, history, f"c{n}", until) for n in range(4)]
         await asyncio.gather(*clients, faults(cluster, until))
 
         async def live() -> bool:
             async with cluster.client(0) as admin:
-                return (await kit.get(admin, "/status")).json["link"] == "live"
+                return (await http_get(admin, "/status")).json["link"] == "live"
 
-        await kit.eventually(live)
+        await eventually(live)
         async with cluster.client(0) as admin, cluster.client(1) as replica:
             for key in KEYS:
                 operation = history.invoke("last", "read", key)
-                reply = await kit.get(admin, f"/get?key={key}")
+                reply = await http_get(admin, f"/get?key={key}")
                 found = None  # a slow machine may not have come to write this key
                 if reply.status != 404:
                     version = int(reply.headers["etag"].strip('"'))
                     found = {"value": reply.json["value"], "version": version}
                 history.ok(operation, found)
-                assert (await kit.get(replica, f"/get?key={key}")).body == reply.body
+                assert (await http_get(replica, f"/get?key={key}")).body == reply.body
         assert await cluster.terminate_all() == [0, 0]
     for name in ("nodeA", "nodeB"):
-        done = kit.command(tmp_path, "audit", "verify", "--id", name)
+        done = run_command(tmp_path, "audit", "verify", "--id", name)
         assert done.returncode == 0, done.stdout
     verdict = linearizable.check(history, linearizable.VersionedRegister())
     if verdict.valid is False:

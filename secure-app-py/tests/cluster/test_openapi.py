@@ -12,20 +12,18 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
+from store_support.cluster import ADMIN, http_get, running_pair
 from testkit.cluster import Cluster, HttpClient, Reply
-from testkit.sim.loading import load
 
 schemathesis = pytest.importorskip("schemathesis")
 engine = pytest.importorskip("schemathesis.engine")
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.full]
 
-kit = load(str(Path(__file__).with_name("pair.py")))
 
 EXAMPLES = int(os.environ.get("FUZZ_EXAMPLES", "0"))
 STREAMS = ("/events", "/watch")  # they go on for ever
@@ -46,14 +44,14 @@ CHECKS = (
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with kit.running(tmp_path_factory.mktemp("openapi")) as running:
+    with running_pair(tmp_path_factory.mktemp("openapi")) as running:
         yield running
 
 
 def ask(pair: Cluster, path: str) -> Any:
     async def asked() -> Any:
         async with pair.client(0) as client:
-            return await kit.get(client, path)
+            return await http_get(client, path)
 
     return asyncio.run(asked())
 
@@ -70,7 +68,7 @@ def test_every_answer_is_as_documented_and_what_is_refused_changes_nothing(pair:
     config = schemathesis.Config.from_dict(
         {
             "base-url": pair.url(0),
-            "headers": kit.ADMIN,
+            "headers": ADMIN,
             "tls-verify": False,
             "continue-on-failure": True,
             "seed": int(os.environ.get("SCHEMATHESIS_SEED", "1")),

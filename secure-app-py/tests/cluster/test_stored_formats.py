@@ -17,10 +17,9 @@ from secure_store.core.changes import Settings
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import open_keyring
 from secure_store.storage.view import View
-from testkit.sim.loading import load
+from store_support.cluster import http_get, http_request, make_pair, run_command
 
 pytestmark = pytest.mark.cluster
-kit = load(str(Path(__file__).with_name("pair.py")))
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 
 
@@ -32,14 +31,14 @@ def unpack(name: str, folder: Path) -> None:
 async def test_a_pair_goes_on_with_all_that_the_first_format_holds(tmp_path: Path) -> None:
     unpack("first.tar.xz", tmp_path)
     for name in ("nodeA", "nodeB"):
-        assert kit.command(tmp_path, "audit", "verify", "--id", name).returncode == 0
+        assert run_command(tmp_path, "audit", "verify", "--id", name).returncode == 0
     made = (tmp_path / "token.txt").read_text()
-    async with kit.pair(tmp_path) as cluster:
+    async with make_pair(tmp_path) as cluster:
         for index in (0, 1):
             async with cluster.client(index) as admin:
 
                 async def read(path: str, admin=admin):
-                    return (await kit.get(admin, path)).json
+                    return (await http_get(admin, path)).json
 
                 kept = (await read("/history?key=history"))["versions"]
                 assert [each["version"] for each in kept] == list(range(6, 26))
@@ -57,27 +56,27 @@ async def test_a_pair_goes_on_with_all_that_the_first_format_holds(tmp_path: Pat
                 rules = (await read("/policies/reader"))["rules"]
                 assert [rule["pattern"] for rule in rules] == ["a/*", "a/no"]
             async with cluster.client(index, headers={"Authorization": f"Bearer {made}"}) as reader:
-                assert (await kit.get(reader, "/get?key=a/7")).json["value"] == 7
-                assert (await kit.get(reader, "/get?key=history")).status == 403
+                assert (await http_get(reader, "/get?key=a/7")).json["value"] == 7
+                assert (await http_get(reader, "/get?key=history")).status == 403
         async with cluster.client(0) as admin:
-            back = await kit.call(admin, "POST", "/undelete", {"key": "deleted"})
+            back = await http_request(admin, "POST", "/undelete", {"key": "deleted"})
             assert back.status == 200
-            assert (await kit.get(admin, "/get?key=deleted")).json["value"] == [1, 2.5, None]
-            assert (await kit.get(admin, "/status")).json["data_keys"] == [2]
+            assert (await http_get(admin, "/get?key=deleted")).json["value"] == [1, 2.5, None]
+            assert (await http_get(admin, "/status")).json["data_keys"] == [2]
         assert await cluster.terminate_all() == [0, 0]
     for name, other in (("nodeA", "nodeB"), ("nodeB", "nodeA")):
         anchors = f"data/{other}/audit/anchors-{name}.jsonl"
-        verified = kit.command(tmp_path, "audit", "verify", "--id", name, "--anchors", anchors)
+        verified = run_command(tmp_path, "audit", "verify", "--id", name, "--anchors", anchors)
         assert verified.returncode == 0, verified.stdout
-        assert kit.command(tmp_path, "doctor", "--id", name).stdout == "ok\n"
+        assert run_command(tmp_path, "doctor", "--id", name).stdout == "ok\n"
 
 
 def test_an_archived_audit_log_and_numbers_of_any_length_are_kept(tmp_path: Path) -> None:
     unpack("second.tar.xz", tmp_path)
-    stays = kit.command(tmp_path, "audit", "verify", "--id=nodeA")
-    went = kit.command(tmp_path, "audit", "verify", "--id=nodeA", "--audit_file=away/audit.log")
+    stays = run_command(tmp_path, "audit", "verify", "--id=nodeA")
+    went = run_command(tmp_path, "audit", "verify", "--id=nodeA", "--audit_file=away/audit.log")
     assert (stays.returncode, went.returncode) == (0, 0), stays.stdout + went.stdout
-    assert kit.command(tmp_path, "doctor", "--id=nodeA").stdout == "ok\n"
+    assert run_command(tmp_path, "doctor", "--id=nodeA").stdout == "ok\n"
     folder = tmp_path / "data" / "nodeA"
     keyring = open_keyring(folder / "keyring.json", folder / "master.key", finish=False)
     with closing(Database(folder / "store.db", keyring)) as database:
@@ -87,7 +86,7 @@ def test_an_archived_audit_log_and_numbers_of_any_length_are_kept(tmp_path: Path
 
 def test_settings_of_keys_are_kept(tmp_path: Path) -> None:
     unpack("third.tar.xz", tmp_path)
-    assert kit.command(tmp_path, "doctor", "--id=nodeA").stdout == "ok\n"
+    assert run_command(tmp_path, "doctor", "--id=nodeA").stdout == "ok\n"
     folder = tmp_path / "data" / "nodeA"
     keyring = open_keyring(folder / "keyring.json", folder / "master.key", finish=False)
     with closing(Database(folder / "store.db", keyring)) as database:

@@ -11,13 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from store_support.cluster import eventually, make_pair, run_command, set_value
 from testkit.cluster import HttpClient, Reply
-from testkit.sim.loading import load
 
 pytestmark = pytest.mark.cluster
-
-
-kit = load(str(Path(__file__).with_name("pair.py")))
 
 
 def address(cluster, index: int) -> tuple[str, int]:
@@ -35,7 +32,7 @@ def der(path: Path) -> bytes:
 
 
 async def test_plain_http_on_the_port_is_told_what_is_wrong(tmp_path: Path) -> None:
-    async with kit.pair(tmp_path) as cluster:
+    async with make_pair(tmp_path) as cluster:
         host, port = address(cluster, 0)
         async with HttpClient(host, port) as plain:
             reply = await plain.get("/healthz")
@@ -54,7 +51,7 @@ async def test_plain_http_on_the_port_is_told_what_is_wrong(tmp_path: Path) -> N
         for _, writer in halves:
             writer.write(b"\x16\x03\x01")  # and then nothing: the handshake hangs
         async with cluster.client(0) as admin:
-            assert (await kit.set_value(admin, "a", 1)).status == 200
+            assert (await set_value(admin, "a", 1)).status == 200
         for _, writer in silent + halves:
             writer.close()
         assert await cluster.terminate_all() == [0, 0]
@@ -67,7 +64,7 @@ async def test_certificates_are_exchanged_while_serving_and_a_broken_one_is_not_
     """One pair, no restart: a broken file, then the replica's new certificate, then the primary's,
     with the pins of old and new overlapping, and the link comes back each time."""
     for name in ("a", "b", "a2", "b2"):
-        made = kit.command(
+        made = run_command(
             tmp_path, "cert", "--cert", f"{name}.crt", "--key", f"{name}.key", "--host", "127.0.0.1"
         )
         assert made.returncode == 0, made.stderr
@@ -75,7 +72,7 @@ async def test_certificates_are_exchanged_while_serving_and_a_broken_one_is_not_
     for name, path in live.items():
         shutil.copy(tmp_path / name, path)
     pins = [f"--peer_cert={tmp_path / n}.crt" for n in ("a", "b", "a2", "b2")]
-    cluster = kit.pair(tmp_path, *pins, certificates=("live-a", "live-b"))
+    cluster = make_pair(tmp_path, *pins, certificates=("live-a", "live-b"))
     async with cluster, cluster.client(0) as admin:
         host, port = address(cluster, 0)
 
@@ -83,14 +80,14 @@ async def test_certificates_are_exchanged_while_serving_and_a_broken_one_is_not_
             async def there() -> bool:
                 return await asyncio.to_thread(presented, host, port) == der(path)
 
-            await kit.eventually(there)
+            await eventually(there)
 
         await shows(tmp_path / "a.crt")
         good = live["a.crt"].read_bytes()
         live["a.crt"].write_bytes(b"-----BEGIN CERTIFICATE-----\nbroken\n")
         await cluster.nodes[0].wait_log("kept the old certificate")
         assert await asyncio.to_thread(presented, host, port) == der(tmp_path / "a.crt")
-        assert (await kit.set_value(admin, "k", 1)).status == 200
+        assert (await set_value(admin, "k", 1)).status == 200
         live["a.crt"].write_bytes(good)
         for name in ("b", "a"):
             live[f"{name}.key"].write_bytes((tmp_path / f"{name}2.key").read_bytes())
@@ -101,7 +98,7 @@ async def test_certificates_are_exchanged_while_serving_and_a_broken_one_is_not_
             await cluster.unlinked()
             cluster.start(1)
             await cluster.linked()
-            reply = await kit.set_value(admin, "k", name)
+            reply = await set_value(admin, "k", name)
             assert (reply.status, "x-replication" in reply.headers) == (200, False)
         await shows(tmp_path / "a2.crt")
         assert await cluster.terminate_all() == [0, 0]
@@ -109,9 +106,9 @@ async def test_certificates_are_exchanged_while_serving_and_a_broken_one_is_not_
 
 async def test_a_node_with_another_certificate_is_no_peer(tmp_path: Path) -> None:
     for name in ("a", "b", "other"):
-        kit.command(tmp_path, "cert", "--cert", f"{name}.crt", "--key", f"{name}.key")
+        run_command(tmp_path, "cert", "--cert", f"{name}.crt", "--key", f"{name}.key")
     pins = [f"--peer_cert={tmp_path / n}.crt" for n in ("a", "other")]
-    cluster = kit.pair(tmp_path, *pins, certificates=("a", "b"))
+    cluster = make_pair(tmp_path, *pins, certificates=("a", "b"))
     cluster.prepare()
     try:
         for index in (0, 1):
@@ -125,7 +122,7 @@ async def test_a_node_with_another_certificate_is_no_peer(tmp_path: Path) -> Non
 @pytest.mark.skipif(shutil.which("sslscan") is None, reason="needs sslscan (apt install sslscan)")
 @pytest.mark.parametrize("least", ["1.2", "1.3"])
 async def test_sslscan_finds_nothing_to_say(tmp_path: Path, least: str) -> None:
-    async with kit.pair(tmp_path, f"--tls_min={least}") as cluster:
+    async with make_pair(tmp_path, f"--tls_min={least}") as cluster:
         host, port = address(cluster, 0)
         words = ["sslscan", "--no-colour", f"{host}:{port}"]
         scan = await asyncio.to_thread(

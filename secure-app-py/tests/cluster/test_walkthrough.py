@@ -10,41 +10,46 @@ from pathlib import Path
 
 import pytest
 
+from store_support.cluster import (
+    ADMIN,
+    USER,
+    files_under,
+    http_get,
+    make_openssl_certificate,
+    make_pair,
+    set_value,
+)
 from testkit.cluster import Cluster, HttpClient, Reply
-from testkit.sim.loading import load
 
 pytestmark = pytest.mark.cluster
-
-
-kit = load(str(Path(__file__).with_name("pair.py")))
 
 
 async def walk(cluster: Cluster) -> None:
     async with (
         HttpClient.of_url(cluster.url(0)) as stranger,
-        cluster.client(0, headers=kit.USER) as user,
+        cluster.client(0, headers=USER) as user,
         cluster.client(0) as admin,
-        cluster.client(1, headers=kit.USER) as reader,
+        cluster.client(1, headers=USER) as reader,
     ):
-        reply = await kit.get(stranger, "/get?key=kunci1")
+        reply = await http_get(stranger, "/get?key=kunci1")
         assert (reply.status, reply.body) == (
             401,
             b'{"error":"Authorization token required or invalid"}',
         )
-        reply = await kit.set_value(user, "kunci1", "gagal")
+        reply = await set_value(user, "kunci1", "gagal")
         assert (reply.status, reply.body) == (403, b'{"error":"Insufficient permissions"}')
-        reply = await kit.set_value(admin, "kunci1", "berhasil")
+        reply = await set_value(admin, "kunci1", "berhasil")
         assert (reply.status, reply.body) == (
             200,
             b'{"status":"ok","key":"kunci1","value":"berhasil"}',
         )
         assert "x-replication" not in reply.headers
-        reply = await kit.get(reader, "/get?key=kunci1")
+        reply = await http_get(reader, "/get?key=kunci1")
         assert (reply.status, reply.body) == (200, b'{"key":"kunci1","value":"berhasil"}')
 
 
 async def test_the_walkthrough_with_the_certificate_that_the_nodes_make(tmp_path: Path) -> None:
-    async with kit.pair(tmp_path) as cluster:
+    async with make_pair(tmp_path) as cluster:
         await walk(cluster)
         for secret in ("server.key", "data/nodeA/master.key"):
             assert sys.platform == "win32" or (tmp_path / secret).stat().st_mode & 0o077 == 0
@@ -53,31 +58,29 @@ async def test_the_walkthrough_with_the_certificate_that_the_nodes_make(tmp_path
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 async def test_the_walkthrough_with_the_seeds_openssl_certificate(tmp_path: Path) -> None:
-    kit.seeds_certificate(tmp_path)
-    async with kit.pair(tmp_path) as cluster:
+    make_openssl_certificate(tmp_path)
+    async with make_pair(tmp_path) as cluster:
         await walk(cluster)
 
 
 async def test_refusals_are_those_of_rfc_6750_and_every_answer_has_the_safe_headers(
     tmp_path: Path,
 ) -> None:
-    async with kit.pair(tmp_path) as cluster, HttpClient.of_url(cluster.url(0)) as client:
-        none = await kit.get(client, "/get?key=a")
+    async with make_pair(tmp_path) as cluster, HttpClient.of_url(cluster.url(0)) as client:
+        none = await http_get(client, "/get?key=a")
         assert none.headers["www-authenticate"] == 'Bearer realm="secure-store"'
-        wrong = await kit.get(client, "/get?key=a", Authorization="Bearer nonsense")
+        wrong = await http_get(client, "/get?key=a", Authorization="Bearer nonsense")
         assert wrong.headers["www-authenticate"].endswith('error="invalid_token"')
         assert wrong.body == none.body
-        denied = await client.request(
-            "POST", "/set", body=b'{"key":"a","value":1}', headers=kit.USER
-        )
+        denied = await client.request("POST", "/set", body=b'{"key":"a","value":1}', headers=USER)
         assert isinstance(denied, Reply)
         assert denied.headers["www-authenticate"].endswith('error="insufficient_scope"')
-        for reply in (none, denied, await kit.get(client, "/healthz")):
+        for reply in (none, denied, await http_get(client, "/healthz")):
             assert reply.headers["strict-transport-security"] == "max-age=31536000"
             assert reply.headers["cache-control"] == "no-store"
             assert reply.headers["x-content-type-options"] == "nosniff"
             assert reply.headers["server"] == "secure-store"
-        url = await kit.get(client, "/get?key=a&access_token=x", **kit.ADMIN)
+        url = await http_get(client, "/get?key=a&access_token=x", **ADMIN)
         assert url.status == 400
         twice = await client.raw(
             b"GET /get?key=a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer token-admin-123\r\n"
@@ -88,11 +91,11 @@ async def test_refusals_are_those_of_rfc_6750_and_every_answer_has_the_safe_head
         # 401 before 400 before 403 before 421
         bad = b'{"key":5}'
         assert (await client.request("POST", "/set", body=bad)).status == 401
-        assert (await client.request("POST", "/set", body=bad, headers=kit.USER)).status == 400
-        async with cluster.client(1, headers=kit.USER) as replica:
-            assert (await kit.set_value(replica, "a", 1)).status == 403
+        assert (await client.request("POST", "/set", body=bad, headers=USER)).status == 400
+        async with cluster.client(1, headers=USER) as replica:
+            assert (await set_value(replica, "a", 1)).status == 403
         async with cluster.client(1) as replica:
-            moved = await kit.set_value(replica, "a", 1)
+            moved = await set_value(replica, "a", 1)
             assert moved.status == 421
             assert moved.json == {"error": "Not the primary", "primary": cluster.url(0)}
 
@@ -100,7 +103,7 @@ async def test_refusals_are_those_of_rfc_6750_and_every_answer_has_the_safe_head
 async def test_tls_13_alone_by_flag_and_the_peers_route_needs_a_pinned_certificate(
     tmp_path: Path,
 ) -> None:
-    async with kit.pair(tmp_path, "--tls_min=1.3") as cluster:
+    async with make_pair(tmp_path, "--tls_min=1.3") as cluster:
         host, port = cluster.views[0].bind().split(":")
         old = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         old.check_hostname = False
@@ -122,25 +125,25 @@ async def test_tls_13_alone_by_flag_and_the_peers_route_needs_a_pinned_certifica
 
 
 async def test_brute_force_is_slowed_and_a_valid_token_still_works(tmp_path: Path) -> None:
-    async with kit.pair(tmp_path) as cluster, HttpClient.of_url(cluster.url(0)) as client:
+    async with make_pair(tmp_path) as cluster, HttpClient.of_url(cluster.url(0)) as client:
         statuses = [
-            (await kit.get(client, "/get?key=a", Authorization=f"Bearer guess-{i}")).status
+            (await http_get(client, "/get?key=a", Authorization=f"Bearer guess-{i}")).status
             for i in range(25)
         ]
         assert statuses == [401] * 20 + [429] * 5
-        assert (await kit.get(client, "/status", **kit.ADMIN)).status == 200
+        assert (await http_get(client, "/status", **ADMIN)).status == 200
 
 
 async def test_no_secret_stands_in_any_file_or_log(tmp_path: Path) -> None:
-    async with kit.pair(tmp_path) as cluster, cluster.client(0) as admin:
-        await kit.set_value(admin, "k", "the-value-nobody-may-see")
+    async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
+        await set_value(admin, "k", "the-value-nobody-may-see")
         made = await admin.post("/tokens", {"roles": ["user"]})
         assert isinstance(made, Reply)
         token = made.json["token"]
         async with cluster.client(0, headers={"Authorization": f"Bearer {token}x"}) as guesser:
-            assert (await kit.get(guesser, "/get?key=k")).status == 401
+            assert (await http_get(guesser, "/get?key=k")).status == 401
         assert await cluster.terminate_all() == [0, 0]
-        for path in kit.files_under(tmp_path):
+        for path in files_under(tmp_path):
             raw = path.read_bytes()
             for secret in (b"the-value-nobody-may-see", token.encode(), b"token-admin-123"):
                 assert secret not in raw, path

@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
 from typing import Any
 
-HERE = Path(__file__).resolve().parent
-if str(HERE) not in sys.path:
-    sys.path.insert(0, str(HERE))
-
-from pair_harness import PairHarness, Settings  # noqa: E402 - the path comes first
-from pair_node import SimNode  # noqa: E402 - the path comes first
-from pair_streams import wire  # noqa: E402 - the path comes first
-
-from secure_store.core.messages import Mode, Role  # noqa: E402 - the path comes first
-from testkit.sim import (  # noqa: E402 - the path comes first
+from secure_store.core.messages import Mode, Role
+from store_support.sim_node import SimNode
+from store_support.sim_pair import PairHarness, Settings
+from store_support.sim_streams import wire
+from testkit.sim import (
     PERFECT,
     ROUGH,
     TIMED_OUT,

@@ -9,24 +9,29 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine
-from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 from aiohttp import web
 
-from secure_store import client as library
-from secure_store.client import Conflict, NotFound, Refused, SecureClient, Unavailable
+from secure_store.client import (
+    Conflict,
+    Forbidden,
+    NotFound,
+    Refused,
+    SecureClient,
+    Unavailable,
+    secure_client,
+)
 from secure_store.client.trust import Trust
+from store_support import fake_pair
 from testkit.checkers import linearizable
 from testkit.history import History, Operation
 from testkit.sim import seeds
-from testkit.sim.loading import load
 from testkit.sim.streams import StreamLoop, run_streaming
 
 pytestmark = pytest.mark.sim
-played = load(str(Path(__file__).with_name("played_pair.py")))
 TRUST = Trust(pin=["00" * 32])
 KEYS = ("w", "x", "y", "z")
 CLIENTS = 3
@@ -38,7 +43,7 @@ class Run:
 
     def __init__(self, loop: StreamLoop, rng: Random, met: Counter[str]) -> None:
         self.loop, self.rng, self.met = loop, rng, met
-        self.pair = played.PlayedPair(loop, rng, met)
+        self.pair = fake_pair.PlayedPair(loop, rng, met)
         self.history = History(clock=lambda: int(loop.time() * 1_000_000))
         self.processes = [loop.process(f"client{n}") for n in range(CLIENTS)]
 
@@ -63,7 +68,7 @@ class Run:
     # --- clients ------------------------------------------------------------------------------
 
     async def work(self, name: str, persist_s: float) -> None:
-        async with SecureClient(played.URLS, "t", trust=TRUST, persist_s=persist_s) as store:
+        async with SecureClient(fake_pair.URLS, "t", trust=TRUST, persist_s=persist_s) as store:
             for number in range(1_000_000):
                 if self.loop.time() >= SECONDS:
                     return
@@ -122,7 +127,7 @@ class Run:
 
     async def read_all(self, name: str) -> None:
         """The nodes are well again: whoever asks is answered."""
-        async with SecureClient(played.URLS[::-1], "t", trust=TRUST) as store:
+        async with SecureClient(fake_pair.URLS[::-1], "t", trust=TRUST) as store:
             for key in KEYS:
                 await self.do(store, self.history.invoke(name, "read", key))
 
@@ -136,8 +141,8 @@ class Run:
             "node killed": lambda: pair.restart(rng.randrange(2)),
             "node paused": lambda: self.for_a_while(rng.choice(pair.nodes)),
             "loop blocked": lambda: self.for_a_while(rng.choice(self.processes)),
-            "silence": lambda: net.silent.add((rng.choice(played.HOSTS), played.PORT)),
-            "refusing": lambda: net.refusing.add((rng.choice(played.HOSTS), played.PORT)),
+            "silence": lambda: net.silent.add((rng.choice(fake_pair.HOSTS), fake_pair.PORT)),
+            "refusing": lambda: net.refusing.add((rng.choice(fake_pair.HOSTS), fake_pair.PORT)),
             "healed": self.heal,
             "breaking": lambda: setattr(net, "break_chance", 0.1),
         }
@@ -194,7 +199,7 @@ def simulated(play: Callable[[Any, StreamLoop], Coroutine[Any, Any, None]]) -> N
     """`play(pair, loop)` with both nodes up and nothing in the way."""
 
     async def main(loop: StreamLoop) -> None:
-        pair = played.PlayedPair(loop, Random(1), Counter())
+        pair = fake_pair.PlayedPair(loop, Random(1), Counter())
         await asyncio.sleep(0.1)
         await play(pair, loop)
 
@@ -202,7 +207,7 @@ def simulated(play: Callable[[Any, StreamLoop], Coroutine[Any, Any, None]]) -> N
 
 
 def opened(**settings: Any) -> SecureClient:
-    return SecureClient(played.URLS, "t", trust=TRUST, **settings)
+    return SecureClient(fake_pair.URLS, "t", trust=TRUST, **settings)
 
 
 def test_a_loop_that_was_blocked_for_a_minute_is_not_taken_for_silent_nodes() -> None:
@@ -228,7 +233,7 @@ def test_a_loop_that_was_blocked_for_a_minute_is_not_taken_for_silent_nodes() ->
 def test_an_address_that_leads_nowhere_does_not_hide_the_primary() -> None:
     async def play(pair: Any, loop: StreamLoop) -> None:
         pair.promote()
-        pair._elsewhere = lambda *_: played._json(
+        pair._elsewhere = lambda *_: fake_pair._json(
             421, {"error": "Not the primary", "primary": "https://10.9.9.9:8000"}
         )
         async with opened(persist_s=5) as store:
@@ -245,7 +250,7 @@ def test_a_silent_primary_is_waited_for_once_and_not_by_every_request() -> None:
         async with opened(persist_s=1) as store:
             await store.set("k", 1)
             pair.promote()
-            loop.net.silent.add((played.HOSTS[0], played.PORT))
+            loop.net.silent.add((fake_pair.HOSTS[0], fake_pair.PORT))
             loop.net.reset()
             with pytest.raises(Unavailable):
                 await store.get("k")
@@ -267,17 +272,17 @@ def test_a_client_that_is_closed_or_another_process_s_says_so_at_once(
         async with store:
             await store.set("k", 1)
             with monkeypatch.context() as forked:
-                forked.setattr(library.os, "getpid", lambda: -1)
+                forked.setattr(secure_client.os, "getpid", lambda: -1)
                 with pytest.raises(RuntimeError, match="another process"):
                     await store.get("k")
-            loop.net.silent.add((played.HOSTS[0], played.PORT))
+            loop.net.silent.add((fake_pair.HOSTS[0], fake_pair.PORT))
             waiting = asyncio.ensure_future(store.set("k", 2))
             await asyncio.sleep(0.5)
         before_s = loop.time()
         with pytest.raises(Unavailable) as closed:
             await waiting
         assert not closed.value.definite, "it was sent"
-        for call in (store.get("k"), store.set("k", 3), store.ask(played.URLS[0], "GET", "/")):
+        for call in (store.get("k"), store.set("k", 3), store.ask(fake_pair.URLS[0], "GET", "/")):
             with pytest.raises(Unavailable, match="closed") as closed:
                 await call
             assert closed.value.definite
@@ -289,9 +294,9 @@ def test_a_client_that_is_closed_or_another_process_s_says_so_at_once(
 def test_a_refusal_after_an_unanswered_try_leaves_the_outcome_open() -> None:
     async def play(pair: Any, loop: StreamLoop) -> None:
         answers = [
-            played._json(502, {"error": "Bad gateway"}),
-            played._json(403, {"error": "Insufficient permissions"}),
-            played._json(403, {"error": "Insufficient permissions"}),
+            fake_pair._json(502, {"error": "Bad gateway"}),
+            fake_pair._json(403, {"error": "Insufficient permissions"}),
+            fake_pair._json(403, {"error": "Insufficient permissions"}),
         ]
 
         async def answer(*_: Any) -> Any:
@@ -300,7 +305,7 @@ def test_a_refusal_after_an_unanswered_try_leaves_the_outcome_open() -> None:
         pair._answer = answer
         async with opened() as store:
             for definite in (False, True):
-                with pytest.raises(library.Forbidden) as refused:
+                with pytest.raises(Forbidden) as refused:
                     await store.set("k", 1)
                 assert refused.value.definite is definite
 

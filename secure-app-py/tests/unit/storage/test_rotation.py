@@ -22,9 +22,8 @@ from secure_store.storage.keyring import (
 )
 from secure_store.storage.reseal import Reseal
 from secure_store.vendor.nodekit.system import files
-from testkit.sim.loading import load
+from store_support.database import MASTER, make_database, make_records, read_contents
 
-store = load(str(Path(__file__).with_name("stored.py")))
 TABLES = ("meta", "log", "keys", "vals", "tokens", "policies", "remembered")
 
 
@@ -54,13 +53,13 @@ def test_after_a_pass_no_row_is_under_an_old_key_and_everything_reads_as_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reseal, "SLICE_BYTES", 300)  # many slices
-    database, keyring = store.filled(tmp_path)
-    more = store.records(Remember(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50), start=database.last())
+    database, keyring = make_database(tmp_path)
+    more = make_records(Remember(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50), start=database.last())
     database.begin()
     database.append(more)
     database.apply(more, database.load_tokens(), 0)
     database.commit()
-    before = store.contents(database)
+    before = read_contents(database)
     keyring.rotate()
     job = Reseal(keyring.active_key)
     assert through(job, database) > len(TABLES)
@@ -68,10 +67,10 @@ def test_after_a_pass_no_row_is_under_an_old_key_and_everything_reads_as_before(
     assert job.resealed > 10
     keyring.retire(job.target)
     database.close()
-    again = Keyring.open_or_make(tmp_path / "keyring.json", store.MASTER)
+    again = Keyring.open_or_make(tmp_path / "keyring.json", MASTER)
     assert again.numbers == [2]
     fresh = Database(tmp_path / "store.db", again)
-    assert store.contents(fresh) == before
+    assert read_contents(fresh) == before
     assert list(fresh.inspect()) == []
 
 
@@ -79,7 +78,7 @@ def test_what_is_written_during_a_pass_and_a_second_rotation_are_not_missed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reseal, "SLICE_BYTES", 1)
-    database, keyring = store.filled(tmp_path)
+    database, keyring = make_database(tmp_path)
     keyring.rotate()
     job = Reseal(keyring.active_key)
     done = False
@@ -88,7 +87,7 @@ def test_what_is_written_during_a_pass_and_a_second_rotation_are_not_missed(
         database.begin()
         done = job.slice(database)
         version += 1
-        more = store.records(PutValue("a", version, b"1", 8, 0), start=database.last())
+        more = make_records(PutValue("a", version, b"1", 8, 0), start=database.last())
         database.append(more)
         database.apply(more, database.load_tokens(), 0)
         if version == 10:

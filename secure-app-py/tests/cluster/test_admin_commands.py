@@ -20,10 +20,9 @@ from secure_store.cli.main import main
 from secure_store.client import Conflict, NotFound, SecureClient, Unauthenticated, Unavailable
 from secure_store.client.trust import Trust
 from secure_store.vendor.nodekit.system import process
+from store_support.cluster import USER, eventually, http_get, make_pair, run_command
 from testkit.cluster import Cluster
-from testkit.sim.loading import load
 
-kit = load(str(Path(__file__).with_name("pair.py")))
 pytestmark = pytest.mark.cluster
 TOKEN = "token-admin-123"
 HAS_MODES = sys.platform != "win32"  # its access lists: nodekit/tests/test_files.py
@@ -31,7 +30,7 @@ HAS_MODES = sys.platform != "win32"  # its access lists: nodekit/tests/test_file
 
 async def run(root: Path, *words: str, token: str = TOKEN) -> subprocess.CompletedProcess[str]:
     """A command, in a thread: the pair's clients go on meanwhile."""
-    return await asyncio.to_thread(kit.command, root, *words, SECURE_STORE_TOKEN=token)
+    return await asyncio.to_thread(run_command, root, *words, SECURE_STORE_TOKEN=token)
 
 
 def client_of(cluster: Cluster, root: Path, token: str = TOKEN, **settings) -> SecureClient:
@@ -40,7 +39,7 @@ def client_of(cluster: Cluster, root: Path, token: str = TOKEN, **settings) -> S
 
 
 async def test_tokens_and_policies_by_command(tmp_path: Path) -> None:
-    async with kit.pair(tmp_path) as cluster:
+    async with make_pair(tmp_path) as cluster:
         urls = ["--url", cluster.url(1), "--url", cluster.url(0)]  # the primary is found
         made = await run(
             tmp_path,
@@ -114,7 +113,7 @@ def _by_variables(root: Path, urls: str) -> None:
 
 
 async def test_every_command_has_help_with_examples_and_one_line_for_a_mistake(tmp_path) -> None:
-    kit.command(tmp_path, "cert")
+    run_command(tmp_path, "cert")
     for words in (
         ["token"],
         ["token", "create"],
@@ -159,7 +158,7 @@ async def test_every_command_has_help_with_examples_and_one_line_for_a_mistake(t
     ):
         helped = await run(tmp_path, *words, "--help")
         assert helped.returncode == 0
-        assert "examples:" in helped.stdout, words
+        assert "Examples:" in helped.stdout, words
         assert "main.py" in helped.stdout, words
 
 
@@ -176,7 +175,7 @@ async def test_the_first_admin_token_is_made_offline(tmp_path: Path) -> None:
 
 
 async def test_keys_rotate_while_the_node_serves_and_old_ones_are_not_needed(tmp_path) -> None:
-    async with kit.pair(tmp_path) as cluster:
+    async with make_pair(tmp_path) as cluster:
         async with client_of(cluster, tmp_path) as store:
             for i in range(120):
                 await store.set(f"k{i % 30}", {"n": i, "pad": "x" * 500})
@@ -185,7 +184,7 @@ async def test_keys_rotate_while_the_node_serves_and_old_ones_are_not_needed(tmp
             done = await run(tmp_path, "key", "rotate", "--master", "--url", cluster.url(0))
             assert (done.returncode, done.stdout) == (
                 0,
-                "nodeA: everything is sealed under data key 2\n",
+                "nodeA: all rows are encrypted with data key 2\n",
             )
             serving.cancel()
         old = tmp_path / "data" / "nodeA" / "master.key.old"
@@ -229,7 +228,7 @@ async def test_the_doctor_goes_through_the_production_checklist(tmp_path: Path) 
         assert done.returncode == bool(found), done.stdout
         return found
 
-    async with kit.pair(tmp_path) as careless:
+    async with make_pair(tmp_path) as careless:
         async with careless.client(0) as admin:
             await admin.post("/tokens", {"roles": ["user"]})
         asked = ["doctor", "--production", "--id", "nodeA", "--url", careless.url(0)]
@@ -249,7 +248,7 @@ async def test_the_doctor_goes_through_the_production_checklist(tmp_path: Path) 
     shutil.rmtree(tmp_path / "data")
     token = first.stdout.strip()
 
-    careful = kit.pair(
+    careful = make_pair(
         tmp_path, "--tokens_file=tokens.json", headers={"Authorization": f"Bearer {token}"}
     )
     async with careful:
@@ -283,7 +282,7 @@ async def test_the_doctor_goes_through_the_production_checklist(tmp_path: Path) 
 
 
 async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> None:
-    async with kit.pair(tmp_path) as cluster:
+    async with make_pair(tmp_path) as cluster:
         async with client_of(cluster, tmp_path) as store:
             await store.set("kept", "before")
             token = await store.create_token(["user"])
@@ -315,28 +314,28 @@ async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> N
         cluster.start(1)
         await cluster.nodes[0].wait_log("Replica belongs to another cluster")
         async with cluster.client(0) as admin:
-            assert (await kit.get(admin, "/get?key=kept")).json["value"] == "before"
+            assert (await http_get(admin, "/get?key=kept")).json["value"] == "before"
             audit = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
-            await kit.eventually(lambda: _reached(lambda: "restored" in audit.read_text()))
+            await eventually(lambda: _reached(lambda: "restored" in audit.read_text()))
         async with cluster.client(1) as old:
-            assert (await kit.get(old, "/get?key=kept")).json["value"] == "after"
+            assert (await http_get(old, "/get?key=kept")).json["value"] == "after"
         # An empty one joins, though nothing was written since.
         assert await cluster.nodes[1].terminate() == 0
         shutil.rmtree(tmp_path / "data" / "nodeB")
         cluster.start(1)
         await cluster.ready(1)
-        async with cluster.client(1, headers=kit.USER) as fresh:
+        async with cluster.client(1, headers=USER) as fresh:
 
             async def joined() -> bool:
-                return (await kit.get(fresh, "/get?key=kept")).status == 200
+                return (await http_get(fresh, "/get?key=kept")).status == 200
 
-            await kit.eventually(joined)
+            await eventually(joined)
         async with client_of(cluster, tmp_path) as store:
 
             async def writes() -> bool:
                 return not (await store.set("kept", "again")).degraded
 
-            await kit.eventually(writes)
+            await eventually(writes)
         await cluster.terminate_all()
     for name in ("nodeA", "nodeB"):
         assert (await run(tmp_path, "doctor", "--id", name)).stdout == "ok\n"
@@ -344,7 +343,7 @@ async def test_a_backup_is_restored_as_a_cluster_of_its_own(tmp_path: Path) -> N
 
 async def test_the_client_follows_a_killed_and_a_promoted_primary(tmp_path: Path) -> None:
     async with (
-        kit.pair(tmp_path, "--replication=strict") as cluster,
+        make_pair(tmp_path, "--replication=strict") as cluster,
         client_of(cluster, tmp_path, persist_s=40) as store,
     ):
         seen: list[int] = []
@@ -367,10 +366,10 @@ async def test_the_client_follows_a_killed_and_a_promoted_primary(tmp_path: Path
                 acknowledged += 1
 
         counting = asyncio.create_task(count())
-        await kit.eventually(lambda: _reached(lambda: acknowledged >= 15))
+        await eventually(lambda: _reached(lambda: acknowledged >= 15))
         handed_over = await run(tmp_path, "promote", "--url", cluster.url(1))
         assert handed_over.returncode == 0, handed_over.stderr
-        await kit.eventually(lambda: _reached(lambda: acknowledged >= 30))
+        await eventually(lambda: _reached(lambda: acknowledged >= 30))
         cluster.kill(1)
         promoted = await run(tmp_path, "promote", "--url", cluster.url(0))
         cluster.start(1)
@@ -379,7 +378,7 @@ async def test_the_client_follows_a_killed_and_a_promoted_primary(tmp_path: Path
         await asyncio.wait_for(counting, 60)
         assert (await store.get("n")).value == 60
         assert len(await store.history("n")) == 20
-        await kit.eventually(lambda: _reached(lambda: seen[-1:] == [60]))
+        await eventually(lambda: _reached(lambda: seen[-1:] == [60]))
         watching.cancel()
         assert seen == sorted(set(seen)), "in order, nothing twice"
 
@@ -389,7 +388,7 @@ async def _reached(what) -> bool:
 
 
 async def test_the_clients_words_are_the_services(tmp_path: Path) -> None:
-    async with kit.pair(tmp_path) as cluster, client_of(cluster, tmp_path) as store:
+    async with make_pair(tmp_path) as cluster, client_of(cluster, tmp_path) as store:
         assert (await store.set("a/b", [1], expected_version=0)).version == 1
         with pytest.raises(Conflict) as conflict:
             await store.set("a/b", 2, expected_version=0)

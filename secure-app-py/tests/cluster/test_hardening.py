@@ -14,14 +14,19 @@ from typing import Any
 
 import pytest
 
+from store_support.cluster import (
+    ADMIN,
+    eventually,
+    files_under,
+    http_get,
+    make_pair,
+    run_command,
+    set_value,
+)
 from testkit.cluster import HttpClient, Reply
 from testkit.cluster.waiting import PATIENCE
-from testkit.sim.loading import load
 
 pytestmark = pytest.mark.cluster
-
-
-kit = load(str(Path(__file__).with_name("pair.py")))
 
 
 async def send(client: HttpClient, method: str, path: str, body: Any = None) -> Reply:
@@ -32,7 +37,7 @@ async def send(client: HttpClient, method: str, path: str, body: Any = None) -> 
 
 
 async def last_seq(client: HttpClient) -> int:
-    return int((await kit.get(client, "/status")).json["last_seq"])
+    return int((await http_get(client, "/status")).json["last_seq"])
 
 
 async def test_canaries_in_values_and_tokens_stand_in_no_file_log_metric_or_error(
@@ -40,9 +45,9 @@ async def test_canaries_in_values_and_tokens_stand_in_no_file_log_metric_or_erro
 ) -> None:
     value, guess = "canary-of-a-value-7f3a", "canary-of-a-token-91bc"
     answers: list[bytes] = []
-    async with kit.pair(tmp_path, "--log_level=debug") as cluster, cluster.client(0) as admin:
-        await kit.set_value(admin, "k", value)
-        await kit.set_value(admin, "k", {"deep": [value]})
+    async with make_pair(tmp_path, "--log_level=debug") as cluster, cluster.client(0) as admin:
+        await set_value(admin, "k", value)
+        await set_value(admin, "k", {"deep": [value]})
         await send(admin, "POST", "/txn", {"ops": [{"op": "set", "key": "t", "value": value}]})
         again = {"Idempotency-Key": "once"}
         body = json.dumps({"key": "i", "value": value}).encode()
@@ -59,21 +64,21 @@ async def test_canaries_in_values_and_tokens_stand_in_no_file_log_metric_or_erro
         assert isinstance(half, Reply)
         answers.append(half.body)
         async with cluster.client(0, headers={"Authorization": f"Bearer {guess}"}) as guesser:
-            answers.append((await kit.get(guesser, "/get?key=k")).body)
+            answers.append((await http_get(guesser, "/get?key=k")).body)
             answers.append((await send(guesser, "POST", "/set", {"key": "k", "value": value})).body)
         async with cluster.client(0, headers={"Authorization": f"Basic {guess}"}) as basic:
-            answers.append((await kit.get(basic, "/get?key=k")).body)
-        answers.append((await kit.get(admin, f"/get?key=k&access_token={guess}")).body)
-        answers.append((await kit.get(admin, f"/get?key=k&key={guess}")).body)
+            answers.append((await http_get(basic, "/get?key=k")).body)
+        answers.append((await http_get(admin, f"/get?key=k&access_token={guess}")).body)
+        answers.append((await http_get(admin, f"/get?key=k&key={guess}")).body)
         cluster.kill(1)
-        await kit.set_value(admin, "k", value)
+        await set_value(admin, "k", value)
         cluster.start(1)
         await cluster.linked()
         pages = ["/metrics", "/metrics?format=prometheus", "/status", "/replication", "/tokens"]
         for path in (*pages, "/audit?limit=1000", "/history?key=k", "/openapi.json"):
-            answers.append((await kit.get(admin, path)).body)
+            answers.append((await http_get(admin, path)).body)
         assert await cluster.terminate_all() == [0, 0]
-        everything = {str(path): path.read_bytes() for path in kit.files_under(tmp_path)}
+        everything = {str(path): path.read_bytes() for path in files_under(tmp_path)}
         assert any("audit.log" in path for path in everything)
         assert any(path.endswith("node0.log") for path in everything)
     for secret in (value, guess, made["token"], "token-admin-123"):
@@ -87,7 +92,7 @@ async def test_fuzzed_tokens_headers_and_request_lines_get_an_answer_and_no_more
 ) -> None:
     rng = random.Random(4)
     letters = [chr(c) for c in range(33, 127)] + ["é", "\t", " ", "token-admin-123", "Bearer"]
-    async with kit.pair(tmp_path) as cluster, cluster.client(0) as admin:
+    async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
         before = await last_seq(admin)
         async with HttpClient.of_url(cluster.url(0)) as client:
             for _ in range(150):
@@ -104,7 +109,7 @@ async def test_fuzzed_tokens_headers_and_request_lines_get_an_answer_and_no_more
                 reply = await client.raw(noise + b"\r\n\r\n")
                 assert not isinstance(reply, Reply) or 400 <= reply.status < 500
         assert await last_seq(admin) == before
-        assert (await kit.set_value(admin, "k", 1)).status == 200
+        assert (await set_value(admin, "k", 1)).status == 200
         assert "Traceback" not in cluster.nodes[0].output()
 
 
@@ -112,7 +117,7 @@ async def test_fuzzed_tokens_headers_and_request_lines_get_an_answer_and_no_more
 async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_path: Path) -> None:
     """SOAK=5 (minutes) goes on for longer."""
     acknowledged: list[str] = []
-    async with kit.pair(tmp_path) as cluster:
+    async with make_pair(tmp_path) as cluster:
 
         async def writer(name: str) -> None:
             async with cluster.client(0) as client:
@@ -143,7 +148,7 @@ async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_pat
             async def enough(wanted: int = count + rng.randrange(10, 30)) -> bool:
                 return len(acknowledged) >= wanted
 
-            await kit.eventually(enough)
+            await eventually(enough)
             if fault == "power cut":
                 cluster.power_cut()
             else:
@@ -159,7 +164,7 @@ async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_pat
                 cluster.kill(0)
             await cluster.start_all()
         assert await cluster.terminate_all() == [0, 0]
-    done = kit.command(tmp_path, "audit", "verify", "--id", "nodeA")
+    done = run_command(tmp_path, "audit", "verify", "--id", "nodeA")
     assert done.returncode == 0, done.stdout
     entries = [json.loads(line) for line in path.read_bytes().splitlines()]
     records = Counter(entry["record"] for entry in entries if entry.get("record"))
@@ -170,8 +175,8 @@ async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_pat
 
 async def test_a_client_that_goes_away_does_not_undo_what_it_began(tmp_path: Path) -> None:
     """A cancelled wait is no rollback: the write is decided, readable, and has its line."""
-    async with kit.pair(tmp_path) as cluster, cluster.client(0) as admin:
-        await kit.set_value(admin, "k", "before")
+    async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
+        await set_value(admin, "k", "before")
         before = await last_seq(admin)
         cluster.pause(1)  # the write is begun, and cannot be decided yet
         host, port = cluster.views[0].bind().split(":")
@@ -185,14 +190,14 @@ async def test_a_client_that_goes_away_does_not_undo_what_it_began(tmp_path: Pat
         async def begun() -> bool:
             return await last_seq(admin) > before
 
-        await kit.eventually(begun)
+        await eventually(begun)
         writer.transport.abort()
         cluster.resume(1)
 
         async def decided() -> bool:
-            return (await kit.get(admin, "/get?key=k")).json["value"] == "after"
+            return (await http_get(admin, "/get?key=k")).json["value"] == "after"
 
-        await kit.eventually(decided)
+        await eventually(decided)
         assert await cluster.terminate_all() == [0, 0]
     log = (tmp_path / "data" / "nodeA" / "audit" / "audit.log").read_bytes().splitlines()
     mine = [entry for entry in map(json.loads, log) if entry["request_id"] == "went-away"]
@@ -203,14 +208,14 @@ async def test_the_first_write_of_a_lone_store_happens_once_however_often_it_is_
     tmp_path: Path,
 ) -> None:
     """It founds the store: the key of all hashes comes with it."""
-    alone = kit.pair(tmp_path)
+    alone = make_pair(tmp_path)
     alone.prepare()
     try:
         alone.start(1)  # (without --replica)
         await alone.nodes[1].wait_url(alone.url(1, "/healthz"), tls=alone.tls)
-        async with alone.client(1, {**kit.ADMIN, "Idempotency-Key": "first"}) as admin:
-            assert (await kit.set_value(admin, "k", 1)).status == 200
-            again = await kit.set_value(admin, "k", 1)
+        async with alone.client(1, {**ADMIN, "Idempotency-Key": "first"}) as admin:
+            assert (await set_value(admin, "k", 1)).status == 200
+            again = await set_value(admin, "k", 1)
             assert (again.headers["etag"], again.headers["idempotent-replay"]) == ('"1"', "true")
     finally:
         alone.close()

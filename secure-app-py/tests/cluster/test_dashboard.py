@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 expect = pytest.importorskip("playwright.async_api", reason="playwright is not installed").expect
 pytest_plugins = ("testkit.browser",)
-pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.cluster, pytest.mark.full, pytest.mark.asyncio(loop_scope="session")]
 ADMINS, USERS = (each["Authorization"].removeprefix("Bearer ") for each in (ADMIN, USER))
 NASTY = "<img src=x onerror=document.title=1>"
 

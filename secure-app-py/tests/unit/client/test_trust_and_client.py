@@ -17,13 +17,13 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from secure_store import client as library
 from secure_store.client import (
     Conflict,
     Forbidden,
     NotFound,
     Refused,
     SecureClient,
+    SecureError,
     Unauthenticated,
     Unavailable,
     Untrusted,
@@ -192,7 +192,7 @@ async def test_the_token_stands_in_no_log_error_or_repr(
         async with SecureClient([node.url], "s3cret", trust=node.trust, persist_s=0.2) as client:
             said = repr(client)
             for call in (client.get("k"), client.create_token(["user"])):
-                with pytest.raises(library.SecureError) as error:
+                with pytest.raises(SecureError) as error:
                     await call
                 said += repr(error.value) + str(error.value)
         assert "s3cret" not in said + caplog.text

@@ -6,21 +6,27 @@ from pathlib import Path
 
 import pytest
 
-from testkit.sim.loading import load
+from store_support.cluster import (
+    eventually,
+    http_get,
+    http_request,
+    make_pair,
+    run_command,
+    set_value,
+)
 
 pytestmark = pytest.mark.cluster
-kit = load(str(Path(__file__).with_name("pair.py")))
 
 
 async def test_writes_go_on_after_a_promotion_of_nodes_that_listen_everywhere(
     tmp_path: Path,
 ) -> None:
     """`0.0.0.0` is a place to listen on; the other node sees where it is reached."""
-    made = kit.command(tmp_path, "token", "bootstrap", "tokens.json")
+    made = run_command(tmp_path, "token", "bootstrap", "tokens.json")
     for words in (["cert"], ["key", "make", "m.key"]):
-        kit.command(tmp_path, *words)
+        run_command(tmp_path, *words)
     header = {"Authorization": f"Bearer {made.stdout.strip()}"}
-    cluster = kit.pair(
+    cluster = make_pair(
         tmp_path,
         "--tokens_file=tokens.json",
         "--master_key_file=m.key",
@@ -28,12 +34,12 @@ async def test_writes_go_on_after_a_promotion_of_nodes_that_listen_everywhere(
         everywhere=True,
     )
     async with cluster, cluster.client(1) as admin:
-        assert (await kit.call(admin, "POST", "/admin/promote", {})).status == 200
+        assert (await http_request(admin, "POST", "/admin/promote", {})).status == 200
         await cluster.linked(1)
-        written = await kit.set_value(admin, "k", 1)
+        written = await set_value(admin, "k", 1)
         assert (written.status, "x-replication" in written.headers) == (200, False)
         async with cluster.client(0) as old:
-            moved = await kit.set_value(old, "k", 2)
+            moved = await set_value(old, "k", 2)
             assert (moved.status, moved.json["primary"]) == (421, cluster.url(1))
         cluster.kill(0)
         line = await cluster.nodes[1].wait_log("apart: ")
@@ -42,9 +48,9 @@ async def test_writes_go_on_after_a_promotion_of_nodes_that_listen_everywhere(
 
         async def doctor_says() -> bool:  # soon: such a line is gathered with others
             words = ["--id", "nodeB", "--master_key_file", "m.key"]
-            return "Connection refused" in kit.command(tmp_path, "doctor", *words).stdout
+            return "Connection refused" in run_command(tmp_path, "doctor", *words).stdout
 
-        await kit.eventually(doctor_says)
+        await eventually(doctor_says)
         cluster.start(0)
         await cluster.nodes[1].wait_log("linked: ")
-        assert (await kit.get(admin, "/status")).json["apart"] is None
+        assert (await http_get(admin, "/status")).json["apart"] is None

@@ -5,8 +5,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from pair_streams import Part, Reset, Stream, Syn
-
 from secure_store.core import machine
 from secure_store.core.effects import (
     Append,
@@ -33,6 +31,7 @@ from secure_store.core.invariants import check_chain
 from secure_store.core.messages import Message, Role, SnapshotBegin, SnapshotEnd, SnapshotRows
 from secure_store.core.pair import PairState
 from secure_store.core.records import ORIGIN, Position, Record
+from store_support.sim_streams import Part, Reset, Stream, Syn
 from testkit.sim import Disk, Host
 
 TICK_MS = 50

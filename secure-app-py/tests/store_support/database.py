@@ -25,7 +25,7 @@ MASTER = b"m" * 32
 VALUE = b'"a secret value"'
 
 
-def records(*changes, start=ORIGIN) -> tuple[Record, ...]:
+def make_records(*changes, start=ORIGIN) -> tuple[Record, ...]:
     made = []
     for change in changes:
         made.append(extend("c", start, 1, encode_changes((change,))))
@@ -33,10 +33,10 @@ def records(*changes, start=ORIGIN) -> tuple[Record, ...]:
     return tuple(made)
 
 
-def filled(path: Path) -> tuple[Database, Keyring]:
+def make_database(path: Path) -> tuple[Database, Keyring]:
     keyring = Keyring.open_or_make(path / "keyring.json", MASTER)
     database = Database(path / "store.db", keyring, writable=True)
-    some = records(
+    some = make_records(
         Genesis(b"t" * 32),
         PutValue("a", 1, VALUE, 5, 0),
         PutValue("a", 2, b"2", 6, 0),
@@ -55,7 +55,7 @@ def filled(path: Path) -> tuple[Database, Keyring]:
     return database, keyring
 
 
-def contents(database: Database) -> list[object]:
+def read_contents(database: Database) -> list[object]:
     """Everything a node reads from a database."""
     database.check_rows()
     return [

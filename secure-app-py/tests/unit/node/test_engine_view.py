@@ -12,9 +12,7 @@ from secure_store.core.plan import SetOp, Write
 from secure_store.node.engine import Engine
 from secure_store.storage.database import Database
 from secure_store.storage.view import View
-from testkit.sim.loading import load
-
-stored = load(str(Path(__file__).with_name("stored.py")))
+from store_support.database import make_database, make_records
 
 
 def engine_of(state: Any, view: View, database: Database) -> Engine:
@@ -24,7 +22,7 @@ def engine_of(state: Any, view: View, database: Database) -> Engine:
 
 
 async def test_a_write_that_cannot_be_encoded_fails_alone(tmp_path: Path) -> None:
-    database, _ = stored.filled(tmp_path)
+    database, _ = make_database(tmp_path)
     view = View(database, None)
     engine = engine_of(Mock(last=database.last()), view, database)
     ops = (SetOp("bad", b"1", ttl_ms=1 << 70), SetOp("good", b"1"))
@@ -41,17 +39,17 @@ async def test_records_that_are_decided_as_they_come_are_planned_on_all_the_same
 ) -> None:
     """A primary that was restarted takes over its replica's tail, and both have it: decided in the
     step that appends it, while older records of the same keys are not in the tables yet."""
-    database, keyring = stored.filled(tmp_path)  # key "a" is there, applied
+    database, keyring = make_database(tmp_path)  # key "a" is there, applied
     before = database.last()
     view = View(Database(tmp_path / "store.db", keyring), None)
     engine = engine_of(None, view, database)  # (keeping and showing look at the view alone)
     engine._viewed_seq = before.seq
-    own = stored.records(PutValue("tail", 1, b"1", 1, 0), start=before)
+    own = make_records(PutValue("tail", 1, b"1", 1, 0), start=before)
     engine._keep(own)
     engine._show(own[-1].seq)
     remember = Remember(b"s" * 32, b"r" * 32, 200, b"{}", 2, 2**53)
     token = PutToken("made", b"i" * 32, ("user",), "name", 1, 0, -1, "")
-    taken = stored.records(PutValue("tail", 2, b"2", 1, 0), remember, token, start=own[-1].position)
+    taken = make_records(PutValue("tail", 2, b"2", 1, 0), remember, token, start=own[-1].position)
     engine._keep(taken)
     engine._show(taken[-1].seq)
     state = view.head_state("tail")

@@ -34,10 +34,7 @@ from secure_store.storage.keyring import Keyring
 from secure_store.storage.reseal import Reseal
 from secure_store.storage.state_tables import Decided
 from secure_store.storage.writer import Writer
-from testkit.sim.loading import load
-
-stored = load(str(Path(__file__).with_name("stored.py")))
-records, filled, MASTER = stored.records, stored.filled, stored.MASTER
+from store_support.database import MASTER, make_database, make_records
 
 
 class Desk:
@@ -67,7 +64,7 @@ class Desk:
         self.on_durable(number, applied_seq)
 
     def append(self, *changes: Change) -> tuple[Record, ...]:
-        made = records(*changes, start=self.last)
+        made = make_records(*changes, start=self.last)
         self.last = made[-1].position
         self.number += 1
         self.writer.persist([AppendLog(self.number, made)])
@@ -196,7 +193,7 @@ async def test_what_found_no_room_is_done_when_there_is(tmp_path, monkeypatch) -
 
 async def test_rows_that_found_no_room_are_resealed_all_the_same(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(writer, "RETRY_S", 0.001)
-    filled(tmp_path)[0].close()
+    make_database(tmp_path)[0].close()
     desk = Desk(tmp_path)
     commit, has_room = desk.database.commit, itertools.cycle((False, True))
 
@@ -313,7 +310,7 @@ def test_folding_many_at_once_comes_out_as_one_by_one(tmp_path: Path, seed: int)
     chance = random.Random(seed)
     changes = _some_changes(chance, 150)
     remember = Remember(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50)
-    made = records(*changes, remember)
+    made = make_records(*changes, remember)
     outcomes = []
     for name in ("one by one", "many at once"):
         folder = tmp_path / name
@@ -350,8 +347,8 @@ def test_folding_many_at_once_comes_out_as_one_by_one(tmp_path: Path, seed: int)
 def test_what_was_folded_without_an_fsync_is_lost_whole_or_not_at_all(tmp_path: Path) -> None:
     """A power cut may leave any beginning of the write-ahead log: whatever it leaves opens, and
     the log still has what the tables lost."""
-    database, keyring = filled(tmp_path)
-    more = records(put("n", 1, b"x" * 9_000), put("a", 3), start=database.last())
+    database, keyring = make_database(tmp_path)
+    more = make_records(put("n", 1, b"x" * 9_000), put("a", 3), start=database.last())
     with database.transaction():
         database.append(more)
     synced = (tmp_path / "store.db-wal").read_bytes()

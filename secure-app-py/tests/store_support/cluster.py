@@ -55,7 +55,7 @@ class Pair(Cluster):
         return await self.link(index) in links
 
 
-def pair(
+def make_pair(
     root: Path,
     *flags: str,
     proxied: bool = False,
@@ -93,9 +93,9 @@ def pair(
 
 
 @contextmanager
-def running(root: Path) -> Iterator[Cluster]:
+def running_pair(root: Path) -> Iterator[Cluster]:
     """A pair in step, for a fixture that serves a whole module."""
-    cluster = pair(root)
+    cluster = make_pair(root)
     cluster.prepare()
     try:
         asyncio.run(cluster.start_all())
@@ -110,7 +110,7 @@ async def set_value(client: HttpClient, key: str, value: Any, **fields: Any) -> 
     return reply
 
 
-async def call(
+async def http_request(
     client: HttpClient, method: str, path: str, body: Any = None, **headers: str
 ) -> Reply:
     raw = None if body is None else json.dumps(body).encode()
@@ -119,7 +119,7 @@ async def call(
     return reply
 
 
-async def get(client: HttpClient, path: str, **headers: str) -> Reply:
+async def http_get(client: HttpClient, path: str, **headers: str) -> Reply:
     reply = await client.request("GET", path, headers=headers)
     assert isinstance(reply, Reply), reply
     return reply
@@ -133,7 +133,7 @@ async def eventually(what: Callable[[], Awaitable[bool]]) -> None:
         await asyncio.sleep(0.02)
 
 
-def command(root: Path, *words: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def run_command(root: Path, *words: str, **environment: str) -> subprocess.CompletedProcess[str]:
     """An operator's command in the nodes' folder, in this process: a new one costs a second. A node
     (whose words begin with a flag) is a process of its own; here it is one that does not start."""
     if words[0].startswith("-"):
@@ -167,7 +167,7 @@ def files_under(path: Path) -> list[Path]:
     return [p for p in path.rglob("*") if p.is_file()]
 
 
-def seeds_certificate(path: Path) -> None:
+def make_openssl_certificate(path: Path) -> None:
     """server.crt and server.key by the seed's own command, Enter pressed for every question."""
     words = "req -x509 -newkey rsa:4096 -nodes -keyout server.key -out server.crt -days 365"
     subprocess.run(

@@ -15,17 +15,15 @@ from secure_store.core.messages import Role
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
-from testkit.sim.loading import load
-
-store = load(str(Path(__file__).with_name("stored.py")))
+from store_support.database import MASTER, VALUE, make_database, make_records
 
 
 def made(tmp_path: Path) -> tuple[Path, Path, Manifest]:
     """(data directory of a running node, its backup, the manifest)."""
     data = tmp_path / "a"
     data.mkdir()
-    database, keyring = store.filled(data)
-    tail = store.records(PutValue("late", 1, b'"in the log only"', 5, 0), start=database.last())
+    database, keyring = make_database(data)
+    tail = make_records(PutValue("late", 1, b'"in the log only"', 5, 0), start=database.last())
     database.begin()
     database.append(tail)
     database.commit()
@@ -33,7 +31,7 @@ def made(tmp_path: Path) -> tuple[Path, Path, Manifest]:
     return data, tmp_path / "backup", manifest
 
 
-def put_back(path: Path, to: Path, *, keep_tokens: bool = True, master: bytes = store.MASTER):
+def put_back(path: Path, to: Path, *, keep_tokens: bool = True, master: bytes = MASTER):
     return restore(
         path, master, to, node="b", fresh_cluster_id="other", keep_tokens=keep_tokens, now_ms=1
     )
@@ -47,7 +45,7 @@ def test_a_backup_of_a_store_in_use_holds_everything_and_nothing_in_the_clear(tm
     assert b"a secret value" not in raw
     assert b"in the log only" not in raw
     assert sorted(p.name for p in tmp_path.iterdir()) == ["a", "backup"]
-    keyring = Keyring.open_or_make(tmp_path / "a" / "keyring.json", store.MASTER)
+    keyring = Keyring.open_or_make(tmp_path / "a" / "keyring.json", MASTER)
     with pytest.raises(BackupError, match="overwritten"):
         create(tmp_path / "a", keyring, path, node="a", made_at="now")
 
@@ -55,8 +53,8 @@ def test_a_backup_of_a_store_in_use_holds_everything_and_nothing_in_the_clear(tm
 def test_a_restored_store_is_the_same_data_as_a_new_incarnation(tmp_path: Path) -> None:
     data, path, _ = made(tmp_path)
     put_back(path, tmp_path / "b")
-    was = Keyring.open_or_make(data / "keyring.json", store.MASTER)
-    keyring = Keyring.open_or_make(tmp_path / "b" / "keyring.json", store.MASTER)
+    was = Keyring.open_or_make(data / "keyring.json", MASTER)
+    keyring = Keyring.open_or_make(tmp_path / "b" / "keyring.json", MASTER)
     assert keyring.audit_mac_key != was.audit_mac_key, "it must not sign as the node it copies"
     database = Database(tmp_path / "b" / "store.db", keyring)
     state = database.load_state()
@@ -65,12 +63,12 @@ def test_a_restored_store_is_the_same_data_as_a_new_incarnation(tmp_path: Path) 
     assert database.read_log(0, 10, 1 << 20) is None, "whoever is behind needs a snapshot"
     assert database.read_log(10, 10, 1 << 20) == ()
     assert database.value("late", 1) == b'"in the log only"'
-    assert database.value("a", 1) == store.VALUE
+    assert database.value("a", 1) == VALUE
     assert list(database.load_tokens().by_accessor) == ["acc"]
     assert database.token_key() == b"t" * 32
     assert list(database.inspect()) == []
     put_back(path, tmp_path / "c", keep_tokens=False)
-    keyring = Keyring.open_or_make(tmp_path / "c" / "keyring.json", store.MASTER)
+    keyring = Keyring.open_or_make(tmp_path / "c" / "keyring.json", MASTER)
     database = Database(tmp_path / "c" / "store.db", keyring)
     assert database.load_tokens().by_accessor == {}
     assert list(database.inspect()) == []
@@ -93,7 +91,7 @@ def test_flipped_bytes_truncations_and_a_wrong_key_are_refused(tmp_path: Path) -
         bad.write_bytes(bytes(flipped))
         into.mkdir()
         with pytest.raises(BackupError):
-            verify(bad, store.MASTER, into)
+            verify(bad, MASTER, into)
         for left in into.iterdir():
             left.unlink()
         into.rmdir()
@@ -117,7 +115,7 @@ def test_a_restore_overwrites_nothing_and_a_damaged_store_is_not_backed_up(tmp_p
     put_back(path, tmp_path / "empty")
     raw = sqlite3.connect(data / "store.db", isolation_level=None)
     raw.execute("DELETE FROM vals WHERE version = 2")
-    keyring = Keyring.open_or_make(data / "keyring.json", store.MASTER)
+    keyring = Keyring.open_or_make(data / "keyring.json", MASTER)
     with pytest.raises(BackupError, match="damaged"):
         create(data, keyring, tmp_path / "second", node="a", made_at="now")
     assert not (tmp_path / "second").exists()
@@ -125,7 +123,7 @@ def test_a_restore_overwrites_nothing_and_a_damaged_store_is_not_backed_up(tmp_p
 
 def test_a_full_disk_is_the_one_that_the_backup_goes_to(tmp_path: Path, monkeypatch) -> None:
     data, _, _ = made(tmp_path)
-    keyring = Keyring.open_or_make(data / "keyring.json", store.MASTER)
+    keyring = Keyring.open_or_make(data / "keyring.json", MASTER)
     (tmp_path / "full").mkdir()
     by_sqlite = sqlite3.OperationalError("database or disk is full")
     by_sqlite.sqlite_errorname = "SQLITE_FULL"

@@ -25,9 +25,7 @@ from secure_store.storage.keyring import (
     read_master_key,
     replace_master,
 )
-from testkit.sim.loading import load
-
-store = load(str(Path(__file__).with_name("stored.py")))
+from store_support.database import MASTER, make_database
 
 
 def everything(folder: Path) -> dict[str, bytes]:
@@ -176,7 +174,7 @@ def test_a_restore_fills_a_prepared_folder_or_leaves_it_empty(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "a").mkdir()
-    database, keyring = store.filled(tmp_path / "a")
+    database, keyring = make_database(tmp_path / "a")
     create(tmp_path / "a", keyring, tmp_path / "backup", node="a", made_at="")
     database.close()
     target = tmp_path / "mounted"
@@ -187,7 +185,7 @@ def test_a_restore_fills_a_prepared_folder_or_leaves_it_empty(
     def attempt() -> None:
         restore(
             tmp_path / "backup",
-            store.MASTER,
+            MASTER,
             target,
             node="a",
             fresh_cluster_id="n",

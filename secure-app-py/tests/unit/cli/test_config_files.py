@@ -140,7 +140,11 @@ def test_commands_read_flags_and_paths_as_a_node_does(tmp_path: Path, monkeypatc
     assert script.main(["cert", "\N{EN DASH}cert=~/a.crt", "--KEY", "~/a.key"]) == 0
     assert {"a.crt", "a.key"} <= {path.name for path in tmp_path.iterdir()}
     for flag in ("--dataDir", "--data-dir"):
-        assert script.parser().parse_args(["audit", "verify", flag, "d"]).data_dir == "d"
-    assert script.parser().parse_args(["token", "list", "--token-file=t"]).token_file == "t"
+        assert script.main(["audit", "verify", flag, "d"]) == 2
+        assert "error: d is not a node's data directory" in capsys.readouterr().err
+    assert script.main(["token", "list", "--cert=~/a.crt", "--token-file=t"]) == 2
+    assert "--token_file: t: " in capsys.readouterr().err
+    assert script.main(["token", "bootstrap", "~/t.json", "--name", "--role"]) == 2
+    assert "--name requires a value" in capsys.readouterr().err
     assert script.main(["audit", "verify", "--data_dri=d"]) == 2
     assert "did you mean --data_dir?" in capsys.readouterr().err

@@ -24,16 +24,7 @@ from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring, make_master_key, read_master_key
 from secure_store.storage.view import View
 from secure_store.vendor.nodekit.system.files import is_private
-from testkit.sim.loading import load
-
-stored = load(str(Path(__file__).with_name("stored.py")))
-MASTER, VALUE, filled, contents, records = (
-    stored.MASTER,
-    stored.VALUE,
-    stored.filled,
-    stored.contents,
-    stored.records,
-)
+from store_support.database import MASTER, VALUE, make_database, make_records, read_contents
 
 
 def readable(view: View, prefix: str, after: str) -> list[str]:
@@ -41,24 +32,24 @@ def readable(view: View, prefix: str, after: str) -> list[str]:
 
 
 def test_what_was_committed_is_read_back_by_another_connection(tmp_path: Path) -> None:
-    database, _ = filled(tmp_path)
+    database, _ = make_database(tmp_path)
     again = Database(tmp_path / "store.db", Keyring.open_or_make(tmp_path / "keyring.json", MASTER))
-    assert contents(again) == contents(database)
+    assert read_contents(again) == read_contents(database)
     assert again.value("a", 1) == VALUE
     assert again.last().seq == 9
 
 
 def test_an_uncommitted_transaction_leaves_nothing(tmp_path: Path) -> None:
-    database, keyring = filled(tmp_path)
-    before = contents(database)
+    database, keyring = make_database(tmp_path)
+    before = read_contents(database)
     database.begin()
-    database.append(records(PutValue("z", 1, b"1", 1, 0), start=database.last()))
+    database.append(make_records(PutValue("z", 1, b"1", 1, 0), start=database.last()))
     database.rollback()
-    assert contents(Database(tmp_path / "store.db", keyring)) == before
+    assert read_contents(Database(tmp_path / "store.db", keyring)) == before
 
 
 def test_no_file_holds_a_value_or_a_token_in_the_clear(tmp_path: Path) -> None:
-    database, _ = filled(tmp_path)
+    database, _ = make_database(tmp_path)
     database.close()
     for path in tmp_path.iterdir():
         raw = path.read_bytes()
@@ -81,7 +72,7 @@ SEALED = [
 def test_every_flipped_byte_of_a_sealed_field_is_an_error_never_wrong_data(
     tmp_path: Path, table: str, name: str
 ) -> None:
-    database, keyring = filled(tmp_path)
+    database, keyring = make_database(tmp_path)
     database.close()
     raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
     raw.execute("PRAGMA synchronous = OFF")
@@ -93,13 +84,13 @@ def test_every_flipped_byte_of_a_sealed_field_is_an_error_never_wrong_data(
             flipped[at] ^= 0x10
             raw.execute(update, (bytes(flipped), identity))
             with pytest.raises(Damaged):
-                contents(Database(tmp_path / "store.db", keyring))
+                read_contents(Database(tmp_path / "store.db", keyring))
         raw.execute(update, (sealed, identity))
-    contents(Database(tmp_path / "store.db", keyring))
+    read_contents(Database(tmp_path / "store.db", keyring))
 
 
 def test_inspection_finds_nothing_in_a_sound_store_and_names_what_is_damaged(tmp_path) -> None:
-    database, keyring = filled(tmp_path)
+    database, keyring = make_database(tmp_path)
     assert list(database.inspect()) == []
     database.close()
     raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
@@ -110,7 +101,7 @@ def test_inspection_finds_nothing_in_a_sound_store_and_names_what_is_damaged(tmp
 
 
 def test_swapped_and_renamed_rows_do_not_open(tmp_path: Path) -> None:
-    database, keyring = filled(tmp_path)
+    database, keyring = make_database(tmp_path)
     database.close()
     raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
     raw.execute("UPDATE vals SET version = 3 WHERE key = 'a' AND version = 1")
@@ -127,7 +118,7 @@ def test_swapped_and_renamed_rows_do_not_open(tmp_path: Path) -> None:
 
 
 def test_a_wrong_master_key_and_a_damaged_keyring_are_refused(tmp_path: Path) -> None:
-    filled(tmp_path)
+    make_database(tmp_path)
     path = tmp_path / "keyring.json"
     with pytest.raises(ConfigError, match="master key"):
         Keyring.open_or_make(path, b"x" * 32)
@@ -171,7 +162,7 @@ def test_a_master_key_file_is_private_and_is_never_overwritten(tmp_path: Path) -
 def test_a_snapshot_makes_the_same_state_under_another_key(tmp_path: Path) -> None:
     (tmp_path / "one").mkdir()
     (tmp_path / "two").mkdir()
-    database, _ = filled(tmp_path / "one")
+    database, _ = make_database(tmp_path / "one")
     other = Keyring.open_or_make(tmp_path / "two" / "keyring.json", b"o" * 32)
     copy = Database(tmp_path / "two" / "store.db", other, writable=True)
     database.begin_read()
@@ -197,7 +188,7 @@ def test_a_snapshot_makes_the_same_state_under_another_key(tmp_path: Path) -> No
 
 
 def test_reads_see_what_is_shown_and_plans_what_is_appended(tmp_path: Path) -> None:
-    database, keyring = filled(tmp_path)
+    database, keyring = make_database(tmp_path)
     view = View(Database(tmp_path / "store.db", keyring), None)
     change = PutValue("a", 3, b"3", 8, 0)
     view.append((change,), 10)
@@ -212,7 +203,7 @@ def test_reads_see_what_is_shown_and_plans_what_is_appended(tmp_path: Path) -> N
     view.show((PutValue("aa", 1, b"1", 8, 0),), 11)
     assert readable(view, "", "") == ["a", "aa"]
     assert readable(view, "", "a") == ["aa"]
-    more = records(change, PutValue("aa", 1, b"1", 8, 0), start=database.last())
+    more = make_records(change, PutValue("aa", 1, b"1", 8, 0), start=database.last())
     database.begin()
     database.append(more)
     database.apply(more, TokenSet(), 0)
@@ -224,12 +215,12 @@ def test_reads_see_what_is_shown_and_plans_what_is_appended(tmp_path: Path) -> N
 
 
 def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_path: Path) -> None:
-    database, keyring = filled(tmp_path)
+    database, keyring = make_database(tmp_path)
     database.check_rows()
     before = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
     old_state = before.execute("SELECT sealed FROM keys WHERE key = 'a'").fetchone()[0]
     before.close()
-    more = records(
+    more = make_records(
         PutValue("a", 3, b"3", 8, 0),
         Remember(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50),
         UseToken("acc", 4),
@@ -243,7 +234,7 @@ def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_pa
     database.apply(more, tokens, 0)
     database.commit()
     database.check_rows()
-    last = records(PutValue("a", 4, b"4", 8, 0), start=database.last())
+    last = make_records(PutValue("a", 4, b"4", 8, 0), start=database.last())
     database.begin()
     database.append(last)
     database.apply(last, tokens, 60)  # the remembered answer has expired
@@ -280,8 +271,8 @@ def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_pa
 
 
 def test_the_tally_of_an_interrupted_transaction_is_forgotten(tmp_path: Path) -> None:
-    database, _ = filled(tmp_path)
-    again = records(PutValue("z", 1, b"1", 1, 0), start=database.last())
+    database, _ = make_database(tmp_path)
+    again = make_records(PutValue("z", 1, b"1", 1, 0), start=database.last())
     for _ in range(2):
         database.begin()
         database.append(again)

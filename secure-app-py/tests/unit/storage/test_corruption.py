@@ -8,14 +8,9 @@ from __future__ import annotations
 import io
 import os
 import sqlite3
-import sys
 from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from stored import contents, filled
 
 from secure_store.config import ConfigError
 from secure_store.core.audit import FIRST_MAC, Chainer, Checkpoint, Code, Entry, verify
@@ -24,6 +19,7 @@ from secure_store.storage.anchors import AnchorError, Anchors, read_anchors
 from secure_store.storage.audit_files import raw_lines
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
+from store_support.database import make_database, read_contents
 
 KEY = b"k" * 32
 BROKEN = (Damaged, ConfigError, sqlite3.Error, UnicodeDecodeError)  # (a name SQLite quotes)
@@ -111,8 +107,8 @@ def test_every_flipped_byte_of_the_anchors_is_refused_or_takes_nothing_away(tmp_
 
 
 def test_a_flipped_byte_of_the_database_is_an_error_or_changes_nothing(tmp_path: Path) -> None:
-    database, keyring = filled(tmp_path)
-    expected = contents(database)
+    database, keyring = make_database(tmp_path)
+    expected = read_contents(database)
     database.close()
     raw = (tmp_path / "store.db").read_bytes()
     assert not (tmp_path / "store.db-wal").exists()
@@ -126,7 +122,7 @@ def test_a_flipped_byte_of_the_database_is_an_error_or_changes_nothing(tmp_path:
         try:
             opened = Database(copy, keyring)
             try:
-                found = contents(opened)
+                found = read_contents(opened)
             finally:
                 opened.close()
         except BROKEN:
@@ -138,10 +134,10 @@ def test_a_flipped_byte_of_the_database_is_an_error_or_changes_nothing(tmp_path:
 
 @pytest.mark.parametrize("keep", [0.2, 0.5, 0.9])
 def test_a_truncated_database_is_an_error(tmp_path: Path, keep: float) -> None:
-    database, keyring = filled(tmp_path)
+    database, keyring = make_database(tmp_path)
     database.close()
     path = tmp_path / "store.db"
     raw = path.read_bytes()
     path.write_bytes(raw[: int(len(raw) * keep)])
     with pytest.raises(BROKEN):
-        contents(Database(path, keyring))
+        read_contents(Database(path, keyring))

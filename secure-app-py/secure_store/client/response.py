@@ -1,0 +1,48 @@
+"""Response."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import aiohttp
+import msgspec
+
+from secure_store.client.errors import Conflict, Forbidden, NotFound, Refused, Unauthenticated
+
+NOT_NOW = (429, 502, 503, 504)  # by a node, or by what stands in front of it
+_REFUSALS = {401: Unauthenticated, 403: Forbidden, 404: NotFound, 409: Conflict}
+
+
+class Answer:
+    """What a node said."""
+
+    def __init__(self, response: aiohttp.ClientResponse, raw: bytes) -> None:
+        self.status = response.status
+        self.raw = raw
+        self.degraded = response.headers.get("X-Replication") == "degraded"
+        retry = response.headers.get("Retry-After", "")
+        self.retry_after_s = float(retry) if retry.isascii() and retry.isdigit() else 0.0
+        etag = response.headers.get("ETag", "").strip('"')
+        self.version = int(etag) if etag.isascii() and etag.isdigit() else None
+        try:
+            decoded = msgspec.json.decode(raw)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            decoded = None
+        self.body: dict[str, Any] = decoded if isinstance(decoded, dict) else {}
+        # What stands between us and the nodes speaks HTTP as well, and answers for them.
+        is_moved = self.status in range(300, 400)
+        self.is_a_nodes = not is_moved and (bool(self.body) or self.status in NOT_NOW)
+
+    @property
+    def error(self) -> str:
+        return str(self.body.get("error", self.status))
+
+    @property
+    def definite(self) -> bool:
+        """Whether a request that was answered so has certainly not happened."""
+        is_known = "error" in self.body and self.status not in (500, 502, 504)
+        return bool(self.body.get("definite", is_known))
+
+
+def refusal(answer: Answer, *, definite: bool) -> Refused:
+    return _REFUSALS.get(answer.status, Refused)(answer.status, answer.body, definite=definite)
