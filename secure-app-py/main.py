@@ -1,5 +1,8 @@
-"""Start one node: `python main.py --help` lists the flags. With a command, `python main.py token
---help`, operate one."""
+"""Start a secure store node, or run an admin command.
+
+`python main.py --help` lists the node's flags. `python main.py token --help` shows the help of one
+admin command.
+"""
 
 from __future__ import annotations
 
@@ -8,20 +11,25 @@ import signal
 import sys
 
 
-def stop_at_once(*_: object) -> None:
-    """A request to stop before the server listens to any: nothing was promised yet. (Not by
-    SystemExit: raised inside an import's callbacks it would be swallowed.)"""
+def exit_immediately(*_: object) -> None:
+    """Handle a stop signal that arrives before the server installs its own handlers.
+
+    No request has been accepted yet, so there is nothing to clean up. This does not raise
+    `SystemExit`, because the import machinery ignores exceptions raised inside its callbacks.
+    """
     os._exit(0)
 
 
 if __name__ == "__main__":
-    if not sys.argv[1:] or sys.argv[1].startswith("-"):  # a node; a command dies of its signal
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, stop_at_once)
+    # Only a node needs these handlers. Admin commands keep the default signal behavior.
+    if not sys.argv[1:] or sys.argv[1].startswith("-"):
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(signum, exit_immediately)
         if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
-            signal.signal(signal.SIGHUP, lambda *_: None)  # log rotation: there is no file yet
+            # Log rotation sends SIGHUP, but no log file is open yet.
+            signal.signal(signal.SIGHUP, lambda *_: None)
 
-    # Takes a few tenths of a second, in which a signal would otherwise end the process unheard.
+    # Importing takes a few tenths of a second, so the handlers are installed first.
     from secure_store.cli.script import main
 
     sys.exit(main(sys.argv[1:]))

@@ -1,1 +1,1 @@
-"""The operator's commands: `main.py cert | key | token | policy | audit | backup | restore | …`."""
+"""The command-line interface: the `secure-store` executable and the admin commands of `main.py`."""

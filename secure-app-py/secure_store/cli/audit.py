@@ -1,18 +1,26 @@
-"""`main.py audit verify`: recompute the chain, and hold it against the other node's anchors."""
+"""The `audit` commands, which verify and archive an audit log."""
 
 from __future__ import annotations
 
-import argparse
 import os
 import ssl
 import urllib.request
+from collections.abc import Sequence
 from contextlib import closing
-from typing import Any
 
+import click
 import msgspec
 
-from secure_store.cli.terminal import TOKEN_VARIABLE, Failed, add_node, given_path, node_files, say
-from secure_store.config import ConfigError, https_url
+from secure_store.cli.parsing import Group
+from secure_store.cli.terminal import (
+    TOKEN_VARIABLE,
+    CommandError,
+    NodeOptions,
+    echo,
+    expand_path,
+    node_options,
+)
+from secure_store.config import DEFAULT_CERT, ConfigError, https_url
 from secure_store.core.audit import Checkpoint, Code, verify
 from secure_store.storage.anchors import AnchorError, Pin, check_checkpoints, read_anchors
 from secure_store.storage.audit_archive import archive, read_begin
@@ -22,166 +30,188 @@ from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.cli import progress
 from secure_store.vendor.nodekit.config.tls import load_trusted
 
-
-def add(commands: Any) -> None:
-    """Add `audit` to main.py's commands."""
-    audit = commands.add_parser(
-        "audit",
-        help="check an audit log",
-        examples=["main.py audit verify --id nodeA --anchors data/nodeB/audit/anchors-nodeA.jsonl"],
-    )
-    actions = audit.add_subparsers(dest="action", required=True)
-    check = actions.add_parser(
-        "verify",
-        help="recompute the chain and hold it against anchors",
-        description="Recompute the chain and hold it against the heads that the other node keeps. "
-        "Exit codes: 0 ok, 10 edit,\n11 delete, 12 reorder, 13 cut, 14 rewrite, 15 fork, 16 torn "
-        "last line.",
-        examples=[
-            "main.py audit verify --id nodeA",
-            "main.py audit verify --id nodeA --anchors anchors-nodeA.jsonl",
-            f"{TOKEN_VARIABLE}=… main.py audit verify --id nodeA --peer https://127.0.0.1:8001",
-        ],
-    )
-    add_node(check)
-    check.add_argument("--audit_file", help="the log (default <data_dir>/audit/audit.log)")
-    check.add_argument(
-        "--anchors",
-        action="append",
-        default=[],
-        help="a file of heads kept by the other node; many times",
-    )
-    check.add_argument(
-        "--peer",
-        help="https://host:port of the other node, asked for its anchors "
-        f"with the token in {TOKEN_VARIABLE}",
-    )
-    check.add_argument("--peer_cert", default="server.crt", help="certificate of --peer")
-    check.set_defaults(run=_verify)
-    _add_archive(actions)
+audit_group = Group(
+    "audit",
+    help="Verify or archive an audit log.",
+    examples=["main.py audit verify --id nodeA --anchors data/nodeB/audit/anchors-nodeA.jsonl"],
+)
 
 
-def _add_archive(actions: Any) -> None:
-    away = actions.add_parser(
-        "archive",
-        help="move the older part of the log away",
-        description="Move every full segment (64 MiB) of the log to a folder. What stays is whole "
-        "to `audit verify`, and so\nis the folder: --audit_file FOLDER/audit.log. The node may be "
-        "running.\nA segment stays until writes or 10,000 more requests have followed it.",
-        examples=[
-            "main.py audit archive --id nodeA --to /archive/nodeA",
-            "main.py audit verify --id nodeA --audit_file /archive/nodeA/audit.log",
-        ],
-    )
-    add_node(away)
-    away.add_argument(
-        "--audit_file",
-        action="append",
-        default=[],
-        help="the log (default <data_dir>/audit/audit.log); many times",
-    )
-    away.add_argument("--to", required=True, help="the folder, made if absent")
-    away.add_argument(
-        "--accept",
-        metavar="REASON",
-        help="entries are missing or damaged, and why "
-        "is known: kept beside the log, which is whole from then on",
-    )
-    away.set_defaults(run=_archive)
+@audit_group.command(
+    "verify",
+    examples=[
+        "main.py audit verify --id nodeA",
+        "main.py audit verify --id nodeA --anchors anchors-nodeA.jsonl",
+        f"{TOKEN_VARIABLE}=... main.py audit verify --id nodeA --peer https://127.0.0.1:8001",
+    ],
+)
+@node_options
+@click.option(
+    "--audit_file", metavar="FILE", help="The audit log. Default: <data_dir>/audit/audit.log."
+)
+@click.option(
+    "--anchors",
+    "anchor_files",
+    multiple=True,
+    metavar="FILE",
+    help="A file of anchors stored by the peer. Can be repeated.",
+)
+@click.option(
+    "--peer",
+    metavar="URL",
+    help=f"Fetch the anchors from this node, using the token in ${TOKEN_VARIABLE}.",
+)
+@click.option(
+    "--peer_cert", default=DEFAULT_CERT, show_default=True, help="The certificate of --peer."
+)
+def verify_log(
+    node: NodeOptions,
+    audit_file: str | None,
+    anchor_files: tuple[str, ...],
+    peer: str | None,
+    peer_cert: str,
+) -> int:
+    """Verify the HMAC chain and compare it with the peer's anchors.
 
-
-def _verify(args: argparse.Namespace) -> int:
-    data_dir, keyring = node_files(args)
-    log_path = given_path(args.audit_file or data_dir / "audit" / "audit.log")
-    heads = _heads(args, keyring)
-    if not segments(log_path) and not heads:
+    Exit codes: 0 intact, 10 entry edited, 11 entry deleted, 12 entries reordered, 13 log truncated,
+    14 log rewritten, 15 log forked, 16 last line incomplete.
+    """
+    data_dir, keyring = node.open()
+    log_path = expand_path(audit_file or data_dir / "audit" / "audit.log")
+    anchors = _load_anchors(keyring, anchor_files, peer, peer_cert)
+    if not segments(log_path) and not anchors:
         raise ConfigError(f"{log_path} does not exist")
-    begin = read_begin(log_path)
+    start = read_begin(log_path)
     size = sum(segment.stat().st_size for segment in segments(log_path))
-    verdict = verify(
-        progress.track("Verifying", raw_lines(log_path), size, len),
-        keyring.audit_mac_key,
-        heads,
-        begin,
-    )
-    if verdict.code is Code.OK:
-        anchored = f"{verdict.unanchored} after the last anchor" if heads else "no anchors given"
-        count = verdict.entries + 1 - verdict.first if verdict.entries else 0
-        begins = f" from entry {verdict.first} on ({begin.why})" if begin and count else ""
-        changed = "; saved as text (line ends or encoding), not edited" if verdict.is_text else ""
-        say(f"ok: {count} entries{begins}, {anchored}{changed}")
+    lines = progress.track("Verifying", raw_lines(log_path), size, len)
+    result = verify(lines, keyring.audit_mac_key, anchors, start)
+    if result.code is Code.OK:
+        count = result.entries + 1 - result.first if result.entries else 0
+        summary = f"ok: {count} entries"
+        if start and count:
+            summary += f" starting at entry {result.first} ({start.why})"
+        summary += (
+            f", {result.unanchored} after the last anchor" if anchors else ", no anchors given"
+        )
+        if result.is_text:
+            summary += "; the line endings or encoding changed, but the content is intact"
+        echo(summary)
     else:
-        say(f"{verdict.code.name.lower()}: entry {verdict.seq}: {verdict.reason}")
-    return int(verdict.code)
+        echo(f"{result.code.name.lower()}: entry {result.seq}: {result.reason}")
+    return int(result.code)
 
 
-def _archive(args: argparse.Namespace) -> int:
-    data_dir, keyring = node_files(args)
-    key = keyring.audit_mac_key
-    files = [given_path(path) for path in args.audit_file] or [data_dir / "audit" / "audit.log"]
+@audit_group.command(
+    "archive",
+    examples=[
+        "main.py audit archive --id nodeA --to /archive/nodeA",
+        "main.py audit verify --id nodeA --audit_file /archive/nodeA/audit.log",
+    ],
+)
+@node_options
+@click.option(
+    "--audit_file",
+    "audit_files",
+    multiple=True,
+    metavar="FILE",
+    help="The audit log. Can be repeated. Default: <data_dir>/audit/audit.log.",
+)
+@click.option(
+    "--to",
+    "destination",
+    required=True,
+    metavar="DIR",
+    help="The archive directory. It is created if it does not exist.",
+)
+@click.option(
+    "--accept",
+    metavar="REASON",
+    help="Archive a log with missing or corrupt entries. The reason is stored next to the "
+    "remaining log, which then passes verification.",
+)
+def archive_log(
+    node: NodeOptions, audit_files: tuple[str, ...], destination: str, accept: str | None
+) -> int:
+    """Move old log segments to an archive directory.
+
+    This command moves every full segment (64 MiB). The node may be running. Afterward, both the
+    remaining log and DIR/audit.log pass `audit verify`.
+
+    A segment is not moved until a write or 10,000 more requests have been logged after it.
+    """
+    data_dir, keyring = node.open()
+    mac_key = keyring.audit_mac_key
+    logs = [expand_path(path) for path in audit_files] or [data_dir / "audit" / "audit.log"]
     with closing(Database(data_dir / "store.db", keyring)) as database:
-        told = database.load_told()  # a start still looks at the lines behind this one
-    for log in files:
-        verdict = verify(raw_lines(log), key, (), read_begin(log))
-        why = "the older ones are archived"
-        if verdict.code not in (Code.OK, Code.TORN):
-            wrong = f"{verdict.code.name.lower()} at entry {verdict.seq}: {verdict.reason}"
-            if args.accept is None:
-                raise ConfigError(f"{log}: {wrong} (--accept REASON archives it all the same)")
-            why = f"accepted: {args.accept}; it was {wrong}"
-        folder = given_path(args.to) / log.parent.name if len(files) > 1 else given_path(args.to)
+        # A node reads the entries after the watermark when it starts, so those must stay.
+        watermark = database.load_told()
+    for log in logs:
+        result = verify(raw_lines(log), mac_key, (), read_begin(log))
+        reason = "older entries are archived"
+        if result.code not in (Code.OK, Code.TORN):
+            problem = f"{result.code.name.lower()} at entry {result.seq}: {result.reason}"
+            if accept is None:
+                raise ConfigError(f"{log}: {problem} (use --accept REASON to archive it anyway)")
+            reason = f"accepted: {accept}; the problem was {problem}"
+        directory = expand_path(destination)
+        if len(logs) > 1:
+            directory /= log.parent.name
         try:
-            done = archive(log, folder, key, up_to_seq=told.line, why=why)
+            archived = archive(log, directory, mac_key, up_to_seq=watermark.line, why=reason)
         except OSError as e:
-            raise Failed(e) from None
-        if done is None:
-            say(f"{log}: nothing to move yet")
+            raise CommandError(e) from None
+        if archived is None:
+            echo(f"{log}: nothing to move yet")
         else:
-            say(f"{log}: begins with entry {done[0]}; {done[1]} segments moved to {folder}")
+            first_seq, count = archived
+            echo(f"{log}: now starts at entry {first_seq}; {count} segments moved to {directory}")
     return 0
 
 
-def _heads(args: argparse.Namespace, keyring: Keyring) -> list[Checkpoint]:
-    """Every head that is offered, each signed by this log's own node."""
-    public = keyring.signer.public_key().public_bytes_raw().hex()
-    heads: list[Checkpoint] = []
+def _load_anchors(
+    keyring: Keyring, anchor_files: Sequence[str], peer: str | None, peer_cert: str
+) -> list[Checkpoint]:
+    """Load anchors from files and from the peer. All must be signed with this node's key."""
+    public_key = keyring.signer.public_key().public_bytes_raw().hex()
+    anchors: list[Checkpoint] = []
     try:
-        for path in args.anchors:
-            pin, found = read_anchors(given_path(path))
-            heads += _own(found, pin, public, path)
-        if args.peer is not None:
-            lines = _ask(https_url(args.peer, "--peer"), args.peer_cert).split(b"\n")
+        for path in anchor_files:
+            pin, checkpoints = read_anchors(expand_path(path))
+            _check_signer(pin, public_key, path)
+            anchors += checkpoints
+        if peer is not None:
+            lines = _fetch_anchors(https_url(peer, "--peer"), peer_cert).split(b"\n")
             pin = msgspec.json.decode(lines[0], type=Pin)
-            heads += _own(check_checkpoints(pin, lines[1:-1]), pin, public, args.peer)
+            anchors += check_checkpoints(pin, lines[1:-1])
+            _check_signer(pin, public_key, peer)
     except (OSError, ValueError) as e:
-        raise ConfigError(f"anchors: {e}") from None
+        raise ConfigError(f"cannot load the anchors: {e}") from None
     except AnchorError as e:
-        raise ConfigError(f"anchors cannot be trusted: {e}") from None
-    return heads
+        raise ConfigError(f"the anchors cannot be trusted: {e}") from None
+    return anchors
 
 
-def _own(heads: list[Checkpoint], pin: Pin, public: str, source: str) -> list[Checkpoint]:
-    if pin.public_key != public:
-        raise AnchorError(f"{source} holds heads of {pin.node}, whose key is not this log's")
-    return heads
+def _check_signer(pin: Pin, public_key: str, source: str) -> None:
+    if pin.public_key != public_key:
+        raise AnchorError(f"{source} contains anchors of {pin.node}, signed with another log's key")
 
 
-def _ask(url: str, certificate: str) -> bytes:
-    """GET /audit/anchors of the other node, which must present exactly this certificate."""
+def _fetch_anchors(url: str, certificate: str) -> bytes:
+    """Request `/audit/anchors` from the peer, which must present the given certificate."""
     token = os.environ.get(TOKEN_VARIABLE)
     if not token:
-        raise ConfigError(f"--peer: the token is taken from {TOKEN_VARIABLE}, which is not set")
+        raise ConfigError(f"--peer requires a token in {TOKEN_VARIABLE}, which is not set")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False  # the certificate itself is the only trust anchor
+    context.check_hostname = False  # The pinned certificate is the only trust anchor.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    load_trusted(context, given_path(certificate))
+    load_trusted(context, expand_path(certificate))
     request = urllib.request.Request(  # noqa: S310 - https_url has checked the scheme
         url + "/audit/anchors", headers={"Authorization": f"Bearer {token}"}
     )
-    # No proxy, whatever the environment names: no other command goes through one.
-    direct = urllib.request.build_opener(
+    # Ignore proxy settings in the environment, as all other commands do.
+    opener = urllib.request.build_opener(
         urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
     )
-    with direct.open(request, timeout=10) as response:
+    with opener.open(request, timeout=10) as response:
         body: bytes = response.read()
     return body

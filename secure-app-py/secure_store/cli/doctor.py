@@ -1,9 +1,11 @@
-"""`main.py doctor`: open everything that a node has stored; with `--production`, go through the
-production checklist. It reads only; a running node is not disturbed."""
+"""The `doctor` command, which checks a node's stored data and its production readiness.
+
+The command only reads, so it is safe to use while the node is running. Each check returns a list of
+problems, which is empty if the check passes.
+"""
 
 from __future__ import annotations
 
-import argparse
 import os
 import shutil
 import sqlite3
@@ -14,16 +16,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from secure_store.cli.remote import ask
+import click
+
+from secure_store.cli.parsing import Callback, Command
+from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.cli.terminal import (
     TOKEN_VARIABLE,
-    Failed,
-    add_node,
-    data_dir_of,
-    given_path,
-    node_files,
-    say,
-    steady,
+    CommandError,
+    NodeOptions,
+    echo,
+    expand_path,
+    node_options,
+    retry_on_key_rotation,
     warn,
 )
 from secure_store.client import SecureClient, SecureError
@@ -41,139 +45,65 @@ from secure_store.storage.rollback import told_beyond
 from secure_store.storage.static_access import read_tokens_file
 from secure_store.transport.tls import certificate_problems, key_problems
 
-BACKUP_AGE_S = 8 * 86_400
-FREE_BYTES = 1 << 30
-FREE_SHARE = 0.05
+MAX_BACKUP_AGE_DAYS = 8
+MIN_FREE_BYTES = 1 << 30
+MIN_FREE_FRACTION = 0.05
+
+# Audit actions that record a change in the state of the peer connection.
+_LINK_ACTIONS = {"pair.apart", "pair.linked", "pair.in_step", "pair.started", "pair.stopping"}
+
+# Node flags that are accepted and ignored, so that a node's command line can be pasted unchanged.
+_IGNORED_NODE_FLAGS = (
+    "--addr",
+    "--replica",
+    "--primary",
+    "--replication",
+    "--policies_file",
+    "--audit_keys",
+    "--advertise_url",
+    "--max_body_bytes",
+    "--log_format",
+    "--log_level",
+)
 
 
 @dataclass
-class Patient:
-    """What is looked at, and what has been read of it."""
+class DoctorContext:
+    """The command's options and the data that the checks have loaded so far."""
 
-    args: argparse.Namespace
+    node: NodeOptions
     data_dir: Path
     keyring: Keyring
+    audit_files: list[Path]
+    cert: str
+    key: str
+    peer_certs: tuple[str, ...]
+    tokens_file: str | None
+    tls_min: str
+    backups: str | None
+    url: str | None
     state: Durable = field(default_factory=Durable)
     tokens: list[PutToken] = field(default_factory=list)
 
-    @property
-    def master_path(self) -> Path:
-        return given_path(self.args.master_key_file or self.data_dir / "master.key")
 
-    @property
-    def audit_files(self) -> list[Path]:
-        given = [given_path(path) for path in self.args.audit_file]
-        return given or [self.data_dir / "audit" / "audit.log"]
+def _check_database(context: DoctorContext) -> list[str]:
+    """Check that every row decrypts and none is missing. Load the state that other checks use."""
+    return retry_on_key_rotation(context.data_dir, lambda: _inspect_database(context), bool)
 
 
-def add(commands: Any) -> None:
-    """Add `doctor` to main.py's commands."""
-    p = commands.add_parser(
-        "doctor",
-        help="open everything a node has stored; --production: the production checklist",
-        description="Open everything that a node has stored and say what is wrong. With "
-        "--production: go\nthrough the production checklist instead, one line an item; give it the "
-        "node's own flags. Exit\ncode 1 if anything is wrong. Items: " + ", ".join(CHECKS),
-        examples=[
-            "main.py doctor --id nodeA",
-            "main.py doctor --production --id nodeA --master_key_file /secure/a.key \\",
-            "    --tokens_file tokens.json --audit_file /a/audit.log "
-            "--audit_file /b/audit.log --backups /backups",
-            "main.py doctor --only certificate --id nodeA --cert a.crt --key a.key",
-        ],
-    )
-    add_node(p)
-    p.add_argument("--production", action="store_true", help="the checklist")
-    p.add_argument(
-        "--only",
-        action="append",
-        choices=tuple(CHECKS),
-        default=[],
-        help="these items of the checklist; many times",
-    )
-    p.add_argument("--cert", default=DEFAULT_CERT, help="the node's certificate")
-    p.add_argument("--key", default=DEFAULT_KEY, help="its key")
-    p.add_argument("--peer_cert", action="append", default=[], help="pinned; many times")
-    p.add_argument("--tokens_file", help="the node's static tokens")
-    p.add_argument("--audit_file", action="append", default=[], help="the node's; many times")
-    p.add_argument("--tls_min", choices=("1.2", "1.3"), default="1.2", help="the node's")
-    for flag in (
-        "addr",
-        "replica",
-        "primary",
-        "replication",
-        "policies_file",
-        "audit_keys",
-        "advertise_url",
-        "max_body_bytes",
-        "log_format",
-        "log_level",
-    ):
-        p.add_argument(f"--{flag}", help=argparse.SUPPRESS)  # a node's line can be given as it is
-    p.add_argument("--classroom", nargs="?", help=argparse.SUPPRESS)
-    p.add_argument("--backups", help="the folder where its backups are kept")
-    p.add_argument(
-        "--url",
-        help=f"https://host:port of the running node, asked with the token in {TOKEN_VARIABLE}",
-    )
-    p.set_defaults(run=_doctor)
-
-
-def _doctor(args: argparse.Namespace) -> int:
-    data_dir, keyring = node_files(args)
-    if not (data_dir / "store.db").exists():
-        raise ConfigError(f"{data_dir_of(args) / 'store.db'} does not exist")
-    patient = Patient(args, data_dir, keyring)
-    if args.production or args.only:
-        return _checklist(patient)
-    problems = _data(patient) + _audit_chain(patient) + certificate_problems(given_path(args.cert))
-    for path in args.peer_cert:
-        problems += certificate_problems(given_path(path))
-    key = given_path(args.key)
-    if not problems and key.exists() and (args.key != DEFAULT_KEY or args.cert == DEFAULT_CERT):
-        problems += key_problems(given_path(args.cert), key)
-    problems += _apart(patient)
-    for problem in problems:
-        say(problem)
-    say("ok" if not problems else f"{len(problems)} problem(s)")
-    return 1 if problems else 0
-
-
-def _checklist(patient: Patient) -> int:
-    names = patient.args.only or list(CHECKS)
-    opened = _data(patient)  # the other items look at what is stored
-    failed = 0
-    for name in names:
-        problems = opened + _leftovers(patient) if name == "data" else CHECKS[name](patient)
-        failed += bool(problems)
-        say(f"{'FAIL' if problems else 'ok  '}  {name}")
-        for problem in problems:
-            say(f"      {problem}")
-    say("ok" if not failed else f"{failed} of {len(names)} items fail")
-    return 1 if failed else 0
-
-
-# --- the items
-
-
-def _data(patient: Patient) -> list[str]:
-    """Everything opens, nothing is missing."""
-    return steady(patient.data_dir, lambda: _open_all(patient), bool)
-
-
-def _open_all(patient: Patient) -> list[str]:
-    _, patient.keyring = node_files(patient.args)
-    path = patient.data_dir / "store.db"
-    database = Database(path, patient.keyring)
+def _inspect_database(context: DoctorContext) -> list[str]:
+    _, context.keyring = context.node.open()
+    path = context.data_dir / "store.db"
+    database = Database(path, context.keyring)
     problems: list[str] = []
     try:
-        if older := told_beyond(database, patient.audit_files, patient.keyring.audit_mac_key):
-            problems.append(older)
+        if rollback := told_beyond(database, context.audit_files, context.keyring.audit_mac_key):
+            problems.append(rollback)
         database.begin_read()
         problems += database.inspect()
         if not problems:
-            patient.state = database.load_state()
-            patient.tokens = list(database.load_tokens().by_accessor.values())
+            context.state = database.load_state()
+            context.tokens = list(database.load_tokens().by_accessor.values())
     except sqlite3.Error as e:
         problems.append(f"{path}: {e}")
     finally:
@@ -181,204 +111,299 @@ def _open_all(patient: Patient) -> list[str]:
     return problems
 
 
-def _leftovers(patient: Patient) -> list[str]:
+def _check_leftovers(context: DoctorContext) -> list[str]:
     problems = [
-        f"{copy}: what an old primary had alone; look at it, then move it away"
-        for copy in sorted(patient.data_dir.glob("quarantine-*.db"))
+        f"{copy} is a quarantined copy of a replaced primary: review it, then move it elsewhere"
+        for copy in sorted(context.data_dir.glob("quarantine-*.db"))
     ]
-    if len(numbers := patient.keyring.numbers) > 1:
-        problems.append(f"data keys {numbers} are in use: a rotation has not ended")
+    if len(key_ids := context.keyring.numbers) > 1:
+        problems.append(f"data keys {key_ids} are in use: a rotation has not finished")
     return problems
 
 
-def _master_key(patient: Patient) -> list[str]:
-    path = patient.master_path
+def _check_master_key(context: DoctorContext) -> list[str]:
+    path = context.node.resolve_master_key()
     problems: list[str] = []
-    if patient.args.master_key_file is None or path.parent.resolve() == patient.data_dir.resolve():
-        problems.append(f"{path} lies beside the data that it opens: use --master_key_file")
+    if context.node.master_key_file is None or path.parent.resolve() == context.data_dir.resolve():
+        problems.append(f"{path} is stored with the data that it protects: use --master_key_file")
     try:
         read_master_key(path)
     except ConfigError as e:
         problems.append(str(e))
     for suffix in (".next", *old_suffixes(path)):
         if beside(path, suffix).exists():
-            problems.append(f"{beside(path, suffix)} is left over from a change of master keys")
+            problems.append(f"{beside(path, suffix)} is left over from a master key rotation")
     return problems
 
 
-def _certificate(patient: Patient) -> list[str]:
-    args = patient.args
-    problems = certificate_problems(given_path(args.cert)) + key_problems(
-        given_path(args.cert), given_path(args.key)
-    )
-    for path in args.peer_cert:
-        problems += certificate_problems(given_path(path))
-    if not args.peer_cert:
-        problems.append("no --peer_cert: both nodes share one key")
+def _check_certificates(context: DoctorContext) -> list[str]:
+    cert = expand_path(context.cert)
+    problems = certificate_problems(cert) + key_problems(cert, expand_path(context.key))
+    for path in context.peer_certs:
+        problems += certificate_problems(expand_path(path))
+    if not context.peer_certs:
+        problems.append("no --peer_cert: both nodes share one private key")
     return problems
 
 
-def _tls(patient: Patient) -> list[str]:
-    if patient.args.tls_min == "1.3":
+def _check_tls_version(context: DoctorContext) -> list[str]:
+    if context.tls_min == "1.3":
         return []
-    return ["TLS 1.2 is taken, too: --tls_min=1.3 if every client has it (Windows 10 has not)"]
+    return ["TLS 1.2 is enabled: use --tls_min=1.3 if all clients support it (Windows 10 does not)"]
 
 
-def _tokens(patient: Patient) -> list[str]:
-    if patient.args.tokens_file is None:
-        problems = [f"no --tokens_file: the demo tokens are on ({typed('token bootstrap')})"]
-    else:
-        entries = read_tokens_file(given_path(patient.args.tokens_file))
+def _check_tokens(context: DoctorContext) -> list[str]:
+    if context.tokens_file is None:
         problems = [
-            f"static token {e.name!r} stands there in the clear: use sha256"
-            for e in entries
-            if e.token
+            f"no --tokens_file: the demo tokens are enabled; run {typed('token bootstrap')}"
+        ]
+    else:
+        entries = read_tokens_file(expand_path(context.tokens_file))
+        problems = [
+            f"static token {entry.name!r} is stored in plaintext: use sha256"
+            for entry in entries
+            if entry.token
         ]
         if not entries:
-            problems.append(f"{patient.args.tokens_file} holds no token")
-    for token in patient.tokens:
+            problems.append(f"{context.tokens_file} contains no token")
+    for token in context.tokens:
         if not token.expires_ms:
             problems.append(f"token {token.accessor} ({token.name or 'no name'}) never expires")
         if token.parent.startswith("demo:"):
-            problems.append(f"token {token.accessor} was made with a demo token: revoke it")
+            problems.append(f"token {token.accessor} was created with a demo token: revoke it")
     return problems
 
 
-def _replication(patient: Patient) -> list[str]:
-    state = patient.state
-    if apart := _apart(patient):
-        return apart
+def _check_replication(context: DoctorContext) -> list[str]:
+    state = context.state
+    if problems := _check_peer_connection(context):
+        return problems
     if state.role is Role.UNJOINED or not state.peer_url:
-        return ["this node has no other one: an acknowledged write is on one disk"]
+        return ["this node has no peer: acknowledged writes are stored on one disk"]
     if state.role is Role.PRIMARY and not state.in_step:
-        return [f"the replica {state.peer_id} is not in step: writes are on one disk"]
+        return [f"the replica {state.peer_id} is not in step: writes are stored on one disk"]
     if state.role is Role.REPLICA and not state.told_in_step and state.sealed is None:
-        return ["this replica has not been told that it is in step"]
+        return ["the primary has not confirmed that this replica is in step"]
     return []
 
 
-def _audit(patient: Patient) -> list[str]:
-    files = patient.audit_files
-    problems = _audit_chain(patient)
+def _check_audit(context: DoctorContext) -> list[str]:
+    files = context.audit_files
+    problems = _check_audit_chain(context)
     if len(files) < 2:
-        problems.append("one --audit_file only: give a second one, on another disk")
+        problems.append("only one --audit_file: add a second one on another disk")
     elif len({path.parent.stat().st_dev for path in files if path.parent.exists()}) < 2:
-        problems.append("all audit files lie on one disk")
-    kept = list((patient.data_dir / "audit").glob("anchors-*.jsonl"))
-    if not kept:
-        problems.append("no head of the other node's log is kept here")
+        problems.append("all audit files are on the same disk")
+    if not any((context.data_dir / "audit").glob("anchors-*.jsonl")):
+        problems.append("this node stores no anchors of the peer's audit log")
     return problems
 
 
-def _audit_chain(patient: Patient) -> list[str]:
+def _check_audit_chain(context: DoctorContext) -> list[str]:
     problems = []
-    for path in patient.audit_files:
-        begin, key = read_begin(path), patient.keyring.audit_mac_key
-        verdict = verify(raw_lines(path), key, (), begin)
-        if verdict.code is Code.TORN:  # a running node may have been writing it just now
+    for path in context.audit_files:
+        start, mac_key = read_begin(path), context.keyring.audit_mac_key
+        result = verify(raw_lines(path), mac_key, (), start)
+        if result.code is Code.TORN:  # A running node may be in the middle of writing the line.
             time.sleep(0.2)
-            verdict = verify(raw_lines(path), key, (), begin)
+            result = verify(raw_lines(path), mac_key, (), start)
         if not segments(path):
             problems.append(f"audit log {path}: does not exist")
-        elif verdict.code is not Code.OK:
-            problems.append(f"audit log {path}: {verdict.code.name.lower()} at {verdict.seq}")
+        elif result.code is not Code.OK:
+            problems.append(f"audit log {path}: {result.code.name.lower()} at {result.seq}")
     return problems
 
 
-_OF_LINKS = {f"pair.{event}" for event in ("apart", "linked", "in_step", "started", "stopping")}
-
-
-def _apart(patient: Patient) -> list[str]:
-    """What keeps a node that was not stopped from reaching the other one, as it has said last."""
-    last = None
-    for line, _ in entries_after(patient.audit_files[0], 0):
-        if line.action in _OF_LINKS:
-            last = line
-    if last is None or last.action != "pair.apart":
+def _check_peer_connection(context: DoctorContext) -> list[str]:
+    """Report a lost peer connection if that is the latest connection event in the audit log."""
+    latest = None
+    for entry, _ in entries_after(context.audit_files[0], 0):
+        if entry.action in _LINK_ACTIONS:
+            latest = entry
+    if latest is None or latest.action != "pair.apart":
         return []
-    return [f"apart from the other node since {last.ts}: {last.detail}"]
+    return [f"disconnected from the peer since {latest.ts}: {latest.detail}"]
 
 
-def _backups(patient: Patient) -> list[str]:
-    if patient.args.backups is None:
-        return ["no --backups: where are they kept?"]
-    folder = given_path(patient.args.backups)
-    newest: tuple[float, Path] | None = None
+def _check_backups(context: DoctorContext) -> list[str]:
+    if context.backups is None:
+        return ["no --backups: specify the directory that contains the backups"]
+    directory = expand_path(context.backups)
+    backups: list[tuple[float, Path]] = []
     try:
-        for path in folder.iterdir():
+        for path in directory.iterdir():
             try:
-                made = read_manifest(path)
+                manifest = read_manifest(path)
             except (BackupError, OSError):
                 continue
-            if made.cluster_id == patient.state.cluster_id:
-                at_s = path.stat().st_mtime
-                newest = max(newest, (at_s, path)) if newest else (at_s, path)
+            if manifest.cluster_id == context.state.cluster_id:
+                backups.append((path.stat().st_mtime, path))
     except OSError as e:
-        return [f"--backups: {folder}: {e.strerror}"]
-    if newest is None:
-        return [f"{folder} holds no backup of this cluster ({typed('backup')})"]
-    if (days := (time.time() - newest[0]) / 86_400) * 86_400 > BACKUP_AGE_S:
-        return [f"the newest backup, {newest[1]}, is {days:.0f} days old"]
+        return [f"--backups: {directory}: {e.strerror}"]
+    if not backups:
+        return [f"{directory} contains no backup of this cluster; run {typed('backup')}"]
+    modified_at, newest = max(backups)
+    age_days = (time.time() - modified_at) / 86_400
+    if age_days > MAX_BACKUP_AGE_DAYS:
+        return [f"the newest backup, {newest}, is {age_days:.0f} days old"]
     return []
 
 
-def _disk(patient: Patient) -> list[str]:
+def _check_disk(context: DoctorContext) -> list[str]:
     problems = []
-    for folder in dict.fromkeys((patient.data_dir, *(p.parent for p in patient.audit_files))):
-        if not folder.exists():
+    for directory in dict.fromkeys((context.data_dir, *(p.parent for p in context.audit_files))):
+        if not directory.exists():
             continue
-        usage = shutil.disk_usage(folder)
-        if usage.free < FREE_BYTES or usage.free < usage.total * FREE_SHARE:
-            problems.append(f"{folder}: {usage.free >> 20} MiB free of {usage.total >> 20}")
-        inside = patient.data_dir in folder.parents  # which nobody else can enter
-        if sys.platform != "win32" and not inside and folder.stat().st_mode & 0o007:
-            problems.append(f"{folder} is open to everybody: chmod o= it")
+        usage = shutil.disk_usage(directory)
+        if usage.free < MIN_FREE_BYTES or usage.free < usage.total * MIN_FREE_FRACTION:
+            problems.append(f"{directory}: {usage.free >> 20} MiB free of {usage.total >> 20} MiB")
+        # The data directory's own mode already protects its subdirectories.
+        is_protected = context.data_dir in directory.parents
+        if sys.platform != "win32" and not is_protected and directory.stat().st_mode & 0o007:
+            problems.append(f"{directory} is accessible to all users: run chmod o= on it")
     return problems
 
 
-def _service(patient: Patient) -> list[str]:
-    args = patient.args
-    if args.url is None or not os.environ.get(TOKEN_VARIABLE):
-        return [f"not asked: give --url, and a token in {TOKEN_VARIABLE}"]
+def _check_service(context: DoctorContext) -> list[str]:
+    url = context.url
+    if url is None or not os.environ.get(TOKEN_VARIABLE):
+        return [f"not checked: pass --url and set {TOKEN_VARIABLE}"]
 
-    async def look(client: SecureClient) -> list[str]:
+    async def inspect(client: SecureClient) -> list[str]:
         problems = []
         try:
-            await client.ask(args.url, "GET", "/readyz")
+            await client.ask(url, "GET", "/readyz")
         except SecureError as e:
-            problems.append(f"{args.url} is not ready: {e}")
-        status = await client.ask(args.url, "GET", "/status")
-        metrics = await client.ask(args.url, "GET", "/metrics")
+            problems.append(f"{url} is not ready: {e}")
+        status = await client.ask(url, "GET", "/status")
+        metrics = await client.ask(url, "GET", "/metrics")
         if status["apart"]:
-            problems.append(f"the other node is away: {status['apart']}")
+            problems.append(f"the peer is unreachable: {status['apart']}")
         if status["degraded"]:
-            problems.append("it is degraded: writes are on one disk")
+            problems.append("the node is degraded: writes are stored on one disk")
         if status["demo_tokens"]:
-            problems.append("its demo tokens are on")
+            problems.append("the demo tokens are enabled")
         for name in ("audit_refusals", "writes_unknown", "damaged_reads"):
             if metrics.get(name):
                 problems.append(f"secure_store_{name} is {metrics[name]}")
         return problems
 
-    asked = argparse.Namespace(
-        url=[args.url], cert=[args.cert], ca=None, pin=[], token_file=None, timeout=10.0
-    )
     try:
-        return ask(asked, look)
-    except Failed as e:
+        return run_admin_request(ConnectionOptions(url=[url], cert=[context.cert]), inspect)
+    except CommandError as e:
         warn(str(e))
-        return [f"{args.url} does not answer"]
+        return [f"{url} does not respond"]
 
 
-CHECKS: dict[str, Callable[[Patient], list[str]]] = {
-    "master-key": _master_key,
-    "certificate": _certificate,
-    "tls": _tls,
-    "tokens": _tokens,
-    "replication": _replication,
-    "audit": _audit,
-    "data": _leftovers,
-    "backups": _backups,
-    "disk": _disk,
-    "service": _service,
+CHECKS: dict[str, Callable[[DoctorContext], list[str]]] = {
+    "master-key": _check_master_key,
+    "certificate": _check_certificates,
+    "tls": _check_tls_version,
+    "tokens": _check_tokens,
+    "replication": _check_replication,
+    "audit": _check_audit,
+    "data": _check_leftovers,
+    "backups": _check_backups,
+    "disk": _check_disk,
+    "service": _check_service,
 }
+
+
+def _ignore_node_flags(callback: Callback) -> Callback:
+    for flag in _IGNORED_NODE_FLAGS:
+        callback = click.option(flag, hidden=True, expose_value=False)(callback)
+    # The value of --classroom is optional.
+    return click.option(
+        "--classroom", is_flag=False, flag_value="true", hidden=True, expose_value=False
+    )(callback)
+
+
+@click.command(
+    "doctor",
+    cls=Command,
+    examples=[
+        "main.py doctor --id nodeA",
+        "main.py doctor --production --id nodeA --master_key_file /secure/a.key \\",
+        "    --tokens_file tokens.json --audit_file /a/audit.log --audit_file /b/audit.log \\",
+        "    --backups /backups",
+        "main.py doctor --only certificate --id nodeA --cert a.crt --key a.key",
+    ],
+)
+@node_options
+@click.option("--production", is_flag=True, help="Run the production checklist.")
+@click.option(
+    "--only",
+    multiple=True,
+    type=click.Choice(tuple(CHECKS)),
+    help="Run only this item of the checklist. Can be repeated.",
+)
+@click.option("--cert", default=DEFAULT_CERT, show_default=True, help="The node's certificate.")
+@click.option("--key", default=DEFAULT_KEY, show_default=True, help="The node's private key.")
+@click.option(
+    "--peer_cert", "peer_certs", multiple=True, help="A pinned peer certificate. Can be repeated."
+)
+@click.option("--tokens_file", metavar="FILE", help="The node's static tokens.")
+@click.option("--audit_file", multiple=True, help="An audit log of the node. Can be repeated.")
+@click.option(
+    "--tls_min",
+    type=click.Choice(("1.2", "1.3")),
+    default="1.2",
+    help="The node's minimum TLS version.",
+)
+@click.option("--backups", metavar="DIR", help="The directory that contains the node's backups.")
+@click.option(
+    "--url", metavar="URL", help=f"URL of the running node. Requires a token in ${TOKEN_VARIABLE}."
+)
+@_ignore_node_flags
+def doctor_command(
+    node: NodeOptions,
+    production: bool,
+    only: tuple[str, ...],
+    audit_file: tuple[str, ...],
+    **options: Any,
+) -> int:
+    """Check a node's stored data and configuration.
+
+    By default, this command decrypts all stored data and verifies the audit log and certificates.
+    With --production, it runs the production checklist instead. Pass the same flags that the node
+    uses. The exit code is 1 if there is any problem.
+    """
+    data_dir, keyring = node.open()
+    if not (data_dir / "store.db").exists():
+        raise ConfigError(f"{data_dir / 'store.db'} does not exist")
+    audit_files = [expand_path(path) for path in audit_file] or [data_dir / "audit" / "audit.log"]
+    context = DoctorContext(node, data_dir, keyring, audit_files, **options)
+    if production or only:
+        return _run_checklist(context, only or tuple(CHECKS))
+    return _run_basic_checks(context)
+
+
+def _run_basic_checks(context: DoctorContext) -> int:
+    problems = _check_database(context) + _check_audit_chain(context)
+    for path in (context.cert, *context.peer_certs):
+        problems += certificate_problems(expand_path(path))
+    key = expand_path(context.key)
+    # The default key file is not expected to match a certificate that was given explicitly.
+    should_match = context.key != DEFAULT_KEY or context.cert == DEFAULT_CERT
+    if not problems and key.exists() and should_match:
+        problems += key_problems(expand_path(context.cert), key)
+    problems += _check_peer_connection(context)
+    for problem in problems:
+        echo(problem)
+    echo(f"{len(problems)} problem(s)" if problems else "ok")
+    return 1 if problems else 0
+
+
+def _run_checklist(context: DoctorContext, names: tuple[str, ...]) -> int:
+    database_problems = _check_database(context)  # Runs first, because it loads the state.
+    failed = 0
+    for name in names:
+        problems = CHECKS[name](context)
+        if name == "data":
+            problems = database_problems + problems
+        failed += bool(problems)
+        echo(f"{'FAIL' if problems else 'ok  '}  {name}")
+        for problem in problems:
+            echo(f"      {problem}")
+    echo(f"{failed} of {len(names)} items fail" if failed else "ok")
+    return 1 if failed else 0

@@ -1,15 +1,23 @@
-"""`main.py quarantine`: what an old primary had alone, read from the copies that were set aside."""
+"""The `quarantine` command, which shows writes that only a replaced primary had."""
 
 from __future__ import annotations
 
-import argparse
 import sqlite3
 from collections.abc import Iterator
 from typing import Any
 
+import click
 import msgspec
 
-from secure_store.cli.terminal import Failed, add_node, given_path, node_files, say, warn
+from secure_store.cli.parsing import Command
+from secure_store.cli.terminal import (
+    CommandError,
+    NodeOptions,
+    echo,
+    expand_path,
+    node_options,
+    warn,
+)
 from secure_store.config import ConfigError
 from secure_store.core.changes import (
     Change,
@@ -27,65 +35,66 @@ PAGE_RECORDS = 256
 PAGE_BYTES = 8 << 20
 
 
-def add(commands: Any) -> None:
-    """Add `quarantine` to main.py's commands."""
-    p = commands.add_parser(
-        "quarantine",
-        help="show what an old primary had alone before it became a replica",
-        description="Read the copies that a node set aside when another history replaced its own: "
-        "one JSON object a\nline for each set, delete and destroy that the present store does not "
-        "have. Values are shown\nin the clear. Tokens and policies are only counted.",
-        examples=[
-            "main.py quarantine --id nodeA",
-            "main.py quarantine --id nodeA data/nodeA/quarantine-epoch1-seq40.db",
-        ],
-    )
-    add_node(p)
-    p.add_argument("file", nargs="*", help="copies (default: all in the data directory)")
-    p.set_defaults(run=_quarantine)
+@click.command(
+    "quarantine",
+    cls=Command,
+    examples=[
+        "main.py quarantine --id nodeA",
+        "main.py quarantine --id nodeA data/nodeA/quarantine-epoch1-seq40.db",
+    ],
+)
+@node_options
+@click.argument("files", nargs=-1)
+def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> int:
+    """Show the writes that were lost in a forced promotion.
 
+    A replaced primary whose history has diverged saves its old database as a quarantined copy. This
+    command prints one JSON object for each set, delete and destroy that is in a copy but not in the
+    current store. Values are printed in plaintext. Token and policy changes are only counted.
 
-def _quarantine(args: argparse.Namespace) -> int:
-    data_dir, keyring = node_files(args)
-    files = [given_path(f) for f in args.file] or sorted(data_dir.glob("quarantine-*.db"))
-    for path in files:
+    FILES defaults to all quarantined copies in the data directory.
+    """
+    data_dir, keyring = node.open()
+    paths = [expand_path(file) for file in files] or sorted(data_dir.glob("quarantine-*.db"))
+    for path in paths:
         if not path.is_file():
             raise ConfigError(f"{path} does not exist")
-    others = 0
+    other_changes = 0
     try:
-        present = Database(data_dir / "store.db", keyring)
-        for path in files:
+        current = Database(data_dir / "store.db", keyring)
+        for path in paths:
             copy = Database(path, keyring)
-            for record in _records(copy):
-                if present.position(record.seq) == record.position:
-                    continue  # common history
+            for record in _iter_records(copy):
+                if current.position(record.seq) == record.position:
+                    continue  # Both histories contain this record.
                 for change in decode_changes(record.payload):
-                    row = _row(change, present)
-                    others += row is None and not isinstance(change, PutValue)
+                    row = _describe_change(change, current)
                     if row is not None:
                         line = {"file": path.name, "epoch": record.epoch, "seq": record.seq, **row}
-                        say(msgspec.json.encode(line).decode())
+                        echo(msgspec.json.encode(line).decode())
+                    elif not isinstance(change, PutValue):
+                        other_changes += 1
             copy.close()
-        present.close()
+        current.close()
     except (sqlite3.Error, Damaged, msgspec.MsgspecError) as e:
-        raise Failed(str(e)) from None
-    warn(f"{len(files)} copies, {others} other changes (tokens, policies, audit)")
+        raise CommandError(str(e)) from None
+    warn(f"{len(paths)} copies, {other_changes} other changes (tokens, policies, audit)")
     return 0
 
 
-def _records(copy: Database) -> Iterator[Record]:
-    """Every record that the copy's log still holds."""
+def _iter_records(copy: Database) -> Iterator[Record]:
+    """Yield every record that remains in the copy's replication log."""
     after = max(0, copy.log_size()[0] - 1)
     while page := copy.read_log(after, PAGE_RECORDS, PAGE_BYTES):
         yield from page
         after = page[-1].seq
 
 
-def _row(change: Change, present: Database) -> dict[str, Any] | None:
-    """What to show of a change; None: nothing, or the present store has the same."""
+def _describe_change(change: Change, current: Database) -> dict[str, Any] | None:
+    """Return the fields to print, or None if the change affects no key or is already stored."""
     match change:
         case PutValue(key, version, value, created_ms):
-            if present.value(key, version) == value:
+            if current.value(key, version) == value:
                 return None
             return {
                 "change": "set",
@@ -97,8 +106,8 @@ def _row(change: Change, present: Database) -> dict[str, Any] | None:
         case MarkDeleted(key, _, _, Settings() as settings):
             return {"change": "settings", "key": key, "notes": settings.notes}
         case MarkDeleted(key, version, deleted_ms):
-            done = "delete" if deleted_ms else "undelete"
-            return {"change": done, "key": key, "version": version}
+            kind = "delete" if deleted_ms else "undelete"
+            return {"change": kind, "key": key, "version": version}
         case Destroy(key, version):
             return {"change": "destroy", "key": key, "version": version}
         case _:

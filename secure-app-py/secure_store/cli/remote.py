@@ -1,140 +1,186 @@
-"""How a command speaks to a running node: where, trusted by what, and with which token.
+"""Connection options for commands that send requests to a running node.
 
-The token comes from a file, standard input or the environment, never from an argument: arguments
-are seen by every process on the machine and stay in the shell's history.
+The token comes from a file, standard input or the environment. It is never an argument, because
+arguments are visible to other processes and remain in the shell's history.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from typing import TypeVar
 
-from secure_store.cli.terminal import TOKEN_VARIABLE, Failed, given_path
+import click
+
+from secure_store.cli.parsing import Callback, option_group
+from secure_store.cli.terminal import TOKEN_VARIABLE, CommandError, expand_path
 from secure_store.client import SecureClient, SecureError
 from secure_store.client.trust import Trust, TrustError
 from secure_store.config import DEFAULT_CERT, ConfigError, https_url
 from secure_store.vendor.nodekit.formats import encoding
 
 T = TypeVar("T")
+
 DEFAULT_URL = "https://127.0.0.1:8000"
-URL_VARIABLE, CERT_VARIABLE, CA_VARIABLE = (f"SECURE_STORE_{n}" for n in ("URL", "CERT", "CA"))
+DEFAULT_TIMEOUT_S = 10.0
+URL_VARIABLE = "SECURE_STORE_URL"
+CERT_VARIABLE = "SECURE_STORE_CERT"
+CA_VARIABLE = "SECURE_STORE_CA"
 
 
-def add_connection(p: argparse.ArgumentParser, *, one_node: bool = False) -> None:
-    """The flags of every command that asks a running node."""
-    group = p.add_argument_group("connection")
-    which = "the node" if one_node else "a node; many times, the primary is found among them"
-    group.add_argument(
-        "--url",
-        action="append",
-        default=[],
-        help=f"https://host:port of {which} (default: the variable {URL_VARIABLE}, "
-        f"else {DEFAULT_URL})",
+@dataclass(frozen=True)
+class ConnectionOptions:
+    """The options that specify which nodes to contact and how to authenticate."""
+
+    url: Sequence[str] = ()
+    cert: Sequence[str] = ()
+    ca: str | None = None
+    pin: Sequence[str] = ()
+    token_file: str | None = None
+    timeout: float = DEFAULT_TIMEOUT_S
+
+
+def connection_options(*, single_node: bool = False) -> Callable[[Callback], Callback]:
+    """Return a decorator that adds the connection options and passes them as `connection`."""
+    url_help = "URL of the node." if single_node else "URL of a node. Repeat it for both nodes."
+    return option_group(
+        "connection",
+        ConnectionOptions,
+        click.option(
+            "--url",
+            multiple=True,
+            metavar="URL",
+            help=f"{url_help} Default: ${URL_VARIABLE}, or {DEFAULT_URL}.",
+        ),
+        click.option(
+            "--cert",
+            multiple=True,
+            metavar="FILE",
+            help="Trust this PEM certificate. Can be repeated. Without --ca and --pin, the "
+            f"default is ${CERT_VARIABLE}, ${CA_VARIABLE} or {DEFAULT_CERT}.",
+        ),
+        click.option("--ca", metavar="FILE", help="Trust certificates issued by this CA (PEM)."),
+        click.option(
+            "--pin",
+            multiple=True,
+            metavar="SHA256",
+            help="Trust the certificate with this fingerprint. Can be repeated.",
+        ),
+        click.option(
+            "--token_file",
+            metavar="FILE",
+            help=f"File that contains the token, or - for stdin. Default: ${TOKEN_VARIABLE}.",
+        ),
+        click.option(
+            "--timeout",
+            type=float,
+            default=DEFAULT_TIMEOUT_S,
+            metavar="SECONDS",
+            help="How long to retry. Default: 10.",
+        ),
     )
-    group.add_argument(
-        "--cert",
-        action="append",
-        default=[],
-        help="the nodes' certificate (PEM), pinned; many times "
-        f"(without --ca and --pin the default is the variable {CERT_VARIABLE} or "
-        f"{CA_VARIABLE}, else {DEFAULT_CERT})",
-    )
-    group.add_argument("--ca", help="trust certificates of this authority (PEM) instead")
-    group.add_argument(
-        "--pin",
-        action="append",
-        default=[],
-        help="SHA-256 of the nodes' certificate, instead; many times",
-    )
-    group.add_argument(
-        "--token_file",
-        help="file that holds the token, - for standard input "
-        f"(default: the variable {TOKEN_VARIABLE})",
-    )
-    group.add_argument(
-        "--timeout", type=float, default=10.0, help="seconds to go on trying (default 10)"
-    )
 
 
-def urls_of(args: argparse.Namespace) -> list[str]:
-    if args.url:
-        return [https_url(url, "--url") for url in args.url]
-    named = os.environ.get(URL_VARIABLE, "").replace(",", " ").split()
-    return [https_url(url, URL_VARIABLE) for url in named] or [DEFAULT_URL]
+def resolve_urls(connection: ConnectionOptions) -> list[str]:
+    """Return the node URLs from `--url`, the environment or the default, in that order."""
+    if connection.url:
+        return [https_url(url, "--url") for url in connection.url]
+    urls = os.environ.get(URL_VARIABLE, "").replace(",", " ").split()
+    return [https_url(url, URL_VARIABLE) for url in urls] or [DEFAULT_URL]
 
 
-def url_of(args: argparse.Namespace) -> str:
-    """For a command that is about one node; raises ConfigError."""
-    *others, url = urls_of(args)
-    if others and not args.url:
-        raise ConfigError(f"{URL_VARIABLE} names several nodes: say by --url which one is meant")
+def resolve_single_url(connection: ConnectionOptions) -> str:
+    """Return the URL for a command that acts on exactly one node."""
+    *others, url = resolve_urls(connection)
+    if others and not connection.url:
+        raise ConfigError(f"{URL_VARIABLE} lists several nodes: choose one with --url")
     return url
 
 
 def read_token(path: str | None) -> str:
-    """The token for a command; raises ConfigError."""
+    """Read the token from a file, from standard input (`-`) or from the environment (None).
+
+    Raises:
+        ConfigError: The token is missing or malformed.
+    """
     if path is None:
         token = os.environ.get(TOKEN_VARIABLE, "")
-        missing = f"a token is needed: --token_file, or the variable {TOKEN_VARIABLE}"
+        missing_message = f"a token is required: use --token_file or set {TOKEN_VARIABLE}"
     else:
         try:
-            token = _from_stdin() if path == "-" else encoding.read_word(given_path(path))
+            token = _read_stdin_line() if path == "-" else encoding.read_word(expand_path(path))
         except (OSError, ValueError) as e:
-            raise ConfigError(
-                f"--token_file: {path}: {getattr(e, 'strerror', None) or e}"
-            ) from None
-        missing = f"--token_file: {path} holds no token"
+            reason = getattr(e, "strerror", None) or e
+            raise ConfigError(f"--token_file: {path}: {reason}") from None
+        missing_message = f"--token_file: {path} contains no token"
     token = encoding.strip(token)
     if not token:
-        raise ConfigError(missing)
+        raise ConfigError(missing_message)
     if not token.isascii() or not token.isprintable() or " " in token:
-        raise ConfigError("the token holds characters that no token has")
+        raise ConfigError("the token must consist of printable ASCII characters without spaces")
     return token
 
 
-def _from_stdin() -> str:
-    """Its first line; who types it ends it by Enter."""
+def _read_stdin_line() -> str:
+    """Return the first line of standard input. On a terminal, do not wait for end of file."""
     stdin = sys.stdin.buffer
-    typed = encoding.decode(stdin.readline() if stdin.isatty() else stdin.read())
-    return typed.partition("\n")[0]
+    text = encoding.decode(stdin.readline() if stdin.isatty() else stdin.read())
+    return text.partition("\n")[0]
 
 
-def trust_of(args: argparse.Namespace) -> Trust:
-    certificates, ca = args.cert, args.ca
-    if not (certificates or ca or args.pin):
-        ca, named = os.environ.get(CA_VARIABLE), os.environ.get(CERT_VARIABLE)
-        certificates = named.split(os.pathsep) if named else [] if ca else [DEFAULT_CERT]
+def resolve_trust(connection: ConnectionOptions) -> Trust:
+    """Build the trust settings from the options, falling back to the environment."""
+    certificates, ca = connection.cert, connection.ca
+    if not (certificates or ca or connection.pin):
+        ca = os.environ.get(CA_VARIABLE)
+        if paths := os.environ.get(CERT_VARIABLE):
+            certificates = paths.split(os.pathsep)
+        elif not ca:
+            certificates = [DEFAULT_CERT]
     try:
-        ca = given_path(ca) if ca else None
-        return Trust(ca=ca, cert=[given_path(each) for each in certificates], pin=args.pin)
+        return Trust(
+            ca=expand_path(ca) if ca else None,
+            cert=[expand_path(path) for path in certificates],
+            pin=connection.pin,
+        )
     except TrustError as e:
         raise ConfigError(f"--cert/--ca/--pin: {e}") from None
 
 
-def connected(args: argparse.Namespace, work: Callable[[SecureClient], Awaitable[T]]) -> T:
-    """Connect and do `work`. Raises SecureError, or ConfigError for a mistake in the arguments."""
-    urls, trust, token = urls_of(args), trust_of(args), read_token(args.token_file)
+def connected(
+    connection: ConnectionOptions, operation: Callable[[SecureClient], Awaitable[T]]
+) -> T:
+    """Open a client, run `operation` with it and return the result.
 
-    async def done() -> T:
-        async with SecureClient(urls, token, trust=trust, persist_s=args.timeout) as client:
-            return await work(client)
+    Raises:
+        ConfigError: The options are invalid.
+        SecureError: A request failed.
+    """
+    urls = resolve_urls(connection)
+    trust = resolve_trust(connection)
+    token = read_token(connection.token_file)
 
-    return asyncio.run(done())
+    async def run() -> T:
+        async with SecureClient(urls, token, trust=trust, persist_s=connection.timeout) as client:
+            return await operation(client)
+
+    return asyncio.run(run())
 
 
-def ask(args: argparse.Namespace, work: Callable[[SecureClient], Awaitable[T]]) -> T:
-    """The same for an operator's command: raises Failed if the nodes refuse or do not answer."""
+def run_admin_request(
+    connection: ConnectionOptions, operation: Callable[[SecureClient], Awaitable[T]]
+) -> T:
+    """Run `operation` with a client, and report a failed request as a `CommandError`."""
     try:
-        return connected(args, work)
+        return connected(connection, operation)
     except SecureError as e:
-        raise Failed(explained(e), "refused") from None
+        raise CommandError(explained(e), "refused") from None
 
 
 def explained(error: SecureError) -> str:
-    """With the node's detail, if it gave one."""
+    """Return the error message, followed by the response's `detail` field if it has one."""
     detail = getattr(error, "body", {}).get("detail")
     return f"{error} ({detail})" if detail else str(error)

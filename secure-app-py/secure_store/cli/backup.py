@@ -1,0 +1,147 @@
+"""The `backup` and `restore` commands."""
+
+from __future__ import annotations
+
+import secrets
+import tempfile
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+
+from secure_store.cli.parsing import Command
+from secure_store.cli.terminal import (
+    CommandError,
+    NodeOptions,
+    echo,
+    expand_path,
+    node_options,
+    retry_on_key_rotation,
+)
+from secure_store.config import ConfigError, typed, valid_name
+from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
+from secure_store.storage.data_dir import stored_identity
+from secure_store.storage.keyring import read_master_key
+
+
+@click.command(
+    "backup",
+    cls=Command,
+    examples=[
+        "main.py backup --id nodeA --out /backups/nodeA-2030-01-31",
+        "main.py backup --verify /backups/nodeA-2030-01-31 --master_key_file a.key",
+    ],
+)
+@node_options
+@click.option("--out", metavar="FILE", help="Write the backup to this new file (mode 0600).")
+@click.option("--verify", "existing", metavar="FILE", help="Verify this backup instead.")
+def backup_command(node: NodeOptions, out: str | None, existing: str | None) -> int:
+    """Create or verify a backup.
+
+    A backup is a consistent, encrypted copy of a node's store in a single file. The node may be
+    running. Every row is verified before the file gets its final name.
+
+    Restoring requires the master key that was in use when the backup was created. Keep that key in
+    a separate place.
+    """
+    try:
+        if out is not None and existing is None:
+            _create_backup(node, out)
+        elif existing is not None and out is None:
+            _verify_backup(node, existing)
+        else:
+            raise ConfigError("exactly one of --out and --verify is required")
+    except (BackupError, OSError) as e:
+        raise CommandError(e) from None
+    return 0
+
+
+@click.command(
+    "restore",
+    cls=Command,
+    examples=[
+        "main.py restore --id nodeA --from /backups/nodeA-2030-01-31 --master_key_file a.key",
+        "main.py restore --id nodeA --from b --master_key_file a.key --without_tokens",
+    ],
+)
+@node_options
+@click.option("--from", "source", required=True, metavar="FILE", help="The backup to restore.")
+@click.option("--without_tokens", is_flag=True, help="Discard all tokens in the backup.")
+def restore_command(node: NodeOptions, source: str, without_tokens: bool) -> int:
+    """Restore a data directory from a backup.
+
+    The directory must be empty or absent. The whole backup is verified first. The restored node is
+    the primary of a new cluster, in the next epoch, so nodes of the old cluster reject it.
+
+    Tokens that were revoked after the backup become valid again, unless you pass --without_tokens.
+    """
+    if node.id is None:
+        raise ConfigError("--id is required: it names the restored node")
+    node_id, data_dir = valid_name(node.id, "--id"), node.resolve_data_dir()
+    master_key = _read_backup_master_key(node)
+    try:
+        manifest = restore(
+            expand_path(source),
+            master_key,
+            data_dir,
+            node=node_id,
+            fresh_cluster_id=secrets.token_hex(16),
+            keep_tokens=not without_tokens,
+            now_ms=time.time_ns() // 1_000_000,
+        )
+    except (BackupError, OSError) as e:
+        raise CommandError(e) from None
+    echo(f"restored {data_dir} as a new cluster: {manifest.keys} keys as of {manifest.made_at}")
+    echo(
+        f"start the node with --id {node_id} --data_dir {data_dir} "
+        f"--master_key_file {node.master_key_file}"
+    )
+    if not without_tokens:
+        echo(f"tokens revoked after the backup are valid again; check `{typed('token list')}`")
+    return 0
+
+
+def _create_backup(node: NodeOptions, out: str) -> None:
+    def attempt() -> Manifest | BackupError:
+        data_dir, keyring = node.open()  # Each attempt needs the current keys.
+        identity = stored_identity(data_dir)
+        try:
+            return create(
+                data_dir,
+                keyring,
+                expand_path(out),
+                node=identity.node_id if identity else "",
+                made_at=datetime.now(UTC).isoformat(timespec="seconds"),
+            )
+        except BackupError as e:
+            return e
+
+    data_dir, _ = node.open()
+    manifest = retry_on_key_rotation(
+        data_dir, attempt, lambda result: isinstance(result, BackupError)
+    )
+    if isinstance(manifest, BackupError):
+        raise manifest
+    echo(
+        f"wrote {out}: {manifest.keys} keys, cluster {manifest.cluster_id}, "
+        f"epoch {manifest.epoch}, record {manifest.seq}, audit entry {manifest.audit_seq}"
+    )
+
+
+def _verify_backup(node: NodeOptions, path: str) -> None:
+    master_key = _read_backup_master_key(node)
+    with tempfile.TemporaryDirectory(prefix="secure-store-") as directory:
+        manifest, _ = verify(expand_path(path), master_key, Path(directory))
+    echo(
+        f"ok: {manifest.keys} keys of {manifest.node}, created {manifest.made_at}, "
+        f"cluster {manifest.cluster_id}, epoch {manifest.epoch}, record {manifest.seq}"
+    )
+
+
+def _read_backup_master_key(node: NodeOptions) -> bytes:
+    if node.master_key_file is None:
+        raise ConfigError(
+            "--master_key_file is required: use the key that the backup was made with"
+        )
+    return read_master_key(expand_path(node.master_key_file))

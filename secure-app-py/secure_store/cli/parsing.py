@@ -1,0 +1,110 @@
+"""Click classes and helpers that the admin commands share."""
+
+from __future__ import annotations
+
+import dataclasses
+import difflib
+import functools
+import itertools
+import re
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import click
+
+from secure_store.vendor.nodekit.config.settings import squashed
+from secure_store.vendor.nodekit.system import process
+
+Callback = Callable[..., int]
+"""The function behind a command. It returns the exit code."""
+
+# A long flag with an optional `=value`. Word processors replace `--` with typographic dashes, so
+# those are accepted too.
+_FLAG = re.compile(r"[-\u2010-\u2015\u2212]{1,2}([A-Za-z][\w-]+)(=.*)?", re.DOTALL)
+
+
+class Command(click.Command):
+    """A command that accepts the same flag spellings as a node and shows examples in its help.
+
+    Case, hyphens and underscores are ignored, so `--dataDir` and `--data-dir` mean `--data_dir`.
+    """
+
+    def __init__(self, *args: Any, examples: Sequence[str] = (), **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.examples = examples
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Normalize the spelling of flags, then parse the arguments."""
+        options = [param for param in self.get_params(ctx) if isinstance(param, click.Option)]
+        flags = {squashed(flag): flag for option in options for flag in option.opts}
+        end = args.index("--") if "--" in args else len(args)
+        normalized = [_normalize_flag(arg, flags) for arg in args[:end]]
+        _reject_missing_values(normalized, options)
+        try:
+            return super().parse_args(ctx, normalized + args[end:])
+        except click.NoSuchOption as e:
+            matches = difflib.get_close_matches(squashed(e.option_name), flags, n=1)
+            hint = f" (did you mean {flags[matches[0]]}?)" if matches else ""
+            raise click.UsageError(f"unknown option {e.option_name}{hint}") from None
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Append the examples, using the program name that the user typed."""
+        super().format_epilog(ctx, formatter)
+        if self.examples:
+            formatter.write("\nExamples:\n")
+            for example in self.examples:
+                formatter.write(f"  {example.replace('main.py', process.program)}\n")
+
+
+class Group(Command, click.Group):
+    """A group of commands. A missing subcommand is a usage error."""
+
+    command_class = Command
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, no_args_is_help=False, **kwargs)
+
+
+def option_group(
+    name: str, options_class: type[Any], *options: Callable[[Callback], Callback]
+) -> Callable[[Callback], Callback]:
+    """Return a decorator that adds several options and passes them as one argument.
+
+    Args:
+        name: Name of the callback's parameter that receives the options.
+        options_class: A dataclass with one field for each option.
+        *options: The `click.option` decorators.
+    """
+
+    def decorate(callback: Callback) -> Callback:
+        @functools.wraps(callback)
+        def wrapper(**kwargs: Any) -> int:
+            values = {f.name: kwargs.pop(f.name) for f in dataclasses.fields(options_class)}
+            return callback(**{name: options_class(**values)}, **kwargs)
+
+        decorated: Callback = wrapper
+        for option in reversed(options):
+            decorated = option(decorated)
+        return decorated
+
+    return decorate
+
+
+def _normalize_flag(arg: str, flags: dict[str, str]) -> str:
+    match = _FLAG.fullmatch(arg)
+    if match is None or squashed(match[1]) not in flags:
+        return arg
+    return flags[squashed(match[1])] + (match[2] or "")
+
+
+def _reject_missing_values(args: Sequence[str], options: Sequence[click.Option]) -> None:
+    """Reject `--name --json`, where click would silently take `--json` as the name."""
+    needs_value = {
+        flag
+        for option in options
+        if not option.is_flag and not option.hidden
+        for flag in option.opts
+    }
+    for arg, following in itertools.pairwise(args):
+        if arg in needs_value and following.startswith("--") and " " not in following:
+            raise click.UsageError(f"option {arg} requires a value")
