@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import click
 
 from secure_store.cli import audit, backup, doctor, keys, policies, promote, quarantine, tokens
+from secure_store.cli.common import CommandError, warn
 from secure_store.cli.parsing import Group
-from secure_store.cli.terminal import CommandError, warn
 from secure_store.config import ConfigError
 from secure_store.vendor.nodekit.system import process
 

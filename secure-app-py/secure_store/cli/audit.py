@@ -11,8 +11,7 @@ from contextlib import closing
 import click
 import msgspec
 
-from secure_store.cli.parsing import Group
-from secure_store.cli.terminal import (
+from secure_store.cli.common import (
     TOKEN_VARIABLE,
     CommandError,
     NodeOptions,
@@ -20,6 +19,7 @@ from secure_store.cli.terminal import (
     expand_path,
     node_options,
 )
+from secure_store.cli.parsing import Group
 from secure_store.config import DEFAULT_CERT, ConfigError, https_url
 from secure_store.core.audit import Checkpoint, Code, verify
 from secure_store.storage.anchors import AnchorError, Pin, check_checkpoints, read_anchors

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import click
 
-from secure_store.cli.parsing import Command
-from secure_store.cli.terminal import (
+from secure_store.cli.common import (
     CommandError,
     NodeOptions,
     echo,
@@ -19,6 +18,7 @@ from secure_store.cli.terminal import (
     node_options,
     retry_on_key_rotation,
 )
+from secure_store.cli.parsing import Command
 from secure_store.config import ConfigError, typed, valid_name
 from secure_store.storage.backup import BackupError, Manifest, create, restore, verify
 from secure_store.storage.data_dir import stored_identity

@@ -18,9 +18,7 @@ from typing import Any
 
 import click
 
-from secure_store.cli.parsing import Callback, Command
-from secure_store.cli.remote import ConnectionOptions, run_admin_request
-from secure_store.cli.terminal import (
+from secure_store.cli.common import (
     TOKEN_VARIABLE,
     CommandError,
     NodeOptions,
@@ -30,6 +28,8 @@ from secure_store.cli.terminal import (
     retry_on_key_rotation,
     warn,
 )
+from secure_store.cli.parsing import Callback, Command
+from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import SecureClient, SecureError
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, typed
 from secure_store.core.audit import Code, verify

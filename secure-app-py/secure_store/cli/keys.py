@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from secure_store.cli.common import CommandError, NodeOptions, echo, expand_path, node_options
 from secure_store.cli.parsing import Command, Group
 from secure_store.cli.remote import (
     ConnectionOptions,
@@ -17,14 +18,13 @@ from secure_store.cli.remote import (
     resolve_single_url,
     run_admin_request,
 )
-from secure_store.cli.terminal import CommandError, NodeOptions, echo, expand_path, node_options
 from secure_store.client import SecureClient
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError
 from secure_store.core.kv import Damaged
 from secure_store.storage.data_dir import open_data_dir, stored_identity
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import make_master_key, open_keyring, replace_master
-from secure_store.storage.reseal import Reseal
+from secure_store.storage.reencryption import Reseal
 from secure_store.transport.tls import make_certificate
 
 POLL_INTERVAL_S = 0.2

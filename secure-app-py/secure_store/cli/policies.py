@@ -8,9 +8,9 @@ from typing import Any
 import click
 import msgspec
 
+from secure_store.cli.common import echo, expand_path
 from secure_store.cli.parsing import Group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
-from secure_store.cli.terminal import echo, expand_path
 from secure_store.config import ConfigError
 from secure_store.core.policy import (
     VERBS,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from secure_store.cli.common import echo
 from secure_store.cli.parsing import Command
 from secure_store.cli.remote import (
     ConnectionOptions,
@@ -11,7 +12,6 @@ from secure_store.cli.remote import (
     resolve_single_url,
     run_admin_request,
 )
-from secure_store.cli.terminal import echo
 
 
 @click.command(

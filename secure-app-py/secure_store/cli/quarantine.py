@@ -9,15 +9,8 @@ from typing import Any
 import click
 import msgspec
 
+from secure_store.cli.common import CommandError, NodeOptions, echo, expand_path, node_options, warn
 from secure_store.cli.parsing import Command
-from secure_store.cli.terminal import (
-    CommandError,
-    NodeOptions,
-    echo,
-    expand_path,
-    node_options,
-    warn,
-)
 from secure_store.config import ConfigError
 from secure_store.core.changes import (
     Change,

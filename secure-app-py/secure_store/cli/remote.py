@@ -15,8 +15,8 @@ from typing import TypeVar
 
 import click
 
+from secure_store.cli.common import TOKEN_VARIABLE, CommandError, expand_path
 from secure_store.cli.parsing import Callback, option_group
-from secure_store.cli.terminal import TOKEN_VARIABLE, CommandError, expand_path
 from secure_store.client import SecureClient, SecureError
 from secure_store.client.trust import Trust, TrustError
 from secure_store.config import DEFAULT_CERT, ConfigError, https_url

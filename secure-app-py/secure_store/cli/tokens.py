@@ -12,9 +12,9 @@ from pathlib import Path
 import click
 import msgspec
 
+from secure_store.cli.common import TOKEN_VARIABLE, echo, expand_path
 from secure_store.cli.parsing import Group
 from secure_store.cli.remote import ConnectionOptions, connection_options, run_admin_request
-from secure_store.cli.terminal import TOKEN_VARIABLE, echo, expand_path
 from secure_store.client import NewToken, SecureClient
 from secure_store.config import ConfigError
 from secure_store.core.policy import PolicyError, check_role_name

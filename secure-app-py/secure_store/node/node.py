@@ -46,7 +46,7 @@ from secure_store.storage.audit_log import AuditLog, AuditUnavailable
 from secure_store.storage.database import Database
 from secure_store.storage.disk_reserve import Space
 from secure_store.storage.keyring import replace_master
-from secure_store.storage.reseal import Reseal
+from secure_store.storage.reencryption import Reseal
 from secure_store.storage.view import View
 from secure_store.transport.peer_proxy import OtherNode
 from secure_store.transport.tls import Tls

@@ -2,7 +2,7 @@
 
 `master.key` (base64 of 32 bytes, mode 0600) never leaves its file. `keyring.json` holds the other
 keys, each wrapped by it (AES-256-GCM, the key's name as associated data). New values are sealed
-under the newest data key; older ones stay readable until reseal.py has brought every row under it,
+under the newest data key; older ones stay readable until reencryption.py has brought every row under it,
 so rotation needs no downtime.
 
 **Another master key** comes in by files, never over the network: `master.key.next`. A copy of it

@@ -11,7 +11,7 @@ import pytest
 
 from secure_store.core.changes import PutValue, Remember
 from secure_store.storage import keyring as keyrings
-from secure_store.storage import reseal
+from secure_store.storage import reencryption
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import (
     Keyring,
@@ -20,7 +20,7 @@ from secure_store.storage.keyring import (
     read_master_key,
     replace_master,
 )
-from secure_store.storage.reseal import Reseal
+from secure_store.storage.reencryption import Reseal
 from secure_store.vendor.nodekit.system import files
 from store_support.database import MASTER, make_database, make_records, read_contents
 
@@ -52,7 +52,7 @@ def through(job: Reseal, database: Database) -> int:
 def test_after_a_pass_no_row_is_under_an_old_key_and_everything_reads_as_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reseal, "SLICE_BYTES", 300)  # many slices
+    monkeypatch.setattr(reencryption, "SLICE_BYTES", 300)  # many slices
     database, keyring = make_database(tmp_path)
     more = make_records(Remember(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50), start=database.last())
     database.begin()
@@ -77,7 +77,7 @@ def test_after_a_pass_no_row_is_under_an_old_key_and_everything_reads_as_before(
 def test_what_is_written_during_a_pass_and_a_second_rotation_are_not_missed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reseal, "SLICE_BYTES", 1)
+    monkeypatch.setattr(reencryption, "SLICE_BYTES", 1)
     database, keyring = make_database(tmp_path)
     keyring.rotate()
     job = Reseal(keyring.active_key)
@@ -94,7 +94,7 @@ def test_what_is_written_during_a_pass_and_a_second_rotation_are_not_missed(
             keyring.rotate()
         database.commit()
         if version > 12:
-            monkeypatch.setattr(reseal, "SLICE_BYTES", 1 << 20)
+            monkeypatch.setattr(reencryption, "SLICE_BYTES", 1 << 20)
     assert min(keys_in_use(database)) >= job.target == 2
     keyring.retire(job.target)
     assert keyring.numbers == [2, 3]

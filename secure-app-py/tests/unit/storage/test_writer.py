@@ -31,7 +31,7 @@ from secure_store.core.tokens import TokenSet
 from secure_store.storage import backlog, writer
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
-from secure_store.storage.reseal import Reseal
+from secure_store.storage.reencryption import Reseal
 from secure_store.storage.state_tables import Decided
 from secure_store.storage.writer import Writer
 from store_support.database import MASTER, make_database, make_records
