@@ -1,4 +1,5 @@
-"""Test-only tools shared by the four services: simulation, process clusters, history checkers.
+"""Test tools shared by the four services: simulation, process clusters and history checkers.
 
-Nothing here is imported at run time; import-linter holds that. README.md shows each room's API.
+The services never import this package at run time, which import-linter enforces. README.md gives an
+overview of the subpackages.
 """

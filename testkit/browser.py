@@ -1,16 +1,22 @@
-"""Pages as people see them: Debian's Chromium, for tests (a pytest plugin) and for pictures.
+"""A pytest plugin that drives the system's Chromium, for dashboard tests and screenshots.
 
+Example:
     pytest_plugins = ("testkit.browser",)
     pytestmark = [pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
-    async def test_a_lock_appears(visitor: Visitor, cluster: Cluster) -> None:
+    async def test_lock_is_listed(visitor: Visitor, cluster: Cluster) -> None:
         page = await visitor.open(url, phone=True, dark=True)
         await expect(page.get_by_role("row", name="orders")).to_be_visible()
 
-One browser a worker process, which runs on the session's event loop; each visitor is a fresh
-context. What a page says in its console as an error, throws, or asks of anybody beyond this machine
-fails its test. (Playwright's own fixtures are for its synchronous API, beside which no asyncio test
-runs. PYTEST_DONT_REWRITE: tests import this file before pytest does.)
+Each worker process runs one browser on the session's event loop, and each visitor gets fresh
+browser contexts. A test fails if its page logs a console error, throws an exception, or requests a
+non-loopback address.
+
+Playwright's own fixtures are not used, because they rely on its synchronous API, which cannot run
+alongside asyncio tests.
+
+Tests import this module before pytest loads it as a plugin, so it opts out of assertion rewriting
+with the marker PYTEST_DONT_REWRITE.
 """
 
 from __future__ import annotations
@@ -33,12 +39,13 @@ import pytest_asyncio
 if TYPE_CHECKING:
     from playwright.async_api import Browser, BrowserContext, Page
 
-# The first is the same engine without a window's toolbar, which costs as much as the pages do.
+# The headless shell comes first. It has the same engine but no browser UI, which costs as much CPU
+# time as the pages do.
 NAMES: Final = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 DESKTOP: Final = (1280, 860)
 PHONE: Final = (390, 844)
 PATIENCE_MS: Final = 20_000.0
-# Nothing but this machine can be found, whatever asks: a page, or the browser for itself.
+# Make every non-loopback host unresolvable, both for pages and for the browser's own requests.
 _AT_HOME: Final = (
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.0.0.1, EXCLUDE [::1]",
     "--no-proxy-server",
@@ -46,12 +53,12 @@ _AT_HOME: Final = (
 
 
 def program() -> str | None:
-    """Where Chromium is, if it is."""
+    """Return the path of the Chromium executable, or None if it is not installed."""
     return next((found for name in NAMES if (found := shutil.which(name))), None)
 
 
 def is_at_home(url: str) -> bool:
-    """Whether asking for `url` stays on this machine."""
+    """Return whether `url` can be loaded without contacting another machine."""
     parts = urlsplit(url)
     if parts.scheme in ("data", "blob", "about"):
         return True
@@ -64,12 +71,12 @@ def is_at_home(url: str) -> bool:
 
 @asynccontextmanager
 async def chromium() -> AsyncIterator[Browser]:
-    """A browser that sees this machine only, until the block is left."""
+    """Run a Chromium instance that can reach only loopback addresses."""
     from playwright.async_api import async_playwright, expect
 
     found = program()
     if found is None:
-        raise FileNotFoundError(f"none of {', '.join(NAMES)} is installed")
+        raise FileNotFoundError(f"Chromium is not installed: looked for {', '.join(NAMES)}")
     expect.set_options(timeout=PATIENCE_MS)
     is_root = hasattr(os, "geteuid") and os.geteuid() == 0
     async with async_playwright() as playwright:
@@ -83,7 +90,11 @@ async def chromium() -> AsyncIterator[Browser]:
 
 
 async def comes_to_rest(page: Page, lists: str, beat: str) -> None:
-    """Return when the page has asked for `beat` three times, and for `lists` not in between."""
+    """Wait until the page has stopped reloading its lists.
+
+    The page counts as idle once it has requested `poll_path` three times in a row without
+    requesting a path that starts with `list_prefix`.
+    """
     beats = 0
     asked: asyncio.Queue[str] = asyncio.Queue()
     page.on("request", lambda request: asked.put_nowait(urlsplit(request.url).path))
@@ -94,7 +105,11 @@ async def comes_to_rest(page: Page, lists: str, beat: str) -> None:
 
 
 def tokens_file(folder: Path, **rights: str) -> str:
-    """The flag for a node that knows these tokens: `tokens_file(folder, secret="read")`."""
+    """Write a tokens file and return the `--tokens_file` flag that points to it.
+
+    Each keyword argument maps a token to its permission, as in
+    `tokens_file(directory, secret="read")`.
+    """
     entries = [
         {"name": right, "right": right, "sha256": hashlib.sha256(token.encode()).hexdigest()}
         for token, right in rights.items()
@@ -105,7 +120,7 @@ def tokens_file(folder: Path, **rights: str) -> str:
 
 
 class Visitor:
-    """Somebody with a browser of their own: no cookies, nothing stored, nothing cached."""
+    """A browser user who starts without cookies, local storage or cached files."""
 
     def __init__(self, browser: Browser) -> None:
         self._browser = browser
@@ -123,7 +138,10 @@ class Visitor:
         motion: Literal["reduce", "no-preference"] = "no-preference",
         **more: Any,
     ) -> Page:
-        """Go to `url`; `more` goes to Browser.new_context."""
+        """Open `url` in a new browser context and return the page.
+
+        Extra keyword arguments are passed to `Browser.new_context()`.
+        """
         width, height = size or (PHONE if phone else DESKTOP)
         context = await self._browser.new_context(
             viewport={"width": width, "height": height},
@@ -131,7 +149,7 @@ class Visitor:
             reduced_motion=motion,
             has_touch=phone,
             is_mobile=phone,
-            ignore_https_errors=True,  # the secure store makes its own certificate
+            ignore_https_errors=True,  # The secure store uses a self-signed certificate.
             **more,
         )
         self._contexts.append(context)
@@ -144,14 +162,17 @@ class Visitor:
         return page
 
     async def show_token(self, page: Page, token: str) -> None:
-        """Give it to a page that asks for one."""
-        self.expect_error("401")  # which is how the page learns that a token is needed
+        """Submit `token` through the page's login form."""
+        self.expect_error("401")  # The page detects that it needs a token by receiving a 401.
         await page.get_by_label("Token").fill(token)
         await page.keyboard.press("Enter")
 
     def expect_error(self, part: str) -> None:
-        """What has `part` in it is no fault: the browser itself logs each answer that is no 2xx,
-        and each connection that is refused."""
+        """Ignore errors that contain `substring`.
+
+        The browser itself logs an error for every non-2xx response and every refused connection, so
+        tests that provoke those must call this method.
+        """
         self._expected.append(part)
 
     def _hear(self, is_fault: bool, text: str) -> None:
@@ -160,11 +181,11 @@ class Visitor:
 
     @property
     def complaints(self) -> list[str]:
-        """The pages' errors so far, and addresses beyond this machine that they asked."""
+        """The unexpected page errors and the non-loopback URLs that were requested so far."""
         return [c for c in self._complaints if not any(part in c for part in self._expected)]
 
     async def leave(self) -> None:
-        """Close every page."""
+        """Close all of this visitor's pages."""
         for context in self._contexts:
             await context.close()
         self._contexts.clear()
@@ -172,21 +193,21 @@ class Visitor:
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def browser() -> AsyncIterator[Browser]:
-    """Chromium, started when the first test of this process asks for it."""
+    """Provide the Chromium instance of this process, and start it on first use."""
     pytest.importorskip("playwright", reason="playwright is not installed")
     if program() is None:
-        pytest.skip(f"no Chromium here: none of {', '.join(NAMES)}")
+        pytest.skip(f"Chromium is not installed: looked for {', '.join(NAMES)}")
     async with chromium() as started:
         yield started
 
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def visitor(browser: Browser) -> AsyncIterator[Visitor]:
-    """One person's browser; fails the test for what its pages complain of."""
+    """Provide a `Visitor`, and fail the test if its pages report unexpected errors."""
     somebody = Visitor(browser)
     try:
         yield somebody
     finally:
         await somebody.leave()
     if somebody.complaints:
-        pytest.fail("the page complains:\n" + "\n".join(somebody.complaints), pytrace=False)
+        pytest.fail("the page reported errors:\n" + "\n".join(somebody.complaints), pytrace=False)

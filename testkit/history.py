@@ -1,7 +1,11 @@
-"""What clients did and saw: invocations and completions in real-time order.
+"""A record of client operations, with their invocations and completions in real-time order.
 
-An operation ends as `ok` (it happened, with this result), `fail` (it certainly did not happen) or
-`unknown` (a timeout, a reset, `"definite": false`): it may take effect at any later time, or never.
+An operation ends with one of three statuses:
+
+* `ok`: it took effect and returned a result.
+* `fail`: it definitely did not take effect.
+* `unknown`: it may take effect at any later time, or never. This is the status after a timeout, a
+  connection reset or a response with `"definite": false`.
 """
 
 from __future__ import annotations
@@ -17,11 +21,19 @@ Status = Literal["ok", "fail", "unknown"]
 
 
 class Operation(msgspec.Struct, kw_only=True):
-    """One client call. `process` is the client: it waits for each answer before it calls again.
+    """One request by a client, and its outcome.
 
-    `completed_us` is None while the outcome is unknown (also if it never completed).
-    `kind` names the operation ("read", "cas", "acquire" …), `argument` its input, `result` what
-    came back, `info` anything for a human (the HTTP status, the error).
+    Attributes:
+        number: Position of the operation in its history.
+        process: The client, which waits for each response before it sends its next request.
+        kind: Type of the operation, such as "read", "cas" or "acquire".
+        key: The key, lock or queue that the operation applies to.
+        argument: Input of the operation.
+        invoked_us: When the request was sent.
+        completed_us: When the response arrived, or None if the outcome is unknown.
+        status: The outcome.
+        result: The value that the operation returned.
+        info: Extra information, such as the HTTP status or an error message.
     """
 
     number: int
@@ -47,7 +59,10 @@ class Operation(msgspec.Struct, kw_only=True):
 
 
 class History:
-    """Records operations; `clock` returns microseconds (the monotonic clock by default)."""
+    """A list of operations that tests append to and checkers verify.
+
+    `clock` returns the time in microseconds. It defaults to the monotonic clock.
+    """
 
     def __init__(
         self,
@@ -60,7 +75,10 @@ class History:
         self._last_us = 0
 
     def invoke(self, process: str, kind: str, key: str = "", argument: Any = None) -> Operation:
-        """The call leaves now. Complete it with `ok`, `fail` or `unknown`, or leave it unknown."""
+        """Record that a request is being sent, and return the new operation.
+
+        Its status is unknown until it is passed to `ok()` or `fail()`.
+        """
         operation = Operation(
             number=len(self.operations),
             process=process,
@@ -73,15 +91,15 @@ class History:
         return operation
 
     def ok(self, operation: Operation, result: Any = None, info: Any = None) -> None:
-        """It happened, and answered `result`."""
+        """Record that the operation took effect and returned `result`."""
         self._complete(operation, "ok", result, info)
 
     def fail(self, operation: Operation, result: Any = None, info: Any = None) -> None:
-        """It certainly did not happen (a definite refusal, or the request never left)."""
+        """Record that the operation had no effect, because it was rejected or never sent."""
         self._complete(operation, "fail", result, info)
 
     def unknown(self, operation: Operation, info: Any = None) -> None:
-        """Nobody knows. It stays open to the end of the history."""
+        """Record that the outcome is unknown. The operation stays open until the history ends."""
         operation.status, operation.info = "unknown", info
 
     def _complete(self, operation: Operation, status: Status, result: Any, info: Any) -> None:
@@ -89,7 +107,7 @@ class History:
         operation.completed_us = self._tick()
 
     def _tick(self) -> int:
-        """Strictly increasing, so that what was recorded first is ordered first in any clock."""
+        """Return a strictly increasing time, so that order is preserved even with a coarse clock."""
         self._last_us = max(self._clock(), self._last_us + 1)
         return self._last_us
 
@@ -100,19 +118,19 @@ class History:
         return len(self.operations)
 
     def by_key(self) -> dict[str, list[Operation]]:
-        """Operations of each key, in order of invocation."""
+        """Group the operations by key, in order of invocation."""
         keys: dict[str, list[Operation]] = {}
         for operation in self.operations:
             keys.setdefault(operation.key, []).append(operation)
         return keys
 
     def save(self, path: Path | str) -> None:
-        """Write JSON lines, one operation each."""
+        """Write the history to a file in JSON Lines format."""
         lines = [msgspec.json.encode(operation) for operation in self.operations]
         Path(path).write_bytes(b"\n".join([*lines, b""]))
 
     @classmethod
     def load(cls, path: Path | str) -> History:
-        """Read what `save` wrote (to replay a failing history)."""
+        """Read a history that `save()` wrote, for example to check a failing one again."""
         decoder = msgspec.json.Decoder(Operation)
         return cls(decoder.decode(line) for line in Path(path).read_bytes().splitlines())

@@ -1,7 +1,8 @@
-"""`pytest -p testkit.interrupts`: Ctrl-C reaches the programs that tests start.
+"""A pytest plugin that lets tests interrupt their child processes with SIGINT.
 
-What a shell starts in the background ignores SIGINT, and so does all that it starts in turn. Tests
-that end a program as a person would then wait for it in vain.
+A shell starts background jobs with SIGINT ignored, and child processes inherit that setting. If
+pytest runs in the background, a test that sends Ctrl-C to a child would wait forever for it to
+exit. Enable the plugin with `pytest -p testkit.interrupts`.
 """
 
 from __future__ import annotations
@@ -10,5 +11,6 @@ import signal
 
 
 def pytest_configure() -> None:
+    """Restore the default SIGINT handler if the signal is being ignored."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -1,4 +1,4 @@
-"""Real node processes on loopback, a breakable TCP link per ordered pair, a lean HTTP client."""
+"""Clusters of real node processes on loopback, with fault injection and a small HTTP client."""
 
 from testkit.cluster.cluster import Cluster, NodeView
 from testkit.cluster.files import CAN_LIMIT, cut_tail, flip_bit, limit_file_size

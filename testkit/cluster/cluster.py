@@ -1,4 +1,4 @@
-"""N nodes of one service, started as users start them, with a breakable link per ordered pair."""
+"""A cluster of real node processes, with an optional proxy on each link for injecting faults."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ HTTP: Final = "http"
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """What one node is told: its own addresses, and how it reaches the others."""
+    """The information needed to build one node's command line: its own and its peers' addresses.
+
+    A *channel* is one of the ports that a node listens on, such as "http" or "raft".
+    """
 
     index: int
     size: int
@@ -28,39 +31,54 @@ class NodeView:
     _dial: Mapping[tuple[int, str], str]
 
     def bind(self, channel: str = HTTP) -> str:
-        """This node's own `host:port` of a channel."""
+        """Return the `host:port` on which this node listens for `channel`."""
         return self._real[self.index, channel]
 
     def real(self, other: int, channel: str = HTTP) -> str:
-        """The address that node `other` announces."""
+        """Return the address on which node `other` listens, which is also the one it advertises."""
         return self._real[other, channel]
 
     def dial(self, other: int, channel: str = HTTP) -> str:
-        """Where this node reaches `other`: the link's proxy if the channel is proxied."""
+        """Return the address at which this node connects to node `other`.
+
+        This is the address of the link's proxy if the channel is proxied.
+        """
         return self._dial.get((other, channel), self._real[other, channel])
 
     def reals(self, channel: str = HTTP) -> list[str]:
-        """All nodes' real addresses, in order."""
+        """Return the listening addresses of all nodes, ordered by index."""
         return [self.real(other, channel) for other in range(self.size)]
 
     def dials(self, channel: str = HTTP) -> list[str]:
-        """All nodes in order as this one reaches them; its own real address at its own place."""
+        """Return `dial()` for every node, ordered by index.
+
+        This node's entry is its real address.
+        """
         return [self.dial(other, channel) for other in range(self.size)]
 
     def others(self) -> list[int]:
-        """The indices of the other nodes."""
+        """Return the indexes of the other nodes."""
         return [other for other in range(self.size) if other != self.index]
 
 
 class Cluster:
-    """`async with Cluster(argv, 3, root=tmp_path) as cluster`: ready when entered, gone when left.
+    """A group of node processes of one service, started the way a user would start them.
 
-    argv: the command line of one node, from its NodeView.
-    channels: the ports each node has; the first one serves clients (and `ready_path`).
-    proxied: the channels whose links between nodes pass a LinkProxy per ordered pair. Clients (and
-    what a test asks through `client`) never pass a proxy.
-    cwd, env: for the processes; env may depend on the node.
-    tls: the clients' context when `scheme` is "https" (default: do not verify).
+    Use it as an async context manager. All nodes are ready on entry, and all are killed on exit.
+
+    Args:
+        argv: Returns the command line of a node, given its `NodeView`.
+        size: Number of nodes.
+        root: Directory for the nodes' logs and data directories.
+        channels: Names of the ports that each node listens on. The first serves clients.
+        proxied: Channels whose traffic between nodes passes through one `LinkProxy` per ordered
+            pair of nodes. Client requests never pass through a proxy.
+        cwd: Working directory of the processes.
+        env: Extra environment variables, or a function that returns them for a given node.
+        scheme: "http" or "https".
+        tls: TLS context for clients. By default, certificates are not verified.
+        ready_path: Path that returns 200 once a node is ready.
+        headers: Headers that `client()` sends with every request.
     """
 
     def __init__(
@@ -94,7 +112,7 @@ class Cluster:
         self.views: list[NodeView] = []
         self.nodes: list[NodeProcess] = []
 
-    # -- life ------------------------------------------------------------------------------------
+    # Lifecycle
 
     async def __aenter__(self) -> Cluster:
         self.prepare()
@@ -109,7 +127,7 @@ class Cluster:
         self.close()
 
     def prepare(self) -> None:
-        """Reserve ports, open proxies, write command lines; start nothing."""
+        """Reserve ports, open the proxies and build the command lines, without starting any node."""
         for index in range(self.size):
             for channel in self._channels:
                 self._reservations[index, channel] = Reservation()
@@ -135,7 +153,7 @@ class Cluster:
             )
 
     def close(self) -> None:
-        """Kill every node, close proxies, give ports back."""
+        """Kill all nodes, close the proxies and release the ports."""
         self.power_cut()
         for link in self._links.values():
             link.close()
@@ -143,29 +161,29 @@ class Cluster:
             reservation.release()
 
     def start(self, index: int) -> None:
-        """Start one node (not waiting for readiness)."""
+        """Start one node without waiting for it to become ready."""
         self.nodes[index].start()
 
     async def start_all(self, timeout_s: float = DEADLINE_S) -> None:
-        """Start every node that does not run, and wait until all are ready."""
+        """Start every node that is not running, and wait until all nodes are ready."""
         for index in range(self.size):
             if not self.nodes[index].running:
                 self.start(index)
         await asyncio.gather(*(self.ready(index, timeout_s) for index in range(self.size)))
 
     async def ready(self, index: int, timeout_s: float = DEADLINE_S) -> None:
-        """Wait until one node answers 200 on the ready path."""
+        """Wait until a node responds with 200 on the readiness path."""
         url = self.url(index, self._ready_path)
         await self.nodes[index].wait_url(url, timeout_s=timeout_s, tls=self.tls)
 
     async def terminate_all(self) -> list[int]:
-        """SIGTERM to all at once; their exit codes in order."""
+        """Send SIGTERM to all nodes at once and return their exit codes, ordered by index."""
         return list(await asyncio.gather(*(node.terminate() for node in self.nodes)))
 
-    # -- talking ---------------------------------------------------------------------------------
+    # Client access
 
     def url(self, index: int, path: str = "") -> str:
-        """The client URL of one node."""
+        """Return the URL of `path` on one node."""
         return f"{self.scheme}://{self.views[index].bind(self._channels[0])}{path}"
 
     @property
@@ -174,32 +192,33 @@ class Cluster:
         return [self.url(index) for index in range(self.size)]
 
     def client(self, index: int, headers: Mapping[str, str] | None = None) -> HttpClient:
-        """A new HTTP client for one node (use `async with`, or close it)."""
+        """Return a new HTTP client for one node. The caller must close it."""
         merged = {**self._headers, **(headers or {})}
         return HttpClient.of_url(self.url(index), tls=self.tls, headers=merged)
 
-    # -- faults: processes -----------------------------------------------------------------------
+    # Process faults
 
     def kill(self, index: int) -> None:
-        """kill -9 one node."""
+        """Kill one node with SIGKILL."""
         self.nodes[index].kill()
 
     def power_cut(self) -> None:
-        """kill -9 all nodes at one moment."""
+        """Kill all nodes simultaneously with SIGKILL."""
         for node in self.nodes:
             node.kill_later()
         for node in self.nodes:
             node.kill()
 
     def pause(self, index: int) -> None:
-        """SIGSTOP one node."""
+        """Suspend one node with SIGSTOP."""
         self.nodes[index].pause()
 
     def resume(self, index: int) -> None:
-        """SIGCONT one node."""
+        """Resume a suspended node with SIGCONT."""
         self.nodes[index].resume()
 
-    # -- faults: links ---------------------------------------------------------------------------
+    # Network faults. Each applies to the connections that `source` opens to `target`. Unless
+    # `one_way` is set, it also applies to those that `target` opens to `source`.
 
     def _between(self, source: int, target: int, *, one_way: bool) -> list[LinkProxy]:
         assert self._proxied, "this cluster has no proxied channel"
@@ -207,22 +226,26 @@ class Cluster:
         return [self._links[a, b, channel] for a, b in pairs for channel in self._proxied]
 
     def cut(self, source: int, target: int, *, one_way: bool = False) -> None:
-        """Reset and refuse what `source` dials to `target` (and back, unless `one_way`)."""
+        """Reset the connections between two nodes and refuse new ones."""
         for link in self._between(source, target, one_way=one_way):
             link.cut()
 
     def blackhole(self, source: int, target: int, *, one_way: bool = False) -> None:
-        """Accept and forward nothing of what `source` dials to `target` (and back)."""
+        """Keep the connections between two nodes open, but forward no data."""
         for link in self._between(source, target, one_way=one_way):
             link.blackhole()
 
     def delay(self, source: int, target: int, delay_ms: float, *, one_way: bool = False) -> None:
-        """Delay both directions of what `source` dials to `target` (and back)."""
+        """Delay the data on the connections between two nodes, in both directions."""
         for link in self._between(source, target, one_way=one_way):
             link.delay(delay_ms)
 
     def partition(self, *groups: Iterable[int], silent: bool = False) -> None:
-        """Only nodes of one group reach each other. `silent`: blackhole instead of reset."""
+        """Partition the network so that only nodes in the same group can communicate.
+
+        A node that is in no group is isolated. If `silent` is true, the links are blackholed
+        instead of cut.
+        """
         side = {index: number for number, group in enumerate(groups) for index in group}
         for a in range(self.size):
             for b in range(self.size):
@@ -230,6 +253,6 @@ class Cluster:
                     (self.blackhole if silent else self.cut)(a, b, one_way=True)
 
     def heal(self) -> None:
-        """Every link works again."""
+        """Restore all links."""
         for link in self._links.values():
             link.heal()

@@ -1,4 +1,4 @@
-"""What disks do to files between two lives of a node: cut tails, flipped bits, no room left."""
+"""Disk faults for tests with real processes: truncated files, bit flips and a full disk."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ CAN_LIMIT: Final = sys.platform == "linux"
 
 
 def cut_tail(path: Path, count: int) -> None:
-    """Remove the last `count` bytes (all of them if there are fewer)."""
+    """Remove the last `count` bytes of a file, or all of them if the file is shorter."""
     size = path.stat().st_size
     with path.open("r+b") as file:
         file.truncate(max(0, size - count))
 
 
 def flip_bit(path: Path, seed: int, start: int = 0, end: int | None = None) -> int:
-    """Flip one bit between the offsets `start` and `end`; the offset of its byte."""
+    """Flip a random bit between the offsets `start` and `end`, and return its byte offset."""
     size = path.stat().st_size if end is None else end
     rng = Random(seed)
     at = rng.randrange(start, size)
@@ -31,13 +31,14 @@ def flip_bit(path: Path, seed: int, start: int = 0, end: int | None = None) -> i
 
 
 def limit_file_size(pid: int, limit_bytes: int | None) -> None:
-    """Let a running process write no file beyond `limit_bytes` (None: lift it); Linux only.
+    """Limit the size of the files that a running process can write (Linux only).
 
-    Its writes fail with EFBIG, which stands for a full disk without needing root or a tmpfs.
+    Writes beyond `limit_bytes` fail with EFBIG. This simulates a full disk without requiring root
+    or a tmpfs. Pass None to remove the limit.
     """
     if sys.platform != "linux":
-        raise NotImplementedError("prlimit is Linux's")
-    import resource  # absent on Windows
+        raise NotImplementedError("limit_file_size() needs prlimit, which exists only on Linux")
+    import resource  # This module does not exist on Windows.
 
     _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
     soft = hard if limit_bytes is None else limit_bytes

@@ -1,8 +1,13 @@
-"""Imports a program once and forks it for each node: `python -P fork_server.py FD MAIN.py...`
+"""A server that imports a program once and then forks a process for each node.
 
-A node spends most of its start on imports, half a second of processor time. Here it is paid once
-for all nodes of a program. What runs in a child is the program's own file, as `__main__`, with its
-arguments, environment and folder. FD is the socket on which forked.py asks. This file stands alone.
+Usage: `python -P fork_server.py FD MAIN.py...`, where FD is the socket on which forked.py sends its
+requests.
+
+Most of a node's startup time goes to imports, which take about half a second of CPU time. The fork
+server pays that cost once for all nodes. Each child runs the program's own file as `__main__`, with
+the requested arguments, environment and working directory.
+
+This file runs as a script and must not import testkit.
 """
 
 from __future__ import annotations
@@ -24,18 +29,18 @@ from pathlib import Path
 from typing import Any
 
 PR_SET_PDEATHSIG = 1
-DESCRIPTORS = 3  # with a request: the node's stdout and stderr, and where its end is told
+DESCRIPTORS = 3  # The node's stdout, its stderr, and a pipe for its PID and exit code.
 
 
 def prepare(program: str) -> None:
-    """Import what this file imports, also where it does so only when it is run."""
+    """Import the modules that `program` imports, including those it imports inside functions."""
     sys.path.insert(0, str(Path(program).parent))
     try:
         runpy.run_path(program, run_name="prepared")
         for statement in ast.walk(ast.parse(Path(program).read_bytes())):
             if isinstance(statement, ast.ImportFrom) and statement.module:
                 importlib.import_module(statement.module)
-                # A service's node is its module `server`, also where a command is imported first.
+                # A node runs the service's `server` module, which the CLI imports lazily.
                 server = f"{statement.module.partition('.')[0]}.server"
                 if "." in statement.module and importlib.util.find_spec(server):
                     importlib.import_module(server)
@@ -44,8 +49,11 @@ def prepare(program: str) -> None:
 
 
 def serve(control: socket.socket) -> dict[str, Any]:
-    """Fork for each request. Returns in the children only: what was asked for."""
-    living: dict[int, tuple[int, int]] = {}  # by pidfd: the process, and where its end is told
+    """Fork a child for each request on the control socket.
+
+    This function returns only in a child process, where it returns that child's request.
+    """
+    living: dict[int, tuple[int, int]] = {}  # Maps a pidfd to the PID and the status pipe.
     waiting = select.poll()
     waiting.register(control, select.POLLIN)
     while True:
@@ -60,7 +68,7 @@ def serve(control: socket.socket) -> dict[str, Any]:
                 os.close(ready)
                 continue
             size, descriptors, _, _ = socket.recv_fds(control, 4, DESCRIPTORS, socket.MSG_WAITALL)
-            if not size:  # whoever asked is gone; so are the nodes, by their PR_SET_PDEATHSIG
+            if not size:  # The test process has exited. PR_SET_PDEATHSIG kills the nodes.
                 os._exit(0)
             request: dict[str, Any] = json.loads(
                 control.recv(int.from_bytes(size, "big"), socket.MSG_WAITALL)
@@ -85,13 +93,16 @@ def serve(control: socket.socket) -> dict[str, Any]:
 
 
 def main() -> None:
+    """Preload the programs, serve fork requests, and run the requested program in each child."""
     control = socket.socket(fileno=int(sys.argv[1]))
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the nodes and for who asks
+    # Only the nodes and the test process handle Ctrl-C.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     for program in sys.argv[2:]:
-        with suppress(Exception):  # the node itself will say what is wrong
+        with suppress(Exception):  # The node reports the same error when it starts.
             prepare(program)
     gc.collect()
-    gc.freeze()  # so that a child's collector does not copy what it shares
+    # Keep the children's garbage collectors from touching, and thus copying, shared pages.
+    gc.freeze()
     request = serve(control)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ.clear()

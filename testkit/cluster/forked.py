@@ -1,4 +1,4 @@
-"""Nodes that start by a fork of a process which has imported their program already (Linux)."""
+"""Client for fork_server.py, which starts nodes without repeating their imports (Linux only)."""
 
 from __future__ import annotations
 
@@ -20,35 +20,36 @@ SERVER: Final = Path(__file__).with_name("fork_server.py")
 
 
 class Forked:
-    """A fork server's child, as subprocess.Popen shows one of our own."""
+    """A child of the fork server, with a subset of the `subprocess.Popen` interface."""
 
     def __init__(self, pid: int, report: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
-        self._report = report  # its exit code comes here
+        self._report = report  # The fork server writes the exit code to this pipe.
 
     def poll(self) -> int | None:
-        """The exit code, or None while it runs."""
+        """Return the exit code, or None if the process is still running."""
         return self._ended(0)
 
     def wait(self, timeout: float) -> int:
-        """Wait for its end."""
+        """Wait for the process to exit and return its exit code."""
         code = self._ended(timeout)
         if code is None:
             raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
         return code
 
     def kill(self) -> None:
-        """SIGKILL, if it still runs."""
+        """Send SIGKILL if the process is still running."""
         self._signal(signal.SIGKILL)
 
     def terminate(self) -> None:
-        """SIGTERM, if it still runs."""
+        """Send SIGTERM if the process is still running."""
         self._signal(signal.SIGTERM)
 
     def _signal(self, number: signal.Signals) -> None:
         if self.poll() is None:
-            with suppress(ProcessLookupError):  # it ended, and the word of it is under way
+            # It has exited, but its exit code has not arrived yet.
+            with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
     def _ended(self, timeout: float) -> int | None:
@@ -57,14 +58,14 @@ class Forked:
             waiting.register(self._report, select.POLLIN)
             if waiting.poll(timeout * 1000):
                 told = os.read(self._report, 16)
-                # Without a word: the server was killed, and its children with it.
+                # End of file means that the server was killed, which kills its children too.
                 self.returncode = int(told) if told else -signal.SIGKILL
                 os.close(self._report)
         return self.returncode
 
 
 class _Server:
-    """One for each program."""
+    """A running fork server. There is one for each program."""
 
     def __init__(self, programs: Sequence[str], env: Mapping[str, str]) -> None:
         self._control, theirs = socket.socketpair()
@@ -98,7 +99,7 @@ class _Server:
         while not pid.endswith(b"\n"):
             pid += os.read(mine, 1) or b"0\n"
         if int(pid) == 0:
-            raise RuntimeError("the fork server ended")
+            raise RuntimeError("the fork server exited unexpectedly")
         return Forked(int(pid), mine)
 
     def close(self) -> None:
@@ -117,14 +118,18 @@ def start(
     env: Mapping[str, str],
     errors: IO[bytes] | None = None,
 ) -> Forked | None:
-    """Start `python FILE.py ARGUMENT...`; None if this is no such command, or not possible here.
+    """Start a command of the form `python FILE.py ARGUMENT...` through a fork server.
 
-    errors: what it writes on stderr, if that does not belong to `output`.
+    The process writes its stdout to `output`. Its stderr goes to `errors` if that is given, and to
+    `output` otherwise.
+
+    Returns:
+        The process, or None if the command has another form or the platform lacks support.
     """
     programs = [word for word in argv[1:4] if word.endswith(".py") and Path(word).is_file()]
     if not _possible() or argv[0] != sys.executable or argv[1:2] != programs[:1]:
         return None
-    # What Python itself reads at its start belongs to the server.
+    # The interpreter reads PYTHON* variables at startup, so each setting needs its own server.
     pythons = {name: value for name, value in env.items() if name.startswith("PYTHON")}
     key = (*programs, *(f"{name}={pythons[name]}" for name in sorted(pythons)))
     with _starting:

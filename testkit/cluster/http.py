@@ -1,7 +1,8 @@
-"""A lean HTTP/1.1 JSON client on asyncio.Protocol: one connection, one request at a time.
+"""A minimal HTTP/1.1 JSON client that sends one request at a time over one connection.
 
-For load and for checks: it costs a fraction of aiohttp's client, it never retries behind the
-caller's back, and what went wrong is a value, so that a history can tell `fail` from `unknown`.
+Tests use it instead of aiohttp's client for three reasons. It needs far less CPU time, it never
+retries implicitly, and it returns network errors as values. The last two allow a history to
+distinguish a failed operation from one whose outcome is unknown.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ MAX_HEAD: Final = 65_536
 
 
 class Reply:
-    """An answer: `status`, `body`, and headers, which are parsed only when asked for."""
+    """An HTTP response. The headers are parsed on first access."""
 
     __slots__ = ("_head", "_headers", "body", "status")
 
@@ -31,7 +32,7 @@ class Reply:
 
     @property
     def headers(self) -> dict[str, str]:
-        """By lower-case name; a repeated header's values are joined by ', '."""
+        """The headers, keyed by lowercase name. Repeated headers are joined with ", "."""
         if self._headers is None:
             headers: dict[str, str] = {}
             for line in self._head.decode("latin-1").split("\r\n")[1:]:
@@ -46,17 +47,20 @@ class Reply:
 
     @property
     def json(self) -> Any:
-        """The parsed body; raises msgspec.DecodeError if it is not JSON."""
+        """The body parsed as JSON. Raises `msgspec.DecodeError` if it is not valid JSON."""
         return msgspec.json.decode(self.body)
 
     @property
     def text(self) -> str:
-        """The body as UTF-8."""
+        """The body decoded as UTF-8."""
         return self.body.decode(errors="replace")
 
     @property
     def definite(self) -> bool:
-        """False if the answer itself says that the outcome is unknown (`"definite": false`)."""
+        """Whether the response gives a definite outcome for the request.
+
+        This is false for a 5xx response whose body has `"definite": false` or is not a JSON object.
+        """
         if self.status < 500:
             return True
         try:
@@ -68,7 +72,13 @@ class Reply:
 
 @dataclass(frozen=True, slots=True)
 class NoReply:
-    """No answer. `definite`: the request certainly never left (nothing can have happened)."""
+    """The outcome of a request that received no response.
+
+    Attributes:
+        kind: How the request failed.
+        definite: True if the request was never sent, and therefore had no effect.
+        reason: A description of the failure.
+    """
 
     kind: Kind
     definite: bool
@@ -85,7 +95,10 @@ class _Broken(Exception):
 
 
 class _Connection(asyncio.Protocol):
-    """Parses one response at a time: Content-Length, chunked, or until the end of the stream."""
+    """A connection that parses one response at a time.
+
+    The body may be delimited by Content-Length, by chunked encoding or by the end of the stream.
+    """
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
@@ -97,15 +110,19 @@ class _Connection(asyncio.Protocol):
         self._bodiless = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass of it
+        # uvloop's transports do not inherit from it.
+        self.transport = cast(asyncio.Transport, transport)
 
     def ask(self, request: bytes, *, bodiless: bool, limit_s: float) -> asyncio.Future[Reply]:
-        """Send; the future holds the reply, or _Broken (also after `limit_s`)."""
+        """Send a request and return a future for the response.
+
+        The future raises `_ExchangeError` if the exchange fails or times out.
+        """
         assert self.transport is not None
         self._buffer.clear()
         self._bodiless = bodiless
         self._waiter = self._loop.create_future()
-        # A plain timer: asyncio.timeout costs as much as the rest of the request.
+        # Use a plain timer, because asyncio.timeout() costs as much as the rest of the request.
         self._timer = self._loop.call_later(limit_s, self._expired, limit_s)
         self.transport.write(request)
         return self._waiter
@@ -120,7 +137,7 @@ class _Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed = True
         self._try(ended=True)
-        self._break(_Broken("reset", str(exc or "closed without an answer")))
+        self._break(_Broken("reset", str(exc or "connection closed without a response")))
 
     def close(self) -> None:
         self.closed = True
@@ -134,7 +151,7 @@ class _Connection(asyncio.Protocol):
             self._timer = None
 
     def _expired(self, limit_s: float) -> None:
-        self._break(_Broken("timeout", f"no answer in {limit_s} s"))
+        self._break(_Broken("timeout", f"no response within {limit_s} s"))
 
     def _break(self, broken: _Broken) -> None:
         self._stop_timer()
@@ -160,9 +177,15 @@ class _Connection(asyncio.Protocol):
 
 
 def _parse(buffer: bytearray, *, bodiless: bool, ended: bool) -> tuple[Reply, bool] | None:
-    """The response in `buffer` and whether the connection lives on; None if it is not whole yet.
+    """Parse the response in `buffer`.
 
-    ValueError if it is none. Looks for the few headers that matter instead of parsing them all.
+    For speed, this searches for the few headers that affect framing instead of parsing all of them.
+
+    Returns:
+        The response and whether the connection can be reused, or None if it is incomplete.
+
+    Raises:
+        ValueError: The data is not a valid HTTP response.
     """
     head_end = buffer.find(b"\r\n\r\n")
     if head_end < 0:
@@ -209,9 +232,10 @@ def _dechunk(body: bytes) -> bytes | None:
 
 
 class HttpClient:
-    """One keep-alive connection to one node; many in parallel need many clients.
+    """A client with one keep-alive connection to one node.
 
-    `headers` go with every request. It reconnects by itself before a request, never within one.
+    Concurrent requests need one client each. The client reconnects before a request if necessary,
+    but never during one. `headers` are sent with every request.
     """
 
     def __init__(
@@ -240,7 +264,10 @@ class HttpClient:
         tls: tls_module.SSLContext | None = None,
         headers: dict[str, str] | None = None,
     ) -> HttpClient:
-        """A client for the host and port of `url`; https without `tls` does not verify."""
+        """Create a client for the host and port of `url`.
+
+        For an https URL, the certificate is not verified unless `tls` is given.
+        """
         parts = urlsplit(url)
         if parts.scheme == "https" and tls is None:
             tls = unverified()
@@ -249,12 +276,12 @@ class HttpClient:
 
     @staticmethod
     def path_of(url: str) -> str:
-        """The path and query of a URL."""
+        """Return the path and query string of a URL."""
         parts = urlsplit(url)
         return (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
 
     async def get(self, path: str, *, timeout_s: float | None = None, **query: object) -> Outcome:
-        """GET; keyword arguments become the query (quoted)."""
+        """Send a GET request. Extra keyword arguments become URL-encoded query parameters."""
         if query:
             path += "?" + "&".join(
                 f"{name}={quote(str(value), safe='')}" for name, value in query.items()
@@ -262,7 +289,7 @@ class HttpClient:
         return await self.request("GET", path, timeout_s=timeout_s)
 
     async def post(self, path: str, body: Any, *, timeout_s: float | None = None) -> Outcome:
-        """POST a value as JSON."""
+        """Send a POST request with `body` encoded as JSON."""
         return await self.request("POST", path, body=self._encode(body), timeout_s=timeout_s)
 
     async def request(
@@ -274,10 +301,10 @@ class HttpClient:
         headers: dict[str, str] | None = None,
         timeout_s: float | None = None,
     ) -> Outcome:
-        """One request; never raises for what the other side or the network does.
+        """Send a request. Network and protocol errors are returned as `NoReply`, not raised.
 
-        `path` goes out as it is (quote it yourself). Content-Type is application/json unless
-        `headers` says otherwise.
+        `path` is sent unchanged, so the caller must URL-encode it. The Content-Type is
+        application/json unless `headers` overrides it.
         """
         limit_s = self._timeout_s if timeout_s is None else timeout_s
         lines = self._host_line
@@ -293,7 +320,7 @@ class HttpClient:
         return await self._exchange(head.encode() + (body or b""), method == "HEAD", limit_s)
 
     async def raw(self, data: bytes, timeout_s: float = 5.0) -> Outcome:
-        """Send exactly these bytes on a new connection and read one response."""
+        """Send `data` unchanged on a new connection and read one response."""
         self.close()
         outcome = await self._exchange(data, False, timeout_s)
         self.close()
@@ -310,7 +337,7 @@ class HttpClient:
             return await connection.ask(request, bodiless=bodiless, limit_s=limit_s)
         except TimeoutError:
             self.close()
-            return NoReply("timeout", True, f"no connection in {limit_s} s")
+            return NoReply("timeout", True, f"could not connect within {limit_s} s")
         except _Broken as broken:
             self.close()
             return NoReply(broken.kind, False, str(broken))
@@ -329,7 +356,7 @@ class HttpClient:
         return self._connection
 
     def close(self) -> None:
-        """Drop the connection; the next request makes a new one."""
+        """Close the connection. The next request opens a new one."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None
@@ -342,7 +369,7 @@ class HttpClient:
 
 
 def unverified() -> tls_module.SSLContext:
-    """A context that checks nothing, as `curl -k` (tests against self-signed nodes only)."""
+    """Return a TLS context that skips verification, for nodes with self-signed certificates."""
     context = tls_module.SSLContext(tls_module.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = tls_module.CERT_NONE

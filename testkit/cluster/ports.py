@@ -1,10 +1,14 @@
-"""Free loopback ports that stay reserved while nodes come and go on them.
+"""Loopback ports that stay reserved while nodes start and stop on them.
 
-Asking the kernel for a port and closing the socket is a race between tests (and against outgoing
-connections, which draw from the same range). On Linux the socket therefore stays bound, but never
-listens: with SO_REUSEADDR (asyncio sets it) another one may bind and listen on top. Elsewhere a
-bound port is closed to everybody. There the port *beside* it is held as the sign that it is given
-away, and both lie below the range from which systems take ports for outgoing connections.
+Binding to port 0 and closing the socket is racy: another test, or an outgoing connection, can take
+the port before the node binds it. This module avoids the race in one of two ways.
+
+On Linux, the reserving socket stays bound but never listens. The node can still bind and listen on
+the same port, because asyncio sets SO_REUSEADDR.
+
+On other systems, a bound port is unavailable to the node too. There the reservation holds the next
+higher port as a marker instead. Both ports lie below the ephemeral range that the system uses for
+outgoing connections.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ KEPT: Final = 32
 
 
 class Reservation:
-    """A loopback port nobody else is given. `release()` when done."""
+    """A loopback port that no other test receives until `release()` is called."""
 
     __slots__ = ("_held", "port")
 
@@ -32,24 +36,25 @@ class Reservation:
 
     @property
     def address(self) -> str:
-        """`127.0.0.1:port`."""
+        """The address in the form `127.0.0.1:port`."""
         return f"127.0.0.1:{self.port}"
 
     def release(self) -> None:
-        """Give the port back."""
+        """Release the port."""
         self._held.close()
 
 
 def _shared() -> tuple[int, socket.socket]:
     held = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     held.bind(("127.0.0.1", 0))
-    # After bind, so that the kernel chose a port with no other claim on it.
+    # Set the option after bind(), so that the kernel picks a port that no other socket has bound.
     held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return held.getsockname()[1], held
 
 
 def _beside() -> tuple[int, socket.socket]:
-    chance = random.Random()  # not the module's: a seeded test would draw what another one has
+    # The global generator may be seeded, so two tests could draw the same ports.
+    chance = random.Random()
     for _ in range(TRIES):
         port = chance.choice(EVEN)
         sign = _bound(port + 1)
@@ -60,14 +65,14 @@ def _beside() -> tuple[int, socket.socket]:
             free.close()
             return port, sign
         sign.close()
-    raise RuntimeError(f"no free port among {TRIES} tried")
+    raise RuntimeError(f"found no free port in {TRIES} attempts")
 
 
 def _bound(port: int) -> socket.socket | None:
     made = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
         made.bind(("127.0.0.1", port))
-    except OSError:  # taken, or reserved by Windows for itself
+    except OSError:  # The port is in use, or Windows has reserved it.
         made.close()
         return None
     return made
@@ -77,7 +82,7 @@ _given: Final[deque[Reservation]] = deque()
 
 
 def free_port() -> int:
-    """A port for one test. It stays reserved until this process has asked for `KEPT` more."""
+    """Return a port that stays reserved for the next `MAX_RESERVATIONS` calls in this process."""
     _release_given(keep=KEPT - 1)
     _given.append(Reservation())
     return _given[-1].port

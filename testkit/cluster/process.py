@@ -1,4 +1,4 @@
-"""One node as a user starts it: a child process with a log file, killed for certain at the end."""
+"""A node's child process, with a log file and guaranteed cleanup."""
 
 from __future__ import annotations
 
@@ -29,10 +29,11 @@ _alive: set[subprocess.Popen[bytes] | forked.Forked] = set()
 
 @functools.cache
 def _leash() -> tuple[str, ...]:
-    """What to put before a command so that the kernel kills it when this process dies (Linux).
+    """Return a command prefix that makes the kernel kill the child when this process dies.
 
-    atexit does not run when a test runner is killed or times out, and a node left behind holds its
-    port and the machine. setpriv only sets a flag and execs: same pid, same program.
+    atexit handlers do not run if the test runner is killed or times out, and an orphaned node keeps
+    its port and uses CPU. setpriv only sets a flag and calls exec, so the PID stays the same. The
+    prefix is empty where setpriv is unavailable, which includes every system but Linux.
     """
     leash = ("setpriv", "--pdeathsig", "KILL")
     if sys.platform != "linux" or shutil.which("setpriv") is None:
@@ -56,14 +57,17 @@ def _kill(child: subprocess.Popen[bytes] | forked.Forked) -> None:
 
 
 class ProcessFailure(AssertionError):
-    """A node that did not do what was waited for; carries the end of its log."""
+    """A node did not behave as expected. The message includes the end of its log."""
 
 
 class NodeProcess:
-    """`start()` … `kill()`; the log file keeps the output of every incarnation.
+    """A node process that can be started, killed, paused and restarted.
 
-    Use as a context manager, or inside a Cluster, so that a failing test leaves nothing behind.
-    fork: where possible, start by a fork of a process that has imported the program already.
+    Every incarnation appends its output to the same log file. Use the object as a context manager,
+    or as part of a `Cluster`, so that a failing test leaves no process behind.
+
+    If `fork` is true and the platform supports it, the node is forked from a process that has
+    already imported the program, which is much faster.
     """
 
     def __init__(
@@ -85,16 +89,16 @@ class NodeProcess:
         self._child: subprocess.Popen[bytes] | forked.Forked | None = None
         self._log_start = 0
 
-    # -- life ------------------------------------------------------------------------------------
+    # Lifecycle
 
     def start(self) -> None:
-        """Start the process; does not wait for it to be ready."""
-        assert not self.running, f"{self.name} runs already"
+        """Start the process without waiting for it to become ready."""
+        assert not self.running, f"{self.name} is already running"
         self.log.parent.mkdir(parents=True, exist_ok=True)
         env = {
             **os.environ,
             "PYTHONUNBUFFERED": "1",
-            "PYTHONIOENCODING": "utf-8",  # Windows would take the system's code page
+            "PYTHONIOENCODING": "utf-8",  # Windows would default to the system code page.
             **self._env,
         }
         with self.log.open("ab") as sink:
@@ -105,7 +109,8 @@ class NodeProcess:
         _alive.add(self._child)
 
     def _spawned(self, sink: IO[bytes], env: Mapping[str, str]) -> subprocess.Popen[bytes]:
-        # The kernel means the starting *thread*; only the main one lives as long as the process.
+        # The parent-death signal fires when the starting *thread* exits, and only the main thread
+        # lives as long as the process.
         leash = _leash() if threading.current_thread() is threading.main_thread() else ()
         return subprocess.Popen(
             [*leash, *self.argv],
@@ -119,28 +124,33 @@ class NodeProcess:
 
     @property
     def running(self) -> bool:
-        """True while the process exists (a paused one exists)."""
+        """Whether the process exists. A paused process counts as running."""
         return self._child is not None and self._child.poll() is None
 
     @property
     def pid(self) -> int:
-        """The process id of the present incarnation."""
+        """The process ID of the current incarnation."""
         assert self._child is not None, f"{self.name} was never started"
         return self._child.pid
 
     @property
     def returncode(self) -> int | None:
-        """The exit code, or None while it runs."""
+        """The exit code, or None if the process has not exited."""
         return None if self._child is None else self._child.poll()
 
     def kill(self) -> None:
-        """SIGKILL (TerminateProcess on Windows); harmless if gone. Returns when it is dead."""
+        """Kill the process and wait until it has exited. Do nothing if it is not running.
+
+        This sends SIGKILL, or calls TerminateProcess on Windows.
+        """
         self.kill_later()
         self._reaped()
 
     def kill_later(self) -> None:
-        """Send SIGKILL without waiting, so that several can be killed at one moment. (On Windows
-        it does wait.)"""
+        """Send SIGKILL without waiting, so that several nodes can be killed simultaneously.
+
+        On Windows, this method does wait.
+        """
         if self._child is not None:
             _kill(self._child)
 
@@ -150,9 +160,10 @@ class NodeProcess:
             _alive.discard(self._child)
 
     async def terminate(self, timeout_s: float = DEADLINE_S) -> int:
-        """SIGTERM (Ctrl-C on Windows); the exit code.
+        """Send SIGTERM, or Ctrl-C on Windows, and return the exit code.
 
-        ProcessFailure (and a kill) if it stays longer than that.
+        Raises:
+            ProcessFailure: The process did not exit in time and was killed.
         """
         assert self._child is not None, f"{self.name} was never started"
         if sys.platform == "win32":
@@ -162,39 +173,42 @@ class NodeProcess:
         return await self.wait(timeout_s)
 
     async def wait(self, timeout_s: float = DEADLINE_S) -> int:
-        """Wait for the process to end by itself; its exit code (-N: killed by signal N)."""
+        """Wait for the process to exit and return its exit code, which is -N after signal N."""
         assert self._child is not None, f"{self.name} was never started"
         deadline = time.monotonic() + timeout_s * PATIENCE
         while (code := self._child.poll()) is None:
             if time.monotonic() > deadline:
                 self.kill()
-                raise ProcessFailure(self._told(f"did not end within {timeout_s} s"))
+                raise ProcessFailure(self._told(f"did not exit within {timeout_s} s"))
             await asyncio.sleep(POLL_S)
         _alive.discard(self._child)
         return code
 
     async def restart(self, ready_url: str | None = None) -> None:
-        """kill -9 and start again (and wait for `ready_url`)."""
+        """Kill the process and start it again.
+
+        If `ready_url` is given, wait until it returns 200.
+        """
         self.kill()
         self.start()
         if ready_url is not None:
             await self.wait_url(ready_url)
 
     def pause(self) -> None:
-        """SIGSTOP, or what does the same on Windows."""
+        """Suspend the process with SIGSTOP or its Windows equivalent."""
         if sys.platform == "win32":
             windows.pause(self.pid)
         else:
             os.kill(self.pid, signal.SIGSTOP)
 
     def resume(self) -> None:
-        """SIGCONT, or what does the same on Windows."""
+        """Resume the process with SIGCONT or its Windows equivalent."""
         if sys.platform == "win32":
             windows.resume(self.pid)
         else:
             os.kill(self.pid, signal.SIGCONT)
 
-    # -- waiting ---------------------------------------------------------------------------------
+    # Waiting for output
 
     async def wait_url(
         self,
@@ -204,22 +218,28 @@ class NodeProcess:
         timeout_s: float = DEADLINE_S,
         tls: ssl.SSLContext | None = None,
     ) -> Reply:
-        """Poll GET `url` until it answers `status`; fails at once if the process ends."""
+        """Poll `url` until it responds with `status`. Fail immediately if the process exits."""
         deadline = time.monotonic() + timeout_s * PATIENCE
-        last: object = "nothing yet"
+        last: object = "no request was sent"
         async with HttpClient.of_url(url, tls=tls) as client:
             while time.monotonic() < deadline:
                 if not self.running:
-                    raise ProcessFailure(self._told(f"ended ({self.returncode}) before {url}"))
+                    raise ProcessFailure(
+                        self._told(f"exited with code {self.returncode} before {url} was ready")
+                    )
                 outcome = await client.get(HttpClient.path_of(url), timeout_s=2.0)
                 if isinstance(outcome, Reply) and outcome.status == status:
                     return outcome
                 last = outcome
                 await asyncio.sleep(POLL_S)
-        raise ProcessFailure(self._told(f"{url} not {status} in {timeout_s} s; last: {last}"))
+        raise ProcessFailure(
+            self._told(
+                f"did not return {status} for {url} within {timeout_s} s; last outcome: {last}"
+            )
+        )
 
     async def wait_log(self, text: str, timeout_s: float = DEADLINE_S) -> str:
-        """Wait until this incarnation's output holds `text`; the line."""
+        """Wait until the current incarnation logs a line that contains `text`, and return the line."""
         deadline = time.monotonic() + timeout_s * PATIENCE
         while True:
             ended = not self.running
@@ -231,7 +251,7 @@ class NodeProcess:
             await asyncio.sleep(POLL_S)
 
     def output(self) -> str:
-        """What the present incarnation wrote on stdout and stderr."""
+        """Return what the current incarnation has written to stdout and stderr."""
         with self.log.open("rb") as source:
             source.seek(self._log_start)
             return source.read().decode(errors="replace")

@@ -1,13 +1,16 @@
-"""A TCP proxy that stands for one direction of dialling between two nodes, and can fail.
+"""A TCP proxy that injects faults into the connections from one node to another.
 
-It runs on an event loop of its own in a daemon thread: a busy or blocked test delays no packet, and
-its faults are plain synchronous calls. `forward` is dialler -> target, `backward` the answers.
+Proxies run on their own event loop in a daemon thread. A busy or blocked test therefore delays no
+traffic, and faults are injected with ordinary synchronous calls. The direction `forward` is from
+the connecting node to the target, and `backward` is the reverse.
 
-* `cut()`: connections are reset, new ones refused (a dead machine's port, a closed firewall).
-* `blackhole()`: connections live, new ones are accepted, nothing passes. What was sent meanwhile
-  arrives after `heal()`, as TCP's retransmissions do after a real partition: late messages are the
-  nastier case.
-* `delay(ms)`: every chunk arrives that much later, in order.
+There are three kinds of fault:
+
+* `cut()` resets existing connections and refuses new ones, like a crashed node or a firewall.
+* `blackhole()` keeps connections open and accepts new ones, but forwards nothing. Data sent in the
+  meantime arrives after `heal()`, like TCP retransmissions after a real partition. Such late
+  messages are harder for a protocol to handle than lost ones.
+* `delay(ms)` delays every chunk by a fixed time and preserves the order.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ _LINGER_ZERO: Final = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 
 
 
 class _Way:
-    """One direction's state: open or blackholed, and its delay."""
+    """The faults that apply to one direction of a link. `open` is cleared while blackholed."""
 
     def __init__(self) -> None:
         self.open = asyncio.Event()
@@ -42,10 +45,10 @@ class _Way:
 
 
 class _Loop:
-    """The thread with the proxies' event loop; it lives as long as one proxy is open.
+    """The thread that runs the proxies' event loop for as long as at least one proxy is open.
 
-    It ends with the last one because a simulation forks its workers: a fork of a process with
-    threads may inherit a lock that nobody will ever release.
+    The thread must stop with the last proxy, because simulations fork their workers. A child forked
+    from a multithreaded process can inherit a lock that is never released.
     """
 
     def __init__(self) -> None:
@@ -55,11 +58,11 @@ class _Loop:
         self._thread: threading.Thread | None = None
 
     def enter(self) -> None:
-        """One more proxy; the first starts the thread."""
+        """Register a proxy, and start the thread if it is the first."""
         with self._lock:
             self._users += 1
             if self._loop is None:
-                # Windows' own loop says goodbye (FIN) even when it aborts: no reset could be made.
+                # The default loop on Windows sends FIN even on abort, so it cannot cause a reset.
                 self._loop = asyncio.SelectorEventLoop()
                 self._thread = threading.Thread(
                     target=self._loop.run_forever, name="link-proxies", daemon=True
@@ -67,7 +70,7 @@ class _Loop:
                 self._thread.start()
 
     def leave(self) -> None:
-        """One proxy less; the last stops the thread."""
+        """Unregister a proxy, and stop the thread if it was the last."""
         with self._lock:
             self._users -= 1
             if self._users or self._loop is None or self._thread is None:
@@ -78,8 +81,8 @@ class _Loop:
             self._loop = self._thread = None
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine there and wait for it (short ones only)."""
-        assert self._loop is not None, "every proxy is closed"
+        """Run a short coroutine on the proxies' loop and return its result."""
+        assert self._loop is not None, "the proxy loop is not running because every proxy is closed"
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(_CALL_S)
 
 
@@ -87,20 +90,23 @@ _shared: Final = _Loop()
 
 
 class LinkProxy:
-    """Listens on a free loopback port (`address`) and forwards to `target` ("host:port").
+    """A proxy that listens on a free loopback port and forwards connections to `target`.
 
-    `max_waiting`: of more connections than that which were dialled into a blackhole, the oldest is
-    reset. Its dialler has long given up, and it holds a file.
+    Args:
+        target: The `host:port` to forward to.
+        max_waiting: Maximum number of connections that may wait in a blackhole. Beyond that, the
+            oldest is reset, because its client has long since given up and it uses a file
+            descriptor.
     """
 
     def __init__(self, target: str, *, max_waiting: int = 1_024) -> None:
         self._max_waiting = max_waiting
-        self._waiting: dict[asyncio.Task[None], None] = {}  # oldest first
+        self._waiting: dict[asyncio.Task[None], None] = {}  # An ordered set, oldest first.
         self.target = target
-        self.connections = 0  # accepted so far
+        self.connections = 0  # Number of connections accepted so far.
         self._host, _, port = target.rpartition(":")
         self._target_port = int(port)
-        self._reserved = Reservation()  # also while it is cut and nothing listens
+        self._reserved = Reservation()  # Keeps the port reserved while the link is cut.
         self._cut = False
         self._server: asyncio.Server | None = None
         self._live: set[asyncio.Task[None]] = set()
@@ -111,40 +117,40 @@ class LinkProxy:
 
     @property
     def address(self) -> str:
-        """Where the dialling node is told that the target lives."""
+        """The address that the connecting node must use instead of the target's."""
         return self._reserved.address
 
-    # -- faults ----------------------------------------------------------------------------------
+    # Faults
 
     def cut(self) -> None:
-        """Reset every connection and refuse new ones, until `heal()`."""
+        """Reset all connections and refuse new ones until `heal()` is called."""
         _shared.call(self._do_cut())
 
     def blackhole(self, direction: Direction = "both") -> None:
-        """Forward nothing in that direction, until `heal()`."""
+        """Stop forwarding data in `direction` until `heal()` is called."""
         _shared.call(self._set(direction, blackholed=True))
 
     def delay(self, delay_ms: float, direction: Direction = "both") -> None:
-        """Forward everything `delay_ms` later, until `heal()`."""
+        """Delay all data in `direction` by `delay_ms` until `heal()` is called."""
         _shared.call(self._set(direction, delay_ms=delay_ms))
 
     def reset(self) -> None:
-        """Reset the present connections once; new ones are welcome."""
+        """Reset the current connections, but keep accepting new ones."""
         _shared.call(self._reset())
 
     def heal(self) -> None:
-        """Undo all of the above."""
+        """Remove all faults."""
         _shared.call(self._heal())
 
     def close(self) -> None:
-        """The end: stop listening, drop all connections. Harmless when repeated."""
+        """Stop listening and reset all connections. This method is idempotent."""
         if not self._closed:
             self._closed = True
             _shared.call(self._do_cut())
             _shared.leave()
             self._reserved.release()
 
-    # -- inside the proxies' loop ----------------------------------------------------------------
+    # The remaining methods run on the proxies' event loop.
 
     async def _open(self) -> None:
         self._forward, self._backward = _Way(), _Way()
@@ -190,7 +196,7 @@ class LinkProxy:
             await self._listen()
 
     async def _handshake(self, task: asyncio.Task[None]) -> None:
-        """No SYN passes a blackhole either."""
+        """Delay the connection to the target, because a blackhole also drops the TCP handshake."""
         self._waiting[task] = None
         if len(self._waiting) > self._max_waiting:
             oldest = next(iter(self._waiting))
@@ -204,7 +210,7 @@ class LinkProxy:
     async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        if self._cut:  # accepted in the last moment before
+        if self._cut:  # The connection was accepted just before the cut.
             _abort(writer)
             return
         self.connections += 1
@@ -220,14 +226,15 @@ class LinkProxy:
             async with asyncio.TaskGroup() as pumps:
                 pumps.create_task(_pump(reader, target_writer, self._forward))
                 pumps.create_task(_pump(target_reader, writer, self._backward))
-            # Both have said all. A reset now would take with it what is not sent or not read yet.
+            # Both sides have sent EOF. Close gracefully, because a reset would discard data that
+            # has not been sent or read yet.
             for each in (writer, target_writer):
                 each.close()
                 await each.wait_closed()
         except* OSError:
-            pass  # either side went away, or the target refuses: the finally tells the other side
+            pass  # A side disconnected or the target refused. The finally block resets both sides.
         except* asyncio.CancelledError:
-            pass  # a reset by the test; the task ends here
+            pass  # The test reset the connection.
         finally:
             for side in (writer, target_writer):
                 if side is not None:
@@ -237,7 +244,11 @@ class LinkProxy:
 
 
 async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: _Way) -> None:
-    """Copy one direction: a reader that stamps chunks and a writer that honours delay and hole."""
+    """Copy data in one direction, applying its delay and blackhole state.
+
+    A separate task reads and timestamps the chunks, so that their delays overlap instead of adding
+    up.
+    """
     loop = asyncio.get_running_loop()
     chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_QUEUED_CHUNKS)
 
@@ -264,9 +275,9 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way:
 
 
 def _abort(writer: asyncio.StreamWriter) -> None:
-    """Close with RST, not FIN: what a dead or firewalled peer's kernel sends."""
+    """Close a connection with RST instead of FIN, like the kernel of a crashed or firewalled peer."""
     handle = writer.get_extra_info("socket")
-    if handle.fileno() < 0:  # closed already
+    if handle.fileno() < 0:  # The socket is already closed.
         return
     with contextlib.suppress(OSError):
         handle.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ZERO)

@@ -1,9 +1,13 @@
-"""Starts a program whose outgoing connections take detours: `python proxy_launcher.py ROUTES main.py …`,
-ROUTES as `host:port=host:port,…` (dialled=through).
+"""Run a Python program with its outgoing connections redirected through proxies.
 
-So every link of a node can pass a proxy, also those to addresses that it learns while it runs (a
-joiner's, from the ring), and the program knows nothing of it. Only connections made through
-asyncio (aiohttp's, and `loop.create_connection`) are rerouted. This file stands alone.
+Usage: `python proxy_launcher.py ROUTES main.py
+[ARGUMENT...]`. ROUTES is a comma-separated list of `DESTINATION=PROXY` pairs, where both sides have the form `host:port`.
+
+The program needs no changes. Redirection also covers addresses that a node discovers at run time,
+such as that of a node that joins the ring. Only connections opened through aiohttp or
+`loop.create_connection()` are redirected.
+
+This file runs as a script and must not import testkit.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ import aiohappyeyeballs
 
 
 def routes(text: str) -> dict[tuple[str, int], tuple[str, int]]:
-    """What ROUTES says."""
+    """Parse the ROUTES argument into a mapping from destination to proxy address."""
     found = {}
     for each in text.split(","):
         dialled, _, through = each.partition("=")
@@ -33,7 +37,7 @@ def _address(text: str) -> tuple[str, int]:
 
 
 def reroute(table: dict[tuple[str, int], tuple[str, int]]) -> None:
-    """From now on."""
+    """Patch asyncio, uvloop and aiohappyeyeballs to redirect all future connections."""
     start = aiohappyeyeballs.start_connection
 
     async def start_connection(addr_infos: Any, **options: Any) -> Any:
@@ -47,7 +51,7 @@ def reroute(table: dict[tuple[str, int], tuple[str, int]]) -> None:
     try:
         import uvloop
     except ImportError:
-        pass  # Windows
+        pass  # uvloop is not available on Windows.
     else:
         loops.append(uvloop.Loop)
     for loop in loops:

@@ -1,4 +1,4 @@
-"""Waiting for a condition with a deadline, and turning an HTTP outcome into a history's verdict."""
+"""Helpers for polling a condition and for recording HTTP outcomes in a history."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from testkit.cluster.http import Outcome, Reply
 from testkit.history import History, Operation
 
 T = TypeVar("T")
-# Every deadline is so many times as long: for an emulator, or a machine that does much else.
+# Multiplies every timeout. Increase it on an emulator or a heavily loaded machine. TEST_PATIENCE is
+# the former name of the environment variable.
 PATIENCE: Final = float(os.environ.get("TEST_PATIENCE", "1"))
 DEADLINE_S: Final = 20.0
 SUCCESS: Final = range(200, 300)
@@ -42,9 +43,11 @@ async def until(
     timeout_s: float = DEADLINE_S,
     poll_s: float = 0.02,
 ) -> Any:
-    """Poll `condition` (plain or async) until it gives something true, and return that.
+    """Poll a sync or async `condition` until it returns a truthy value, and return that value.
 
-    AssertionError naming `what` after `timeout_s` (times `PATIENCE`).
+    Raises:
+        AssertionError: The condition was still false after `timeout_s` multiplied by
+            `TIMEOUT_SCALE`. The message includes `what`, which describes the condition.
     """
     deadline = time.monotonic() + timeout_s * PATIENCE
     while True:
@@ -53,7 +56,9 @@ async def until(
             found = await found
         if found:
             return found
-        assert time.monotonic() < deadline, f"not within {timeout_s} s: {what or condition}"
+        assert time.monotonic() < deadline, (
+            f"timed out after {timeout_s} s waiting for: {what or condition}"
+        )
         await asyncio.sleep(poll_s)
 
 
@@ -65,10 +70,12 @@ def settle(
     *,
     success: Container[int] = SUCCESS,
 ) -> bool:
-    """Complete `operation` as `outcome` says; True if it succeeded.
+    """Complete `operation` in `history` according to an HTTP outcome, and return whether it
+    succeeded.
 
-    ok with `result(reply)` if the status is in `success`; fail if the answer is definite or the
-    request never left; else unknown: it may happen at any later time.
+    If the status is in `success`, the operation is recorded as `ok` with the value `result(reply)`.
+    If the response is a definite error or the request was never sent, it is recorded as `fail`.
+    Otherwise it is `unknown`, because it may still take effect at any later time.
     """
     if isinstance(outcome, Reply) and outcome.status in success:
         history.ok(operation, result(outcome), outcome.status)

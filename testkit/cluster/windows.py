@@ -1,7 +1,7 @@
-"""What stands for signals on Windows. Nothing in here runs elsewhere.
+"""Windows replacements for POSIX signals.
 
-A node there is a small family: the `python.exe` of a virtual environment starts the real one as its
-child and waits. What is done to a node is done to all of it.
+On Windows, a node is a small process tree: the `python.exe` of a virtual environment starts the
+real interpreter as a child and waits for it.
 """
 
 from __future__ import annotations
@@ -42,11 +42,12 @@ if sys.platform == "win32":
             process.resume()
 
     def kill(pid: int) -> None:
-        """End all of it, and return when its ports and files are free."""
+        """Kill the whole process tree, and wait until its ports and files are released."""
         with contextlib.suppress(psutil.NoSuchProcess):
-            psutil.Process(pid).suspend()  # else it may start its child behind our back
+            psutil.Process(pid).suspend()  # Keep it from starting a child after the tree is listed.
         family = _family(pid)
         for process in family:
-            with contextlib.suppress(psutil.NoSuchProcess):  # the first one takes the others along
+            # Killing the parent may kill its children too.
+            with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         psutil.wait_procs(family)
