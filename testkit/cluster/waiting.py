@@ -15,7 +15,7 @@ from testkit.history import History, Operation
 T = TypeVar("T")
 # Multiplies every timeout. Increase it on an emulator or a heavily loaded machine. TEST_PATIENCE is
 # the former name of the environment variable.
-PATIENCE: Final = float(os.environ.get("TEST_PATIENCE", "1"))
+PATIENCE: Final = float(os.environ.get("TEST_TIMEOUT_SCALE", os.environ.get("TEST_PATIENCE", "1")))
 DEADLINE_S: Final = 20.0
 SUCCESS: Final = range(200, 300)
 
