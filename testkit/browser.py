@@ -41,23 +41,28 @@ if TYPE_CHECKING:
 
 # The headless shell comes first. It has the same engine but no browser UI, which costs as much CPU
 # time as the pages do.
-NAMES: Final = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+EXECUTABLE_NAMES: Final = (
+    "chromium-headless-shell",
+    "chromium",
+    "chromium-browser",
+    "google-chrome",
+)
 DESKTOP: Final = (1280, 860)
 PHONE: Final = (390, 844)
-PATIENCE_MS: Final = 20_000.0
+TIMEOUT_MS: Final = 20_000.0
 # Make every non-loopback host unresolvable, both for pages and for the browser's own requests.
-_AT_HOME: Final = (
+_LOOPBACK_ONLY_FLAGS: Final = (
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.0.0.1, EXCLUDE [::1]",
     "--no-proxy-server",
 )
 
 
-def program() -> str | None:
+def find_chromium() -> str | None:
     """Return the path of the Chromium executable, or None if it is not installed."""
-    return next((found for name in NAMES if (found := shutil.which(name))), None)
+    return next((path for name in EXECUTABLE_NAMES if (path := shutil.which(name))), None)
 
 
-def is_at_home(url: str) -> bool:
+def is_local_url(url: str) -> bool:
     """Return whether `url` can be loaded without contacting another machine."""
     parts = urlsplit(url)
     if parts.scheme in ("data", "blob", "about"):
@@ -74,14 +79,16 @@ async def chromium() -> AsyncIterator[Browser]:
     """Run a Chromium instance that can reach only loopback addresses."""
     from playwright.async_api import async_playwright, expect
 
-    found = program()
-    if found is None:
-        raise FileNotFoundError(f"Chromium is not installed: looked for {', '.join(NAMES)}")
-    expect.set_options(timeout=PATIENCE_MS)
+    executable = find_chromium()
+    if executable is None:
+        raise FileNotFoundError(
+            f"Chromium is not installed: looked for {', '.join(EXECUTABLE_NAMES)}"
+        )
+    expect.set_options(timeout=TIMEOUT_MS)
     is_root = hasattr(os, "geteuid") and os.geteuid() == 0
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(
-            executable_path=found, chromium_sandbox=not is_root, args=_AT_HOME
+            executable_path=executable, chromium_sandbox=not is_root, args=_LOOPBACK_ONLY_FLAGS
         )
         try:
             yield browser
@@ -89,32 +96,36 @@ async def chromium() -> AsyncIterator[Browser]:
             await browser.close()
 
 
-async def comes_to_rest(page: Page, lists: str, beat: str) -> None:
+async def wait_until_idle(page: Page, list_prefix: str, poll_path: str) -> None:
     """Wait until the page has stopped reloading its lists.
 
     The page counts as idle once it has requested `poll_path` three times in a row without
     requesting a path that starts with `list_prefix`.
     """
-    beats = 0
-    asked: asyncio.Queue[str] = asyncio.Queue()
-    page.on("request", lambda request: asked.put_nowait(urlsplit(request.url).path))
-    async with asyncio.timeout(3 * PATIENCE_MS / 1000):
-        while beats < 3:
-            path = await asked.get()
-            beats = 0 if path.startswith(lists) else beats + (path == beat)
+    polls = 0
+    requested_paths: asyncio.Queue[str] = asyncio.Queue()
+    page.on("request", lambda request: requested_paths.put_nowait(urlsplit(request.url).path))
+    async with asyncio.timeout(3 * TIMEOUT_MS / 1000):
+        while polls < 3:
+            path = await requested_paths.get()
+            polls = 0 if path.startswith(list_prefix) else polls + (path == poll_path)
 
 
-def tokens_file(folder: Path, **rights: str) -> str:
+def tokens_file(directory: Path, **permissions: str) -> str:
     """Write a tokens file and return the `--tokens_file` flag that points to it.
 
     Each keyword argument maps a token to its permission, as in
     `tokens_file(directory, secret="read")`.
     """
     entries = [
-        {"name": right, "right": right, "sha256": hashlib.sha256(token.encode()).hexdigest()}
-        for token, right in rights.items()
+        {
+            "name": permission,
+            "right": permission,
+            "sha256": hashlib.sha256(token.encode()).hexdigest(),
+        }
+        for token, permission in permissions.items()
     ]
-    path = folder / "tokens.json"
+    path = directory / "tokens.json"
     path.write_text(json.dumps(entries))
     return f"--tokens_file={path}"
 
@@ -125,8 +136,8 @@ class Visitor:
     def __init__(self, browser: Browser) -> None:
         self._browser = browser
         self._contexts: list[BrowserContext] = []
-        self._expected: list[str] = []
-        self._complaints: list[str] = []
+        self._expected_errors: list[str] = []
+        self._errors: list[str] = []
 
     async def open(
         self,
@@ -136,7 +147,7 @@ class Visitor:
         phone: bool = False,
         size: tuple[int, int] | None = None,
         motion: Literal["reduce", "no-preference"] = "no-preference",
-        **more: Any,
+        **context_options: Any,
     ) -> Page:
         """Open `url` in a new browser context and return the page.
 
@@ -150,41 +161,47 @@ class Visitor:
             has_touch=phone,
             is_mobile=phone,
             ignore_https_errors=True,  # The secure store uses a self-signed certificate.
-            **more,
+            **context_options,
         )
         self._contexts.append(context)
-        context.set_default_timeout(PATIENCE_MS)
-        context.on("console", lambda said: self._hear(said.type == "error", said.text))
-        context.on("weberror", lambda thrown: self._hear(True, str(thrown.error)))
-        context.on("request", lambda asked: self._hear(not is_at_home(asked.url), asked.url))
+        context.set_default_timeout(TIMEOUT_MS)
+        context.on("console", lambda message: self._record(message.type == "error", message.text))
+        context.on("weberror", lambda web_error: self._record(True, str(web_error.error)))
+        context.on(
+            "request", lambda request: self._record(not is_local_url(request.url), request.url)
+        )
         page = await context.new_page()
         await page.goto(url, wait_until="domcontentloaded")
         return page
 
-    async def show_token(self, page: Page, token: str) -> None:
+    async def enter_token(self, page: Page, token: str) -> None:
         """Submit `token` through the page's login form."""
         self.expect_error("401")  # The page detects that it needs a token by receiving a 401.
         await page.get_by_label("Token").fill(token)
         await page.keyboard.press("Enter")
 
-    def expect_error(self, part: str) -> None:
+    def expect_error(self, substring: str) -> None:
         """Ignore errors that contain `substring`.
 
         The browser itself logs an error for every non-2xx response and every refused connection, so
         tests that provoke those must call this method.
         """
-        self._expected.append(part)
+        self._expected_errors.append(substring)
 
-    def _hear(self, is_fault: bool, text: str) -> None:
-        if is_fault:
-            self._complaints.append(text)
+    def _record(self, is_error: bool, text: str) -> None:
+        if is_error:
+            self._errors.append(text)
 
     @property
-    def complaints(self) -> list[str]:
+    def errors(self) -> list[str]:
         """The unexpected page errors and the non-loopback URLs that were requested so far."""
-        return [c for c in self._complaints if not any(part in c for part in self._expected)]
+        return [
+            error
+            for error in self._errors
+            if not any(expected in error for expected in self._expected_errors)
+        ]
 
-    async def leave(self) -> None:
+    async def close(self) -> None:
         """Close all of this visitor's pages."""
         for context in self._contexts:
             await context.close()
@@ -195,19 +212,19 @@ class Visitor:
 async def browser() -> AsyncIterator[Browser]:
     """Provide the Chromium instance of this process, and start it on first use."""
     pytest.importorskip("playwright", reason="playwright is not installed")
-    if program() is None:
-        pytest.skip(f"Chromium is not installed: looked for {', '.join(NAMES)}")
-    async with chromium() as started:
-        yield started
+    if find_chromium() is None:
+        pytest.skip(f"Chromium is not installed: looked for {', '.join(EXECUTABLE_NAMES)}")
+    async with chromium() as instance:
+        yield instance
 
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def visitor(browser: Browser) -> AsyncIterator[Visitor]:
     """Provide a `Visitor`, and fail the test if its pages report unexpected errors."""
-    somebody = Visitor(browser)
+    user = Visitor(browser)
     try:
-        yield somebody
+        yield user
     finally:
-        await somebody.leave()
-    if somebody.complaints:
-        pytest.fail("the page reported errors:\n" + "\n".join(somebody.complaints), pytrace=False)
+        await user.close()
+    if user.errors:
+        pytest.fail("the page reported errors:\n" + "\n".join(user.errors), pytrace=False)

@@ -49,12 +49,12 @@ class Operation(msgspec.Struct, kw_only=True):
 
     def __str__(self) -> str:
         end = "…" if self.completed_us is None else f"{self.completed_us / 1000:.3f}"
-        shown = "" if self.result is None else f" -> {self.result!r}"
+        result = "" if self.result is None else f" -> {self.result!r}"
         note = "" if self.info is None else f" ({self.info})"
         argument = "" if self.argument is None else f" {self.argument!r}"
         return (
             f"[{self.invoked_us / 1000:.3f}..{end}] {self.process}: {self.kind} {self.key}"
-            f"{argument} {self.status}{shown}{note}"
+            f"{argument} {self.status}{result}{note}"
         )
 
 
@@ -85,7 +85,7 @@ class History:
             kind=kind,
             key=key,
             argument=argument,
-            invoked_us=self._tick(),
+            invoked_us=self._next_timestamp(),
         )
         self.operations.append(operation)
         return operation
@@ -104,9 +104,9 @@ class History:
 
     def _complete(self, operation: Operation, status: Status, result: Any, info: Any) -> None:
         operation.status, operation.result, operation.info = status, result, info
-        operation.completed_us = self._tick()
+        operation.completed_us = self._next_timestamp()
 
-    def _tick(self) -> int:
+    def _next_timestamp(self) -> int:
         """Return a strictly increasing time, so that order is preserved even with a coarse clock."""
         self._last_us = max(self._clock(), self._last_us + 1)
         return self._last_us

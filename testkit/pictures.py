@@ -67,7 +67,7 @@ async def take(urls: dict[str, str]) -> dict[str, bytes]:
                 await page.wait_for_timeout(SETTLED_MS)
                 name = service if scheme == "light" else f"{service}-{scheme}"
                 taken[name] = await _picture(page)
-        await visitor.leave()
+        await visitor.close()
     return taken
 
 

@@ -24,7 +24,7 @@ from click.testing import CliRunner
 
 from deploy.tests.installed import SERVICES, Dev, Installed
 from scripts.tests.reader import commands
-from testkit.cluster import NodeProcess, Reservation, unverified
+from testkit.cluster import NodeProcess, Reservation, unverified_tls_context
 
 DEPLOY = Path(__file__).resolve().parents[1]
 RECIPES = DEPLOY.parent / "recipes"
@@ -179,7 +179,9 @@ async def test_the_nodes_of_the_compose_file_form_a_cluster_at_the_published_por
             )
             checks[here(url).removeprefix("--url=")] = stack.enter_context(node)
         for url, node in checks.items():
-            await node.wait_url(f"{url}/readyz", tls=unverified() if "https" in url else None)
+            await node.wait_url(
+                f"{url}/readyz", tls=unverified_tls_context() if "https" in url else None
+            )
 
 
 def _main(name: str) -> str:
@@ -252,7 +254,7 @@ def test_alerts_and_dashboard_ask_for_what_nodes_give(running: Mapping[str, str]
             f"{url}/metrics",
             headers={"Accept": "text/plain; version=0.0.4", "Authorization": f"Bearer {ADMIN}"},
         )
-        with urllib.request.urlopen(request, context=unverified()) as answer:  # noqa: S310
+        with urllib.request.urlopen(request, context=unverified_tls_context()) as answer:  # noqa: S310
             for line in answer.read().decode().splitlines():
                 given.update(re.findall(r"^\w+|\w+=\"[^\"]*\"", line))
     rules = yaml.safe_load((DEPLOY / "alerts.yml").read_text())["groups"]

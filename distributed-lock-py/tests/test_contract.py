@@ -17,8 +17,8 @@ def flags(view: NodeView) -> list[str]:
         f"--id=node{view.index + 1}",
         f"--raft_addr={view.bind('raft')}",
         f"--http_addr={view.bind('http')}",
-        f"--peers={','.join(view.reals('raft'))}",
-        f"--peer_http_addrs={','.join(view.reals('http'))}",
+        f"--peers={','.join(view.real_addresses('raft'))}",
+        f"--peer_http_addrs={','.join(view.real_addresses('http'))}",
         f"--data_dir={view.data_dir}",
     ]
 

@@ -23,8 +23,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 import environment
-from testkit.cluster.ports import EVEN
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.ports import EVEN_PORTS
+from testkit.cluster.waiting import TIMEOUT_SCALE
 
 SCRIPTS = Path(__file__).resolve().parent.parent
 ROOT = SCRIPTS.parent
@@ -72,7 +72,7 @@ def free_base() -> int:
     chance = random.Random()
     workers = min(int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), 8)
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % workers
-    low, high = (9_000 + (EVEN.start - 9_000) * n // workers for n in (worker, worker + 1))
+    low, high = (9_000 + (EVEN_PORTS.start - 9_000) * n // workers for n in (worker, worker + 1))
     for _ in range(200):
         base = chance.randrange(low + 1000, high - 302)
         wanted = [base - 1000 + offset + k for offset in (0, 100) for k in range(3)]
@@ -110,7 +110,7 @@ class Copy:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=110 * PATIENCE,
+            timeout=110 * TIMEOUT_SCALE,
             check=False,
         )
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from scripts.tests.pages import SHELL, Fenced, fenced, pages
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 
 SERVICES = {"distributed-lock-py": 0, "queue-py": 100, "cache-py": 200, "secure-app-py": 300}
 PLAYER = Path(__file__).with_name("player.ps1")
@@ -96,7 +96,7 @@ def play(pwsh: str, passing: str, root: Path, base: int, scratch: Path) -> dict[
         },
         capture_output=True,
         text=True,
-        timeout=110 * PATIENCE,
+        timeout=110 * TIMEOUT_SCALE,
         check=False,
     )
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"

@@ -14,7 +14,7 @@ from pathlib import Path
 from scripts.tests.copies import ROOT
 from scripts.tests.pages import SHELL, fenced
 from scripts.tests.releases import MAIN
-from testkit.cluster import NodeProcess, Reservation, until, unverified
+from testkit.cluster import NodeProcess, Reservation, until, unverified_tls_context
 
 ADDRESS = re.compile(r"127\.0\.0\.1:\d{4}\b")  # no free port has four digits
 PREPARING = ("cd ", "pip ", "python -m venv ")  # the tests' own environment stands for these
@@ -101,7 +101,7 @@ class Reader(ExitStack):
         """Until every node that was started serves."""
         while self._starting:
             name, address = self._starting.popitem()
-            tls = unverified() if self._scheme == "https" else None
+            tls = unverified_tls_context() if self._scheme == "https" else None
             await self.nodes[name].wait_url(f"{self._scheme}://{address}/readyz", tls=tls)
 
     def _start(self, command: str) -> None:

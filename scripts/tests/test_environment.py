@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from scripts.tests.copies import SCRIPTS
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 
 
 def prepare(folder: Path, *files: Path) -> subprocess.CompletedProcess[str]:
@@ -13,7 +13,7 @@ def prepare(folder: Path, *files: Path) -> subprocess.CompletedProcess[str]:
         [sys.executable, str(SCRIPTS / "environment.py"), str(folder), *map(str, files)],
         capture_output=True,
         text=True,
-        timeout=100 * PATIENCE,
+        timeout=100 * TIMEOUT_SCALE,
         check=False,
     )
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from scripts.tests.copies import SCRIPTS, Copy
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 
 PWSH = shutil.which("pwsh")
 pytestmark = [
@@ -64,7 +64,7 @@ def test_the_scripts_are_at_home_in_powershell(copy: Copy) -> None:
         env=copy.environment(),
         capture_output=True,
         text=True,
-        timeout=110 * PATIENCE,
+        timeout=110 * TIMEOUT_SCALE,
         check=False,
     )
     assert done.returncode == 0, done.stderr

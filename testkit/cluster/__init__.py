@@ -1,15 +1,15 @@
 """Clusters of real node processes on loopback, with fault injection and a small HTTP client."""
 
 from testkit.cluster.cluster import Cluster, NodeView
-from testkit.cluster.files import CAN_LIMIT, cut_tail, flip_bit, limit_file_size
-from testkit.cluster.http import HttpClient, NoReply, Outcome, Reply, unverified
+from testkit.cluster.files import CAN_LIMIT_FILE_SIZE, cut_tail, flip_bit, limit_file_size
+from testkit.cluster.http import HttpClient, NoReply, Outcome, Reply, unverified_tls_context
 from testkit.cluster.ports import Reservation, free_port
 from testkit.cluster.process import NodeProcess, ProcessFailure
 from testkit.cluster.proxy import LinkProxy
-from testkit.cluster.waiting import settle, until
+from testkit.cluster.waiting import record_outcome, until
 
 __all__ = [
-    "CAN_LIMIT",
+    "CAN_LIMIT_FILE_SIZE",
     "Cluster",
     "HttpClient",
     "LinkProxy",
@@ -24,7 +24,7 @@ __all__ = [
     "flip_bit",
     "free_port",
     "limit_file_size",
-    "settle",
+    "record_outcome",
     "until",
-    "unverified",
+    "unverified_tls_context",
 ]

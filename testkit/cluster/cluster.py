@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from testkit.cluster.http import HttpClient, unverified
+from testkit.cluster.http import HttpClient, unverified_tls_context
 from testkit.cluster.ports import Reservation
-from testkit.cluster.process import DEADLINE_S, NodeProcess
+from testkit.cluster.process import DEFAULT_TIMEOUT_S, NodeProcess
 from testkit.cluster.proxy import LinkProxy
 
 HTTP: Final = "http"
@@ -27,29 +27,29 @@ class NodeView:
     index: int
     size: int
     data_dir: Path
-    _real: Mapping[tuple[int, str], str]
-    _dial: Mapping[tuple[int, str], str]
+    _real_addresses: Mapping[tuple[int, str], str]
+    _proxy_addresses: Mapping[tuple[int, str], str]
 
     def bind(self, channel: str = HTTP) -> str:
         """Return the `host:port` on which this node listens for `channel`."""
-        return self._real[self.index, channel]
+        return self._real_addresses[self.index, channel]
 
     def real(self, other: int, channel: str = HTTP) -> str:
         """Return the address on which node `other` listens, which is also the one it advertises."""
-        return self._real[other, channel]
+        return self._real_addresses[other, channel]
 
     def dial(self, other: int, channel: str = HTTP) -> str:
         """Return the address at which this node connects to node `other`.
 
         This is the address of the link's proxy if the channel is proxied.
         """
-        return self._dial.get((other, channel), self._real[other, channel])
+        return self._proxy_addresses.get((other, channel), self._real_addresses[other, channel])
 
-    def reals(self, channel: str = HTTP) -> list[str]:
+    def real_addresses(self, channel: str = HTTP) -> list[str]:
         """Return the listening addresses of all nodes, ordered by index."""
         return [self.real(other, channel) for other in range(self.size)]
 
-    def dials(self, channel: str = HTTP) -> list[str]:
+    def dial_addresses(self, channel: str = HTTP) -> list[str]:
         """Return `dial()` for every node, ordered by index.
 
         This node's entry is its real address.
@@ -99,7 +99,7 @@ class Cluster:
         self.size = size
         self.root = root
         self.scheme = scheme
-        self.tls = tls or (unverified() if scheme == "https" else None)
+        self.tls = tls or (unverified_tls_context() if scheme == "https" else None)
         self._argv = argv
         self._channels = tuple(channels)
         self._proxied = tuple(proxied)
@@ -131,15 +131,19 @@ class Cluster:
         for index in range(self.size):
             for channel in self._channels:
                 self._reservations[index, channel] = Reservation()
-        real = {key: reservation.address for key, reservation in self._reservations.items()}
+        real_addresses = {
+            key: reservation.address for key, reservation in self._reservations.items()
+        }
         for index in range(self.size):
-            dial = {}
+            proxy_addresses = {}
             for other in range(self.size):
                 for channel in self._proxied if other != index else ():
-                    link = LinkProxy(real[other, channel])
+                    link = LinkProxy(real_addresses[other, channel])
                     self._links[index, other, channel] = link
-                    dial[other, channel] = link.address
-            view = NodeView(index, self.size, self.root / f"data{index}", real, dial)
+                    proxy_addresses[other, channel] = link.address
+            view = NodeView(
+                index, self.size, self.root / f"data{index}", real_addresses, proxy_addresses
+            )
             self.views.append(view)
             self.nodes.append(
                 NodeProcess(
@@ -164,14 +168,14 @@ class Cluster:
         """Start one node without waiting for it to become ready."""
         self.nodes[index].start()
 
-    async def start_all(self, timeout_s: float = DEADLINE_S) -> None:
+    async def start_all(self, timeout_s: float = DEFAULT_TIMEOUT_S) -> None:
         """Start every node that is not running, and wait until all nodes are ready."""
         for index in range(self.size):
             if not self.nodes[index].running:
                 self.start(index)
         await asyncio.gather(*(self.ready(index, timeout_s) for index in range(self.size)))
 
-    async def ready(self, index: int, timeout_s: float = DEADLINE_S) -> None:
+    async def ready(self, index: int, timeout_s: float = DEFAULT_TIMEOUT_S) -> None:
         """Wait until a node responds with 200 on the readiness path."""
         url = self.url(index, self._ready_path)
         await self.nodes[index].wait_url(url, timeout_s=timeout_s, tls=self.tls)
@@ -194,7 +198,7 @@ class Cluster:
     def client(self, index: int, headers: Mapping[str, str] | None = None) -> HttpClient:
         """Return a new HTTP client for one node. The caller must close it."""
         merged = {**self._headers, **(headers or {})}
-        return HttpClient.of_url(self.url(index), tls=self.tls, headers=merged)
+        return HttpClient.from_url(self.url(index), tls=self.tls, headers=merged)
 
     # Process faults
 
@@ -205,7 +209,7 @@ class Cluster:
     def power_cut(self) -> None:
         """Kill all nodes simultaneously with SIGKILL."""
         for node in self.nodes:
-            node.kill_later()
+            node.kill_nowait()
         for node in self.nodes:
             node.kill()
 
@@ -220,24 +224,24 @@ class Cluster:
     # Network faults. Each applies to the connections that `source` opens to `target`. Unless
     # `one_way` is set, it also applies to those that `target` opens to `source`.
 
-    def _between(self, source: int, target: int, *, one_way: bool) -> list[LinkProxy]:
+    def _links_between(self, source: int, target: int, *, one_way: bool) -> list[LinkProxy]:
         assert self._proxied, "this cluster has no proxied channel"
         pairs = [(source, target)] if one_way else [(source, target), (target, source)]
         return [self._links[a, b, channel] for a, b in pairs for channel in self._proxied]
 
     def cut(self, source: int, target: int, *, one_way: bool = False) -> None:
         """Reset the connections between two nodes and refuse new ones."""
-        for link in self._between(source, target, one_way=one_way):
+        for link in self._links_between(source, target, one_way=one_way):
             link.cut()
 
     def blackhole(self, source: int, target: int, *, one_way: bool = False) -> None:
         """Keep the connections between two nodes open, but forward no data."""
-        for link in self._between(source, target, one_way=one_way):
+        for link in self._links_between(source, target, one_way=one_way):
             link.blackhole()
 
     def delay(self, source: int, target: int, delay_ms: float, *, one_way: bool = False) -> None:
         """Delay the data on the connections between two nodes, in both directions."""
-        for link in self._between(source, target, one_way=one_way):
+        for link in self._links_between(source, target, one_way=one_way):
             link.delay(delay_ms)
 
     def partition(self, *groups: Iterable[int], silent: bool = False) -> None:
@@ -246,10 +250,10 @@ class Cluster:
         A node that is in no group is isolated. If `silent` is true, the links are blackholed
         instead of cut.
         """
-        side = {index: number for number, group in enumerate(groups) for index in group}
+        group_of = {index: number for number, group in enumerate(groups) for index in group}
         for a in range(self.size):
             for b in range(self.size):
-                if a != b and side.get(a, -1 - a) != side.get(b, -1 - b):
+                if a != b and group_of.get(a, -1 - a) != group_of.get(b, -1 - b):
                     (self.blackhole if silent else self.cut)(a, b, one_way=True)
 
     def heal(self) -> None:

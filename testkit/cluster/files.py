@@ -7,7 +7,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-CAN_LIMIT: Final = sys.platform == "linux"
+CAN_LIMIT_FILE_SIZE: Final = sys.platform == "linux"
 
 
 def cut_tail(path: Path, count: int) -> None:
@@ -21,13 +21,13 @@ def flip_bit(path: Path, seed: int, start: int = 0, end: int | None = None) -> i
     """Flip a random bit between the offsets `start` and `end`, and return its byte offset."""
     size = path.stat().st_size if end is None else end
     rng = Random(seed)
-    at = rng.randrange(start, size)
+    offset = rng.randrange(start, size)
     with path.open("r+b") as file:
-        file.seek(at)
+        file.seek(offset)
         byte = file.read(1)[0]
-        file.seek(at)
+        file.seek(offset)
         file.write(bytes([byte ^ 1 << rng.randrange(8)]))
-    return at
+    return offset
 
 
 def limit_file_size(pid: int, limit_bytes: int | None) -> None:

@@ -29,10 +29,10 @@ from pathlib import Path
 from typing import Any
 
 PR_SET_PDEATHSIG = 1
-DESCRIPTORS = 3  # The node's stdout, its stderr, and a pipe for its PID and exit code.
+FDS_PER_REQUEST = 3  # The node's stdout, its stderr, and a pipe for its PID and exit code.
 
 
-def prepare(program: str) -> None:
+def preload(program: str) -> None:
     """Import the modules that `program` imports, including those it imports inside functions."""
     sys.path.insert(0, str(Path(program).parent))
     try:
@@ -53,43 +53,45 @@ def serve(control: socket.socket) -> dict[str, Any]:
 
     This function returns only in a child process, where it returns that child's request.
     """
-    living: dict[int, tuple[int, int]] = {}  # Maps a pidfd to the PID and the status pipe.
-    waiting = select.poll()
-    waiting.register(control, select.POLLIN)
+    children: dict[int, tuple[int, int]] = {}  # Maps a pidfd to the PID and the status pipe.
+    poller = select.poll()
+    poller.register(control, select.POLLIN)
     while True:
-        for ready, _ in waiting.poll():
-            if ready != control.fileno():
-                waiting.unregister(ready)
-                pid, report = living.pop(ready)
+        for ready_fd, _ in poller.poll():
+            if ready_fd != control.fileno():
+                poller.unregister(ready_fd)
+                pid, status_fd = children.pop(ready_fd)
                 code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
                 with suppress(BrokenPipeError):
-                    os.write(report, b"%d\n" % code)
-                os.close(report)
-                os.close(ready)
+                    os.write(status_fd, b"%d\n" % code)
+                os.close(status_fd)
+                os.close(ready_fd)
                 continue
-            size, descriptors, _, _ = socket.recv_fds(control, 4, DESCRIPTORS, socket.MSG_WAITALL)
+            size, descriptors, _, _ = socket.recv_fds(
+                control, 4, FDS_PER_REQUEST, socket.MSG_WAITALL
+            )
             if not size:  # The test process has exited. PR_SET_PDEATHSIG kills the nodes.
                 os._exit(0)
             request: dict[str, Any] = json.loads(
                 control.recv(int.from_bytes(size, "big"), socket.MSG_WAITALL)
             )
-            output, errors, report = descriptors
-            server, pid = os.getpid(), os.fork()
+            stdout_fd, stderr_fd, status_fd = descriptors
+            server_pid, pid = os.getpid(), os.fork()
             if pid == 0:
                 ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-                if os.getppid() != server:
+                if os.getppid() != server_pid:
                     os._exit(1)
-                os.dup2(output, 1)
-                os.dup2(errors, 2)
+                os.dup2(stdout_fd, 1)
+                os.dup2(stderr_fd, 2)
                 control.detach()
                 os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)
                 return request
-            os.close(output)
-            os.close(errors)
-            os.write(report, b"%d\n" % pid)
-            watched = os.pidfd_open(pid)
-            living[watched] = pid, report
-            waiting.register(watched, select.POLLIN)
+            os.close(stdout_fd)
+            os.close(stderr_fd)
+            os.write(status_fd, b"%d\n" % pid)
+            pidfd = os.pidfd_open(pid)
+            children[pidfd] = pid, status_fd
+            poller.register(pidfd, select.POLLIN)
 
 
 def main() -> None:
@@ -99,7 +101,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     for program in sys.argv[2:]:
         with suppress(Exception):  # The node reports the same error when it starts.
-            prepare(program)
+            preload(program)
     gc.collect()
     # Keep the children's garbage collectors from touching, and thus copying, shared pages.
     gc.freeze()

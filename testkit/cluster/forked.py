@@ -16,24 +16,24 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final
 
-SERVER: Final = Path(__file__).with_name("fork_server.py")
+SERVER_SCRIPT: Final = Path(__file__).with_name("fork_server.py")
 
 
-class Forked:
+class ForkedProcess:
     """A child of the fork server, with a subset of the `subprocess.Popen` interface."""
 
-    def __init__(self, pid: int, report: int) -> None:
+    def __init__(self, pid: int, status_fd: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
-        self._report = report  # The fork server writes the exit code to this pipe.
+        self._status_fd = status_fd  # The fork server writes the exit code to this pipe.
 
     def poll(self) -> int | None:
         """Return the exit code, or None if the process is still running."""
-        return self._ended(0)
+        return self._read_exit_code(0)
 
     def wait(self, timeout: float) -> int:
         """Wait for the process to exit and return its exit code."""
-        code = self._ended(timeout)
+        code = self._read_exit_code(timeout)
         if code is None:
             raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
         return code
@@ -52,31 +52,31 @@ class Forked:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
-    def _ended(self, timeout: float) -> int | None:
+    def _read_exit_code(self, timeout: float) -> int | None:
         if self.returncode is None:
-            waiting = select.poll()
-            waiting.register(self._report, select.POLLIN)
-            if waiting.poll(timeout * 1000):
-                told = os.read(self._report, 16)
+            poller = select.poll()
+            poller.register(self._status_fd, select.POLLIN)
+            if poller.poll(timeout * 1000):
+                data = os.read(self._status_fd, 16)
                 # End of file means that the server was killed, which kills its children too.
-                self.returncode = int(told) if told else -signal.SIGKILL
-                os.close(self._report)
+                self.returncode = int(data) if data else -signal.SIGKILL
+                os.close(self._status_fd)
         return self.returncode
 
 
-class _Server:
+class _ForkServer:
     """A running fork server. There is one for each program."""
 
     def __init__(self, programs: Sequence[str], env: Mapping[str, str]) -> None:
-        self._control, theirs = socket.socketpair()
-        with theirs:
+        self._control, server_end = socket.socketpair()
+        with server_end:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", str(SERVER), str(theirs.fileno()), *programs],
+                [sys.executable, "-P", str(SERVER_SCRIPT), str(server_end.fileno()), *programs],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 env=env,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[server_end.fileno()],
             )
 
     def start(
@@ -86,29 +86,29 @@ class _Server:
         errors: IO[bytes],
         cwd: str,
         env: Mapping[str, str],
-    ) -> Forked:
+    ) -> ForkedProcess:
         request = json.dumps({"argv": argv, "cwd": cwd, "env": env}).encode()
-        mine, theirs = os.pipe()
+        read_fd, write_fd = os.pipe()
         try:
             size = len(request).to_bytes(4, "big")
-            socket.send_fds(self._control, [size], [output.fileno(), errors.fileno(), theirs])
+            socket.send_fds(self._control, [size], [output.fileno(), errors.fileno(), write_fd])
             self._control.sendall(request)
         finally:
-            os.close(theirs)
+            os.close(write_fd)
         pid = b""
         while not pid.endswith(b"\n"):
-            pid += os.read(mine, 1) or b"0\n"
+            pid += os.read(read_fd, 1) or b"0\n"
         if int(pid) == 0:
             raise RuntimeError("the fork server exited unexpectedly")
-        return Forked(int(pid), mine)
+        return ForkedProcess(int(pid), read_fd)
 
     def close(self) -> None:
         self._control.close()
         self._process.wait()
 
 
-_servers: dict[tuple[str, ...], _Server] = {}
-_starting = threading.Lock()
+_servers: dict[tuple[str, ...], _ForkServer] = {}
+_start_lock = threading.Lock()
 
 
 def start(
@@ -117,7 +117,7 @@ def start(
     cwd: Path | str | None,
     env: Mapping[str, str],
     errors: IO[bytes] | None = None,
-) -> Forked | None:
+) -> ForkedProcess | None:
     """Start a command of the form `python FILE.py ARGUMENT...` through a fork server.
 
     The process writes its stdout to `output`. Its stderr goes to `errors` if that is given, and to
@@ -126,19 +126,21 @@ def start(
     Returns:
         The process, or None if the command has another form or the platform lacks support.
     """
-    programs = [word for word in argv[1:4] if word.endswith(".py") and Path(word).is_file()]
-    if not _possible() or argv[0] != sys.executable or argv[1:2] != programs[:1]:
+    programs = [
+        argument for argument in argv[1:4] if argument.endswith(".py") and Path(argument).is_file()
+    ]
+    if not _is_supported() or argv[0] != sys.executable or argv[1:2] != programs[:1]:
         return None
     # The interpreter reads PYTHON* variables at startup, so each setting needs its own server.
-    pythons = {name: value for name, value in env.items() if name.startswith("PYTHON")}
-    key = (*programs, *(f"{name}={pythons[name]}" for name in sorted(pythons)))
-    with _starting:
+    python_env = {name: value for name, value in env.items() if name.startswith("PYTHON")}
+    key = (*programs, *(f"{name}={python_env[name]}" for name in sorted(python_env)))
+    with _start_lock:
         if key not in _servers:
-            _servers[key] = _Server(programs, env)
+            _servers[key] = _ForkServer(programs, env)
         return _servers[key].start(argv[1:], output, errors or output, str(cwd or Path.cwd()), env)
 
 
-def _possible() -> bool:
+def _is_supported() -> bool:
     try:
         os.close(os.pidfd_open(os.getpid()))
     except (AttributeError, OSError):
@@ -147,6 +149,6 @@ def _possible() -> bool:
 
 
 @atexit.register
-def _close() -> None:
+def _close_servers() -> None:
     for server in _servers.values():
         server.close()

@@ -15,8 +15,8 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
-Kind = Literal["refused", "reset", "timeout", "protocol"]
-MAX_HEAD: Final = 65_536
+FailureKind = Literal["refused", "reset", "timeout", "protocol"]
+MAX_HEADER_BYTES: Final = 65_536
 
 
 class Reply:
@@ -80,18 +80,18 @@ class NoReply:
         reason: A description of the failure.
     """
 
-    kind: Kind
+    kind: FailureKind
     definite: bool
-    why: str = ""
+    reason: str = ""
 
 
 Outcome = Reply | NoReply
 
 
-class _Broken(Exception):
-    def __init__(self, kind: Kind, why: str) -> None:
-        super().__init__(why)
-        self.kind: Kind = kind
+class _ExchangeError(Exception):
+    def __init__(self, kind: FailureKind, reason: str) -> None:
+        super().__init__(reason)
+        self.kind: FailureKind = kind
 
 
 class _Connection(asyncio.Protocol):
@@ -107,37 +107,39 @@ class _Connection(asyncio.Protocol):
         self._buffer = bytearray()
         self._waiter: asyncio.Future[Reply] | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._bodiless = False
+        self._expect_no_body = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports do not inherit from it.
         self.transport = cast(asyncio.Transport, transport)
 
-    def ask(self, request: bytes, *, bodiless: bool, limit_s: float) -> asyncio.Future[Reply]:
+    def send(
+        self, request: bytes, *, expect_no_body: bool, timeout_s: float
+    ) -> asyncio.Future[Reply]:
         """Send a request and return a future for the response.
 
         The future raises `_ExchangeError` if the exchange fails or times out.
         """
         assert self.transport is not None
         self._buffer.clear()
-        self._bodiless = bodiless
+        self._expect_no_body = expect_no_body
         self._waiter = self._loop.create_future()
         # Use a plain timer, because asyncio.timeout() costs as much as the rest of the request.
-        self._timer = self._loop.call_later(limit_s, self._expired, limit_s)
+        self._timer = self._loop.call_later(timeout_s, self._on_timeout, timeout_s)
         self.transport.write(request)
         return self._waiter
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
-        self._try(ended=False)
+        self._try_parse(at_eof=False)
 
     def eof_received(self) -> None:
-        self._try(ended=True)
+        self._try_parse(at_eof=True)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed = True
-        self._try(ended=True)
-        self._break(_Broken("reset", str(exc or "connection closed without a response")))
+        self._try_parse(at_eof=True)
+        self._fail(_ExchangeError("reset", str(exc or "connection closed without a response")))
 
     def close(self) -> None:
         self.closed = True
@@ -150,33 +152,37 @@ class _Connection(asyncio.Protocol):
             self._timer.cancel()
             self._timer = None
 
-    def _expired(self, limit_s: float) -> None:
-        self._break(_Broken("timeout", f"no response within {limit_s} s"))
+    def _on_timeout(self, timeout_s: float) -> None:
+        self._fail(_ExchangeError("timeout", f"no response within {timeout_s} s"))
 
-    def _break(self, broken: _Broken) -> None:
+    def _fail(self, error: _ExchangeError) -> None:
         self._stop_timer()
         if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_exception(broken)
+            self._waiter.set_exception(error)
 
-    def _try(self, *, ended: bool) -> None:
+    def _try_parse(self, *, at_eof: bool) -> None:
         waiter = self._waiter
         if waiter is None or waiter.done():
             return
         try:
-            parsed = _parse(self._buffer, bodiless=self._bodiless, ended=ended)
+            parsed = _parse_response(
+                self._buffer, expect_no_body=self._expect_no_body, at_eof=at_eof
+            )
         except ValueError as error:
             self.close()
-            waiter.set_exception(_Broken("protocol", str(error)))
+            waiter.set_exception(_ExchangeError("protocol", str(error)))
             return
         if parsed is not None:
-            reply, keep = parsed
+            reply, keep_alive = parsed
             self._stop_timer()
-            if not keep:
+            if not keep_alive:
                 self.close()
             waiter.set_result(reply)
 
 
-def _parse(buffer: bytearray, *, bodiless: bool, ended: bool) -> tuple[Reply, bool] | None:
+def _parse_response(
+    buffer: bytearray, *, expect_no_body: bool, at_eof: bool
+) -> tuple[Reply, bool] | None:
     """Parse the response in `buffer`.
 
     For speed, this searches for the few headers that affect framing instead of parsing all of them.
@@ -189,7 +195,7 @@ def _parse(buffer: bytearray, *, bodiless: bool, ended: bool) -> tuple[Reply, bo
     """
     head_end = buffer.find(b"\r\n\r\n")
     if head_end < 0:
-        if len(buffer) > MAX_HEAD:
+        if len(buffer) > MAX_HEADER_BYTES:
             raise ValueError("headers too large")
         return None
     head = bytes(buffer[:head_end])
@@ -197,38 +203,38 @@ def _parse(buffer: bytearray, *, bodiless: bool, ended: bool) -> tuple[Reply, bo
         raise ValueError(f"not HTTP: {head[:80]!r}")
     status = int(head[9:12])
     lower = head.lower()
-    keep = b"\r\nconnection: close" not in lower and head[7:8] == b"1"
+    keep_alive = b"\r\nconnection: close" not in lower and head[7:8] == b"1"
     start = head_end + 4
-    if bodiless or status in (204, 304):
-        return Reply(status, head, b""), keep
-    found = lower.find(b"\r\ncontent-length:")
-    if found >= 0:
-        line_end = lower.find(b"\r\n", found + 2)
-        length = int(lower[found + 17 : line_end if line_end >= 0 else None])
+    if expect_no_body or status in (204, 304):
+        return Reply(status, head, b""), keep_alive
+    length_offset = lower.find(b"\r\ncontent-length:")
+    if length_offset >= 0:
+        line_end = lower.find(b"\r\n", length_offset + 2)
+        length = int(lower[length_offset + 17 : line_end if line_end >= 0 else None])
         if len(buffer) < start + length:
             return None
-        return Reply(status, head, bytes(buffer[start : start + length])), keep
+        return Reply(status, head, bytes(buffer[start : start + length])), keep_alive
     if b"\r\ntransfer-encoding: chunked" in lower:
-        whole = _dechunk(bytes(buffer[start:]))
-        return None if whole is None else (Reply(status, head, whole), keep)
-    return (Reply(status, head, bytes(buffer[start:])), False) if ended else None
+        body = _decode_chunked(bytes(buffer[start:]))
+        return None if body is None else (Reply(status, head, body), keep_alive)
+    return (Reply(status, head, bytes(buffer[start:])), False) if at_eof else None
 
 
-def _dechunk(body: bytes) -> bytes | None:
-    pieces: list[bytes] = []
-    at = 0
+def _decode_chunked(body: bytes) -> bytes | None:
+    chunks: list[bytes] = []
+    offset = 0
     while True:
-        line_end = body.find(b"\r\n", at)
+        line_end = body.find(b"\r\n", offset)
         if line_end < 0:
             return None
-        size = int(body[at:line_end].split(b";")[0], 16)
+        size = int(body[offset:line_end].split(b";")[0], 16)
         start = line_end + 2
         if len(body) < start + size + 2:
             return None
         if size == 0:
-            return b"".join(pieces)
-        pieces.append(body[start : start + size])
-        at = start + size + 2
+            return b"".join(chunks)
+        chunks.append(body[start : start + size])
+        offset = start + size + 2
 
 
 class HttpClient:
@@ -253,11 +259,13 @@ class HttpClient:
         self._timeout_s = timeout_s
         self._connection: _Connection | None = None
         self._host_line = f"Host: {host}:{port}\r\n"
-        self._common = "".join(f"{name}: {value}\r\n" for name, value in (headers or {}).items())
+        self._default_headers = "".join(
+            f"{name}: {value}\r\n" for name, value in (headers or {}).items()
+        )
         self._encode = msgspec.json.Encoder().encode
 
     @classmethod
-    def of_url(
+    def from_url(
         cls,
         url: str,
         *,
@@ -270,7 +278,7 @@ class HttpClient:
         """
         parts = urlsplit(url)
         if parts.scheme == "https" and tls is None:
-            tls = unverified()
+            tls = unverified_tls_context()
         port = parts.port or (443 if parts.scheme == "https" else 80)
         return cls(parts.hostname or "127.0.0.1", port, tls=tls, headers=headers)
 
@@ -306,7 +314,7 @@ class HttpClient:
         `path` is sent unchanged, so the caller must URL-encode it. The Content-Type is
         application/json unless `headers` overrides it.
         """
-        limit_s = self._timeout_s if timeout_s is None else timeout_s
+        effective_timeout_s = self._timeout_s if timeout_s is None else timeout_s
         lines = self._host_line
         if headers:
             if "Host" in headers:
@@ -316,8 +324,10 @@ class HttpClient:
             if headers is None or "Content-Type" not in headers:
                 lines += "Content-Type: application/json\r\n"
             lines += f"Content-Length: {len(body)}\r\n"
-        head = f"{method} {path} HTTP/1.1\r\n{self._common}{lines}\r\n"
-        return await self._exchange(head.encode() + (body or b""), method == "HEAD", limit_s)
+        head = f"{method} {path} HTTP/1.1\r\n{self._default_headers}{lines}\r\n"
+        return await self._exchange(
+            head.encode() + (body or b""), method == "HEAD", effective_timeout_s
+        )
 
     async def raw(self, data: bytes, timeout_s: float = 5.0) -> Outcome:
         """Send `data` unchanged on a new connection and read one response."""
@@ -326,24 +336,26 @@ class HttpClient:
         self.close()
         return outcome
 
-    async def _exchange(self, request: bytes, bodiless: bool, limit_s: float) -> Outcome:
+    async def _exchange(self, request: bytes, expect_no_body: bool, timeout_s: float) -> Outcome:
         sent = False
         try:
             connection = self._connection
             if connection is None or connection.closed:
-                async with asyncio.timeout(limit_s):
+                async with asyncio.timeout(timeout_s):
                     connection = await self._connect()
             sent = True
-            return await connection.ask(request, bodiless=bodiless, limit_s=limit_s)
+            return await connection.send(
+                request, expect_no_body=expect_no_body, timeout_s=timeout_s
+            )
         except TimeoutError:
             self.close()
-            return NoReply("timeout", True, f"could not connect within {limit_s} s")
-        except _Broken as broken:
+            return NoReply("timeout", True, f"could not connect within {timeout_s} s")
+        except _ExchangeError as failure:
             self.close()
-            return NoReply(broken.kind, False, str(broken))
+            return NoReply(failure.kind, False, str(failure))
         except OSError as error:
             self.close()
-            kind: Kind = "refused" if isinstance(error, ConnectionRefusedError) else "reset"
+            kind: FailureKind = "refused" if isinstance(error, ConnectionRefusedError) else "reset"
             return NoReply(kind, not sent, str(error))
         except asyncio.CancelledError:
             self.close()
@@ -368,7 +380,7 @@ class HttpClient:
         self.close()
 
 
-def unverified() -> tls_module.SSLContext:
+def unverified_tls_context() -> tls_module.SSLContext:
     """Return a TLS context that skips verification, for nodes with self-signed certificates."""
     context = tls_module.SSLContext(tls_module.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False

@@ -20,19 +20,21 @@ import sys
 from collections import deque
 from typing import Final
 
-SHARES: Final = sys.platform == "linux"
-EVEN: Final = range(20_000, 32_000, 2)
-TRIES: Final = 500
-KEPT: Final = 32
+CAN_SHARE_PORTS: Final = sys.platform == "linux"
+EVEN_PORTS: Final = range(20_000, 32_000, 2)
+MAX_ATTEMPTS: Final = 500
+MAX_RESERVATIONS: Final = 32
 
 
 class Reservation:
     """A loopback port that no other test receives until `release()` is called."""
 
-    __slots__ = ("_held", "port")
+    __slots__ = ("_socket", "port")
 
-    def __init__(self, *, beside: bool = not SHARES) -> None:
-        self.port, self._held = _beside() if beside else _shared()
+    def __init__(self, *, use_marker_port: bool = not CAN_SHARE_PORTS) -> None:
+        self.port, self._socket = (
+            _reserve_with_marker() if use_marker_port else _reserve_shared_port()
+        )
 
     @property
     def address(self) -> str:
@@ -41,54 +43,54 @@ class Reservation:
 
     def release(self) -> None:
         """Release the port."""
-        self._held.close()
+        self._socket.close()
 
 
-def _shared() -> tuple[int, socket.socket]:
-    held = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-    held.bind(("127.0.0.1", 0))
+def _reserve_shared_port() -> tuple[int, socket.socket]:
+    sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+    sock.bind(("127.0.0.1", 0))
     # Set the option after bind(), so that the kernel picks a port that no other socket has bound.
-    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    return held.getsockname()[1], held
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    return sock.getsockname()[1], sock
 
 
-def _beside() -> tuple[int, socket.socket]:
+def _reserve_with_marker() -> tuple[int, socket.socket]:
     # The global generator may be seeded, so two tests could draw the same ports.
-    chance = random.Random()
-    for _ in range(TRIES):
-        port = chance.choice(EVEN)
-        sign = _bound(port + 1)
-        if sign is None:
+    rng = random.Random()
+    for _ in range(MAX_ATTEMPTS):
+        port = rng.choice(EVEN_PORTS)
+        marker = _try_bind(port + 1)
+        if marker is None:
             continue
-        free = _bound(port)
-        if free is not None:
-            free.close()
-            return port, sign
-        sign.close()
-    raise RuntimeError(f"found no free port in {TRIES} attempts")
+        probe = _try_bind(port)
+        if probe is not None:
+            probe.close()
+            return port, marker
+        marker.close()
+    raise RuntimeError(f"found no free port in {MAX_ATTEMPTS} attempts")
 
 
-def _bound(port: int) -> socket.socket | None:
-    made = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+def _try_bind(port: int) -> socket.socket | None:
+    sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
-        made.bind(("127.0.0.1", port))
+        sock.bind(("127.0.0.1", port))
     except OSError:  # The port is in use, or Windows has reserved it.
-        made.close()
+        sock.close()
         return None
-    return made
+    return sock
 
 
-_given: Final[deque[Reservation]] = deque()
+_reservations: Final[deque[Reservation]] = deque()
 
 
 def free_port() -> int:
     """Return a port that stays reserved for the next `MAX_RESERVATIONS` calls in this process."""
-    _release_given(keep=KEPT - 1)
-    _given.append(Reservation())
-    return _given[-1].port
+    _release_reservations(keep=MAX_RESERVATIONS - 1)
+    _reservations.append(Reservation())
+    return _reservations[-1].port
 
 
 @atexit.register
-def _release_given(keep: int = 0) -> None:
-    while len(_given) > keep:
-        _given.popleft().release()
+def _release_reservations(keep: int = 0) -> None:
+    while len(_reservations) > keep:
+        _reservations.popleft().release()

@@ -19,36 +19,36 @@ from typing import IO, Final
 
 from testkit.cluster import forked, windows
 from testkit.cluster.http import HttpClient, Reply
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 
-DEADLINE_S: Final = 30.0
-POLL_S: Final = 0.02
+DEFAULT_TIMEOUT_S: Final = 30.0
+POLL_INTERVAL_S: Final = 0.02
 
-_alive: set[subprocess.Popen[bytes] | forked.Forked] = set()
+_live_children: set[subprocess.Popen[bytes] | forked.ForkedProcess] = set()
 
 
 @functools.cache
-def _leash() -> tuple[str, ...]:
+def _parent_death_prefix() -> tuple[str, ...]:
     """Return a command prefix that makes the kernel kill the child when this process dies.
 
     atexit handlers do not run if the test runner is killed or times out, and an orphaned node keeps
     its port and uses CPU. setpriv only sets a flag and calls exec, so the PID stays the same. The
     prefix is empty where setpriv is unavailable, which includes every system but Linux.
     """
-    leash = ("setpriv", "--pdeathsig", "KILL")
+    prefix = ("setpriv", "--pdeathsig", "KILL")
     if sys.platform != "linux" or shutil.which("setpriv") is None:
         return ()
-    works = subprocess.run([*leash, "true"], capture_output=True, check=False).returncode == 0
-    return leash if works else ()
+    works = subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode == 0
+    return prefix if works else ()
 
 
 @atexit.register
-def _reap() -> None:
-    for child in list(_alive):
+def _kill_live_children() -> None:
+    for child in list(_live_children):
         _kill(child)
 
 
-def _kill(child: subprocess.Popen[bytes] | forked.Forked) -> None:
+def _kill(child: subprocess.Popen[bytes] | forked.ForkedProcess) -> None:
     if child.poll() is None:
         if sys.platform == "win32":
             windows.kill(child.pid)
@@ -86,7 +86,7 @@ class NodeProcess:
         self._cwd = cwd
         self._env = dict(env or {})
         self._fork = fork
-        self._child: subprocess.Popen[bytes] | forked.Forked | None = None
+        self._child: subprocess.Popen[bytes] | forked.ForkedProcess | None = None
         self._log_start = 0
 
     # Lifecycle
@@ -101,21 +101,23 @@ class NodeProcess:
             "PYTHONIOENCODING": "utf-8",  # Windows would default to the system code page.
             **self._env,
         }
-        with self.log.open("ab") as sink:
-            self._log_start = sink.tell()
+        with self.log.open("ab") as log_file:
+            self._log_start = log_file.tell()
             self._child = (
-                forked.start(self.argv, sink, self._cwd, env) if self._fork else None
-            ) or self._spawned(sink, env)
-        _alive.add(self._child)
+                forked.start(self.argv, log_file, self._cwd, env) if self._fork else None
+            ) or self._spawn(log_file, env)
+        _live_children.add(self._child)
 
-    def _spawned(self, sink: IO[bytes], env: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    def _spawn(self, log_file: IO[bytes], env: Mapping[str, str]) -> subprocess.Popen[bytes]:
         # The parent-death signal fires when the starting *thread* exits, and only the main thread
         # lives as long as the process.
-        leash = _leash() if threading.current_thread() is threading.main_thread() else ()
+        prefix = (
+            _parent_death_prefix() if threading.current_thread() is threading.main_thread() else ()
+        )
         return subprocess.Popen(
-            [*leash, *self.argv],
+            [*prefix, *self.argv],
             stdin=subprocess.DEVNULL,
-            stdout=sink,
+            stdout=log_file,
             stderr=subprocess.STDOUT,
             cwd=self._cwd,
             env=env,
@@ -143,10 +145,10 @@ class NodeProcess:
 
         This sends SIGKILL, or calls TerminateProcess on Windows.
         """
-        self.kill_later()
-        self._reaped()
+        self.kill_nowait()
+        self._reap()
 
-    def kill_later(self) -> None:
+    def kill_nowait(self) -> None:
         """Send SIGKILL without waiting, so that several nodes can be killed simultaneously.
 
         On Windows, this method does wait.
@@ -154,12 +156,12 @@ class NodeProcess:
         if self._child is not None:
             _kill(self._child)
 
-    def _reaped(self) -> None:
+    def _reap(self) -> None:
         if self._child is not None:
-            self._child.wait(DEADLINE_S)
-            _alive.discard(self._child)
+            self._child.wait(DEFAULT_TIMEOUT_S)
+            _live_children.discard(self._child)
 
-    async def terminate(self, timeout_s: float = DEADLINE_S) -> int:
+    async def terminate(self, timeout_s: float = DEFAULT_TIMEOUT_S) -> int:
         """Send SIGTERM, or Ctrl-C on Windows, and return the exit code.
 
         Raises:
@@ -172,16 +174,16 @@ class NodeProcess:
             self._child.terminate()
         return await self.wait(timeout_s)
 
-    async def wait(self, timeout_s: float = DEADLINE_S) -> int:
+    async def wait(self, timeout_s: float = DEFAULT_TIMEOUT_S) -> int:
         """Wait for the process to exit and return its exit code, which is -N after signal N."""
         assert self._child is not None, f"{self.name} was never started"
-        deadline = time.monotonic() + timeout_s * PATIENCE
+        deadline = time.monotonic() + timeout_s * TIMEOUT_SCALE
         while (code := self._child.poll()) is None:
             if time.monotonic() > deadline:
                 self.kill()
-                raise ProcessFailure(self._told(f"did not exit within {timeout_s} s"))
-            await asyncio.sleep(POLL_S)
-        _alive.discard(self._child)
+                raise ProcessFailure(self._failure_message(f"did not exit within {timeout_s} s"))
+            await asyncio.sleep(POLL_INTERVAL_S)
+        _live_children.discard(self._child)
         return code
 
     async def restart(self, ready_url: str | None = None) -> None:
@@ -215,40 +217,42 @@ class NodeProcess:
         url: str,
         *,
         status: int = 200,
-        timeout_s: float = DEADLINE_S,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
         tls: ssl.SSLContext | None = None,
     ) -> Reply:
         """Poll `url` until it responds with `status`. Fail immediately if the process exits."""
-        deadline = time.monotonic() + timeout_s * PATIENCE
-        last: object = "no request was sent"
-        async with HttpClient.of_url(url, tls=tls) as client:
+        deadline = time.monotonic() + timeout_s * TIMEOUT_SCALE
+        last_outcome: object = "no request was sent"
+        async with HttpClient.from_url(url, tls=tls) as client:
             while time.monotonic() < deadline:
                 if not self.running:
                     raise ProcessFailure(
-                        self._told(f"exited with code {self.returncode} before {url} was ready")
+                        self._failure_message(
+                            f"exited with code {self.returncode} before {url} was ready"
+                        )
                     )
                 outcome = await client.get(HttpClient.path_of(url), timeout_s=2.0)
                 if isinstance(outcome, Reply) and outcome.status == status:
                     return outcome
-                last = outcome
-                await asyncio.sleep(POLL_S)
+                last_outcome = outcome
+                await asyncio.sleep(POLL_INTERVAL_S)
         raise ProcessFailure(
-            self._told(
-                f"did not return {status} for {url} within {timeout_s} s; last outcome: {last}"
+            self._failure_message(
+                f"did not return {status} for {url} within {timeout_s} s; last outcome: {last_outcome}"
             )
         )
 
-    async def wait_log(self, text: str, timeout_s: float = DEADLINE_S) -> str:
+    async def wait_log(self, text: str, timeout_s: float = DEFAULT_TIMEOUT_S) -> str:
         """Wait until the current incarnation logs a line that contains `text`, and return the line."""
-        deadline = time.monotonic() + timeout_s * PATIENCE
+        deadline = time.monotonic() + timeout_s * TIMEOUT_SCALE
         while True:
-            ended = not self.running
+            has_exited = not self.running
             for line in self.output().splitlines():
                 if text in line:
                     return line
-            if ended or time.monotonic() > deadline:
-                raise ProcessFailure(self._told(f"never logged {text!r}"))
-            await asyncio.sleep(POLL_S)
+            if has_exited or time.monotonic() > deadline:
+                raise ProcessFailure(self._failure_message(f"never logged {text!r}"))
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def output(self) -> str:
         """Return what the current incarnation has written to stdout and stderr."""
@@ -256,9 +260,9 @@ class NodeProcess:
             source.seek(self._log_start)
             return source.read().decode(errors="replace")
 
-    def _told(self, what: str) -> str:
+    def _failure_message(self, problem: str) -> str:
         tail = "\n".join(self.output().splitlines()[-30:])
-        return f"{self.name} {what}\n--- {self.log}\n{tail}"
+        return f"{self.name} {problem}\n--- {self.log}\n{tail}"
 
     def __enter__(self) -> NodeProcess:
         self.start()

@@ -29,13 +29,13 @@ from testkit.cluster.ports import Reservation
 Direction = Literal["forward", "backward", "both"]
 T = TypeVar("T")
 
-_CHUNK: Final = 65_536
-_QUEUED_CHUNKS: Final = 64
-_CALL_S: Final = 10.0
+_CHUNK_BYTES: Final = 65_536
+_MAX_QUEUED_CHUNKS: Final = 64
+_CALL_TIMEOUT_S: Final = 10.0
 _LINGER_ZERO: Final = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)
 
 
-class _Way:
+class _DirectionState:
     """The faults that apply to one direction of a link. `open` is cleared while blackholed."""
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class _Way:
         self.delay_s = 0.0
 
 
-class _Loop:
+class _LoopThread:
     """The thread that runs the proxies' event loop for as long as at least one proxy is open.
 
     The thread must stop with the last proxy, because simulations fork their workers. A child forked
@@ -57,7 +57,7 @@ class _Loop:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
 
-    def enter(self) -> None:
+    def acquire(self) -> None:
         """Register a proxy, and start the thread if it is the first."""
         with self._lock:
             self._users += 1
@@ -69,24 +69,24 @@ class _Loop:
                 )
                 self._thread.start()
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Unregister a proxy, and stop the thread if it was the last."""
         with self._lock:
             self._users -= 1
             if self._users or self._loop is None or self._thread is None:
                 return
             self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join(_CALL_S)
+            self._thread.join(_CALL_TIMEOUT_S)
             self._loop.close()
             self._loop = self._thread = None
 
-    def call(self, work: Coroutine[Any, Any, T]) -> T:
+    def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a short coroutine on the proxies' loop and return its result."""
         assert self._loop is not None, "the proxy loop is not running because every proxy is closed"
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(_CALL_S)
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(_CALL_TIMEOUT_S)
 
 
-_shared: Final = _Loop()
+_loop_thread: Final = _LoopThread()
 
 
 class LinkProxy:
@@ -106,75 +106,77 @@ class LinkProxy:
         self.connections = 0  # Number of connections accepted so far.
         self._host, _, port = target.rpartition(":")
         self._target_port = int(port)
-        self._reserved = Reservation()  # Keeps the port reserved while the link is cut.
-        self._cut = False
+        self._reservation = Reservation()  # Keeps the port reserved while the link is cut.
+        self._is_cut = False
         self._server: asyncio.Server | None = None
-        self._live: set[asyncio.Task[None]] = set()
+        self._handlers: set[asyncio.Task[None]] = set()
         self._writers: set[asyncio.StreamWriter] = set()
         self._closed = False
-        _shared.enter()
-        _shared.call(self._open())
+        _loop_thread.acquire()
+        _loop_thread.call(self._open())
 
     @property
     def address(self) -> str:
         """The address that the connecting node must use instead of the target's."""
-        return self._reserved.address
+        return self._reservation.address
 
     # Faults
 
     def cut(self) -> None:
         """Reset all connections and refuse new ones until `heal()` is called."""
-        _shared.call(self._do_cut())
+        _loop_thread.call(self._do_cut())
 
     def blackhole(self, direction: Direction = "both") -> None:
         """Stop forwarding data in `direction` until `heal()` is called."""
-        _shared.call(self._set(direction, blackholed=True))
+        _loop_thread.call(self._set_fault(direction, blackholed=True))
 
     def delay(self, delay_ms: float, direction: Direction = "both") -> None:
         """Delay all data in `direction` by `delay_ms` until `heal()` is called."""
-        _shared.call(self._set(direction, delay_ms=delay_ms))
+        _loop_thread.call(self._set_fault(direction, delay_ms=delay_ms))
 
     def reset(self) -> None:
         """Reset the current connections, but keep accepting new ones."""
-        _shared.call(self._reset())
+        _loop_thread.call(self._reset())
 
     def heal(self) -> None:
         """Remove all faults."""
-        _shared.call(self._heal())
+        _loop_thread.call(self._heal())
 
     def close(self) -> None:
         """Stop listening and reset all connections. This method is idempotent."""
         if not self._closed:
             self._closed = True
-            _shared.call(self._do_cut())
-            _shared.leave()
-            self._reserved.release()
+            _loop_thread.call(self._do_cut())
+            _loop_thread.release()
+            self._reservation.release()
 
     # The remaining methods run on the proxies' event loop.
 
     async def _open(self) -> None:
-        self._forward, self._backward = _Way(), _Way()
+        self._forward, self._backward = _DirectionState(), _DirectionState()
         await self._listen()
 
     async def _listen(self) -> None:
-        listener = socket.create_server(("127.0.0.1", self._reserved.port))
-        self._server = await asyncio.start_server(self._accepted, sock=listener, backlog=256)
+        listener = socket.create_server(("127.0.0.1", self._reservation.port))
+        self._server = await asyncio.start_server(
+            self._handle_connection, sock=listener, backlog=256
+        )
 
-    def _ways(self, direction: Direction) -> list[_Way]:
-        ways = {"forward": [self._forward], "backward": [self._backward]}
-        return ways.get(direction, [self._forward, self._backward])
+    def _direction_states(self, direction: Direction) -> list[_DirectionState]:
+        states = {"forward": [self._forward], "backward": [self._backward]}
+        return states.get(direction, [self._forward, self._backward])
 
-    async def _set(
+    async def _set_fault(
         self, direction: Direction, *, blackholed: bool = False, delay_ms: float | None = None
     ) -> None:
-        for way in self._ways(direction):
+        for state in self._direction_states(direction):
             if blackholed:
-                way.open.clear()
+                state.open.clear()
             if delay_ms is not None:
-                way.delay_s = delay_ms / 1000
+                state.delay_s = delay_ms / 1000
 
     async def _do_cut(self) -> None:
-        self._cut = True
+        self._is_cut = True
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -183,19 +185,19 @@ class LinkProxy:
     async def _reset(self) -> None:
         for writer in list(self._writers):
             _abort(writer)
-        for task in list(self._live):
+        for task in list(self._handlers):
             task.cancel()
-        await asyncio.gather(*self._live, return_exceptions=True)
+        await asyncio.gather(*self._handlers, return_exceptions=True)
 
     async def _heal(self) -> None:
-        for way in (self._forward, self._backward):
-            way.open.set()
-            way.delay_s = 0.0
-        if self._cut:
-            self._cut = False
+        for state in (self._forward, self._backward):
+            state.open.set()
+            state.delay_s = 0.0
+        if self._is_cut:
+            self._is_cut = False
             await self._listen()
 
-    async def _handshake(self, task: asyncio.Task[None]) -> None:
+    async def _wait_while_blackholed(self, task: asyncio.Task[None]) -> None:
         """Delay the connection to the target, because a blackhole also drops the TCP handshake."""
         self._waiting[task] = None
         if len(self._waiting) > self._max_waiting:
@@ -207,18 +209,20 @@ class LinkProxy:
         finally:
             self._waiting.pop(task, None)
 
-    async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         task = asyncio.current_task()
         assert task is not None
-        if self._cut:  # The connection was accepted just before the cut.
+        if self._is_cut:  # The connection was accepted just before the cut.
             _abort(writer)
             return
         self.connections += 1
-        self._live.add(task)
+        self._handlers.add(task)
         self._writers.add(writer)
         target_writer: asyncio.StreamWriter | None = None
         try:
-            await self._handshake(task)
+            await self._wait_while_blackholed(task)
             target_reader, target_writer = await asyncio.open_connection(
                 self._host, self._target_port
             )
@@ -240,32 +244,34 @@ class LinkProxy:
                 if side is not None:
                     self._writers.discard(side)
                     _abort(side)
-            self._live.discard(task)
+            self._handlers.discard(task)
 
 
-async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: _Way) -> None:
+async def _pump(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, state: _DirectionState
+) -> None:
     """Copy data in one direction, applying its delay and blackhole state.
 
     A separate task reads and timestamps the chunks, so that their delays overlap instead of adding
     up.
     """
     loop = asyncio.get_running_loop()
-    chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_QUEUED_CHUNKS)
+    chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_MAX_QUEUED_CHUNKS)
 
     async def read() -> None:
         while True:
-            data = await reader.read(_CHUNK)
-            await chunks.put((loop.time() + way.delay_s, data))
+            data = await reader.read(_CHUNK_BYTES)
+            await chunks.put((loop.time() + state.delay_s, data))
             if not data:
                 return
 
-    async with asyncio.TaskGroup() as halves:
-        halves.create_task(read())
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(read())
         while True:
             due, data = await chunks.get()
             if due > loop.time():
                 await asyncio.sleep(due - loop.time())
-            await way.open.wait()
+            await state.open.wait()
             if not data:
                 with contextlib.suppress(OSError):
                     writer.write_eof()
@@ -276,9 +282,9 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way:
 
 def _abort(writer: asyncio.StreamWriter) -> None:
     """Close a connection with RST instead of FIN, like the kernel of a crashed or firewalled peer."""
-    handle = writer.get_extra_info("socket")
-    if handle.fileno() < 0:  # The socket is already closed.
+    sock = writer.get_extra_info("socket")
+    if sock.fileno() < 0:  # The socket is already closed.
         return
     with contextlib.suppress(OSError):
-        handle.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ZERO)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ZERO)
     writer.transport.abort()

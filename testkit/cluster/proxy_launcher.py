@@ -22,56 +22,59 @@ from typing import Any
 import aiohappyeyeballs
 
 
-def routes(text: str) -> dict[tuple[str, int], tuple[str, int]]:
+def parse_routes(text: str) -> dict[tuple[str, int], tuple[str, int]]:
     """Parse the ROUTES argument into a mapping from destination to proxy address."""
-    found = {}
-    for each in text.split(","):
-        dialled, _, through = each.partition("=")
-        found[_address(dialled)] = _address(through)
-    return found
+    routes = {}
+    for route in text.split(","):
+        destination, _, proxy = route.partition("=")
+        routes[_parse_address(destination)] = _parse_address(proxy)
+    return routes
 
 
-def _address(text: str) -> tuple[str, int]:
+def _parse_address(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     return host, int(port)
 
 
-def reroute(table: dict[tuple[str, int], tuple[str, int]]) -> None:
+def install_routes(route_table: dict[tuple[str, int], tuple[str, int]]) -> None:
     """Patch asyncio, uvloop and aiohappyeyeballs to redirect all future connections."""
-    start = aiohappyeyeballs.start_connection
+    original_start_connection = aiohappyeyeballs.start_connection
 
     async def start_connection(addr_infos: Any, **options: Any) -> Any:
-        moved = [
-            (*info[:4], (*table.get(info[4][:2], info[4][:2]), *info[4][2:])) for info in addr_infos
+        redirected = [
+            (*info[:4], (*route_table.get(info[4][:2], info[4][:2]), *info[4][2:]))
+            for info in addr_infos
         ]
-        return await start(moved, **options)
+        return await original_start_connection(redirected, **options)
 
     aiohappyeyeballs.start_connection = start_connection
-    loops: list[Any] = [asyncio.BaseEventLoop]
+    loop_classes: list[Any] = [asyncio.BaseEventLoop]
     try:
         import uvloop
     except ImportError:
         pass  # uvloop is not available on Windows.
     else:
-        loops.append(uvloop.Loop)
-    for loop in loops:
-        loop.create_connection = _connecting(loop.create_connection, table)
+        loop_classes.append(uvloop.Loop)
+    for loop_class in loop_classes:
+        loop_class.create_connection = _wrap_create_connection(
+            loop_class.create_connection, route_table
+        )
 
 
-def _connecting(
-    create: Callable[..., Any], table: dict[tuple[str, int], tuple[str, int]]
+def _wrap_create_connection(
+    original: Callable[..., Any], route_table: dict[tuple[str, int], tuple[str, int]]
 ) -> Callable[..., Any]:
     async def create_connection(
         loop: Any, factory: Any, host: Any = None, port: Any = None, **options: Any
     ) -> Any:
-        host, port = table.get((host, port), (host, port))
-        return await create(loop, factory, host, port, **options)
+        host, port = route_table.get((host, port), (host, port))
+        return await original(loop, factory, host, port, **options)
 
     return create_connection
 
 
 if __name__ == "__main__":
-    reroute(routes(sys.argv[1]))
+    install_routes(parse_routes(sys.argv[1]))
     program = sys.argv[2]
     sys.argv = sys.argv[2:]
     sys.path[0] = os.path.dirname(os.path.abspath(program))

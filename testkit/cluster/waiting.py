@@ -15,9 +15,11 @@ from testkit.history import History, Operation
 T = TypeVar("T")
 # Multiplies every timeout. Increase it on an emulator or a heavily loaded machine. TEST_PATIENCE is
 # the former name of the environment variable.
-PATIENCE: Final = float(os.environ.get("TEST_TIMEOUT_SCALE", os.environ.get("TEST_PATIENCE", "1")))
-DEADLINE_S: Final = 20.0
-SUCCESS: Final = range(200, 300)
+TIMEOUT_SCALE: Final = float(
+    os.environ.get("TEST_TIMEOUT_SCALE", os.environ.get("TEST_PATIENCE", "1"))
+)
+DEFAULT_TIMEOUT_S: Final = 20.0
+SUCCESS_STATUSES: Final = range(200, 300)
 
 
 @overload
@@ -25,7 +27,7 @@ async def until(
     condition: Callable[[], Awaitable[T | None]],
     what: str = "",
     *,
-    timeout_s: float = DEADLINE_S,
+    timeout_s: float = DEFAULT_TIMEOUT_S,
     poll_s: float = 0.02,
 ) -> T: ...
 @overload
@@ -33,14 +35,14 @@ async def until(
     condition: Callable[[], T | None],
     what: str = "",
     *,
-    timeout_s: float = DEADLINE_S,
+    timeout_s: float = DEFAULT_TIMEOUT_S,
     poll_s: float = 0.02,
 ) -> T: ...
 async def until(
     condition: Callable[[], Any],
     what: str = "",
     *,
-    timeout_s: float = DEADLINE_S,
+    timeout_s: float = DEFAULT_TIMEOUT_S,
     poll_s: float = 0.02,
 ) -> Any:
     """Poll a sync or async `condition` until it returns a truthy value, and return that value.
@@ -49,26 +51,26 @@ async def until(
         AssertionError: The condition was still false after `timeout_s` multiplied by
             `TIMEOUT_SCALE`. The message includes `what`, which describes the condition.
     """
-    deadline = time.monotonic() + timeout_s * PATIENCE
+    deadline = time.monotonic() + timeout_s * TIMEOUT_SCALE
     while True:
-        found = condition()
-        if inspect.isawaitable(found):
-            found = await found
-        if found:
-            return found
+        result = condition()
+        if inspect.isawaitable(result):
+            result = await result
+        if result:
+            return result
         assert time.monotonic() < deadline, (
             f"timed out after {timeout_s} s waiting for: {what or condition}"
         )
         await asyncio.sleep(poll_s)
 
 
-def settle(
+def record_outcome(
     history: History,
     operation: Operation,
     outcome: Outcome,
     result: Callable[[Reply], Any] = lambda reply: None,
     *,
-    success: Container[int] = SUCCESS,
+    success: Container[int] = SUCCESS_STATUSES,
 ) -> bool:
     """Complete `operation` in `history` according to an HTTP outcome, and return whether it
     succeeded.
@@ -80,9 +82,9 @@ def settle(
     if isinstance(outcome, Reply) and outcome.status in success:
         history.ok(operation, result(outcome), outcome.status)
         return True
-    shown = f"{outcome}"[:200]
+    summary = f"{outcome}"[:200]
     if outcome.definite:
-        history.fail(operation, info=shown)
+        history.fail(operation, info=summary)
     else:
-        history.unknown(operation, info=shown)
+        history.unknown(operation, info=summary)
     return False

@@ -19,7 +19,7 @@ _CTRL_C: Final = Path(__file__).with_name("ctrl_c.py")  # the same file as in sc
 if sys.platform == "win32":
     import psutil
 
-    def _family(pid: int) -> list[psutil.Process]:
+    def _process_tree(pid: int) -> list[psutil.Process]:
         try:
             parent = psutil.Process(pid)
             return [parent, *parent.children(recursive=True)]
@@ -33,21 +33,21 @@ if sys.platform == "win32":
 
     def pause(pid: int) -> None:
         """What SIGSTOP does elsewhere."""
-        for process in _family(pid):
+        for process in _process_tree(pid):
             process.suspend()
 
     def resume(pid: int) -> None:
         """What SIGCONT does elsewhere."""
-        for process in _family(pid):
+        for process in _process_tree(pid):
             process.resume()
 
     def kill(pid: int) -> None:
         """Kill the whole process tree, and wait until its ports and files are released."""
         with contextlib.suppress(psutil.NoSuchProcess):
             psutil.Process(pid).suspend()  # Keep it from starting a child after the tree is listed.
-        family = _family(pid)
-        for process in family:
+        processes = _process_tree(pid)
+        for process in processes:
             # Killing the parent may kill its children too.
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
-        psutil.wait_procs(family)
+        psutil.wait_procs(processes)

@@ -13,10 +13,10 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from testkit.cluster import Cluster, HttpClient, NodeView, Outcome, Reply
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 
 ELSEWHERE: Final = (307, 421, 503)  # not here, not now: ask another node
-DEADLINE_S: Final = 20.0 * PATIENCE
+DEADLINE_S: Final = 20.0 * TIMEOUT_SCALE
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class Target:
         """A client of the writer."""
         if authorized:
             return self.cluster.client(self.writer)
-        return HttpClient.of_url(self.cluster.url(self.writer), tls=self.cluster.tls)
+        return HttpClient.from_url(self.cluster.url(self.writer), tls=self.cluster.tls)
 
     @property
     def origin(self) -> str:

@@ -19,11 +19,11 @@ from tempfile import TemporaryFile
 from typing import Final
 
 from testkit.cluster import Cluster, NodeProcess, forked
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.contract.service import Service, Target
 
 STOP_S: Final = 5.0
-SLACK_S: Final = 1.0 * PATIENCE  # for the process's own end, on a busy machine
+SLACK_S: Final = 1.0 * TIMEOUT_SCALE  # for the process's own end, on a busy machine
 REFUSAL_S: Final = 30.0
 
 
@@ -52,7 +52,7 @@ def _ended(command: list[str], root: Path, environment: Mapping[str, str], fork:
             command, cwd=root, env=environment, stdin=subprocess.DEVNULL, stdout=out, stderr=err
         )
         try:
-            code = child.wait(REFUSAL_S * PATIENCE)
+            code = child.wait(REFUSAL_S * TIMEOUT_SCALE)
         finally:
             child.kill()
             child.wait(REFUSAL_S)

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from testkit.browser import Visitor, is_at_home
+from testkit.browser import Visitor, is_local_url
 
 pytest_plugins = ("testkit.browser",)
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -53,11 +53,11 @@ async def test_a_page_is_seen_and_its_errors_are_heard(visitor: Visitor, site: S
     assert await page.title() == "A page"
     assert await page.evaluate("matchMedia('(prefers-color-scheme: dark)').matches")
     assert await page.evaluate("innerWidth") == 390
-    assert "one" in visitor.complaints
+    assert "one" in visitor.errors
     visitor.expect_error("one")
     visitor.expect_error("two")
     visitor.expect_error("favicon")
-    assert visitor.complaints == []
+    assert visitor.errors == []
 
 
 async def test_another_address_is_not_reached(visitor: Visitor, site: Site) -> None:
@@ -85,4 +85,4 @@ async def test_another_address_is_not_reached(visitor: Visitor, site: Site) -> N
     ],
 )
 async def test_what_leaves_this_machine_is_known(url: str, stays: bool) -> None:
-    assert is_at_home(url) is stays
+    assert is_local_url(url) is stays

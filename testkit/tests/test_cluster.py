@@ -12,7 +12,7 @@ import pytest
 
 from testkit import cluster as cluster_package
 from testkit.cluster import (
-    CAN_LIMIT,
+    CAN_LIMIT_FILE_SIZE,
     Cluster,
     HttpClient,
     LinkProxy,
@@ -27,11 +27,11 @@ from testkit.cluster import (
     free_port,
     limit_file_size,
     ports,
-    settle,
+    record_outcome,
     until,
 )
-from testkit.cluster.ports import SHARES
-from testkit.cluster.process import _leash
+from testkit.cluster.ports import CAN_SHARE_PORTS
+from testkit.cluster.process import _parent_death_prefix
 from testkit.history import History
 
 pytestmark = pytest.mark.cluster
@@ -182,10 +182,10 @@ async def test_the_http_client_reads_lengths_chunks_and_errors_as_values(tmp_pat
         assert (refused.kind, refused.definite) == ("refused", True)
 
 
-@pytest.mark.parametrize("beside", [False, True] if SHARES else [True])
+@pytest.mark.parametrize("beside", [False, True] if CAN_SHARE_PORTS else [True])
 async def test_nodes_come_and_go_on_a_reserved_port(beside: bool) -> None:
     """beside: the way of Windows and macOS, which works on Linux as well."""
-    reservations = [Reservation(beside=beside) for _ in range(50)]
+    reservations = [Reservation(use_marker_port=beside) for _ in range(50)]
     assert len({reservation.port for reservation in reservations}) == 50
     for _ in range(2):
         server = await asyncio.start_server(
@@ -197,22 +197,22 @@ async def test_nodes_come_and_go_on_a_reserved_port(beside: bool) -> None:
         reservation.release()
 
 
-@pytest.mark.parametrize("beside", [False, True] if SHARES else [True])
+@pytest.mark.parametrize("beside", [False, True] if CAN_SHARE_PORTS else [True])
 def test_a_reserved_port_is_given_to_nobody_else(
     beside: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    held = Reservation(beside=beside)
+    held = Reservation(use_marker_port=beside)
     if beside:
-        monkeypatch.setattr(ports, "EVEN", [held.port])
+        monkeypatch.setattr(ports, "EVEN_PORTS", [held.port])
         with pytest.raises(RuntimeError, match="no free port"):
-            Reservation(beside=True)
+            Reservation(use_marker_port=True)
     else:
         with socket.socket() as thief, pytest.raises(OSError, match="in use"):
             thief.bind(("127.0.0.1", held.port))
     held.release()
 
 
-@pytest.mark.skipif(not SHARES, reason="elsewhere the port beside it is held")
+@pytest.mark.skipif(not CAN_SHARE_PORTS, reason="elsewhere the port beside it is held")
 def test_a_free_port_and_that_of_a_cut_link_are_given_to_nobody_else() -> None:
     given = free_port()
     link = LinkProxy(f"127.0.0.1:{given}")
@@ -304,7 +304,7 @@ def test_files_are_cut_and_flipped_where_asked(tmp_path: Path) -> None:
     assert path.read_bytes() == b""
 
 
-@pytest.mark.skipif(not CAN_LIMIT, reason="prlimit is Linux's")
+@pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="prlimit is Linux's")
 async def test_a_node_can_be_made_to_run_out_of_room_and_get_it_back(tmp_path: Path) -> None:
     async with Cluster(argv, 1, root=tmp_path) as cluster, cluster.client(0) as client:
 
@@ -341,7 +341,7 @@ def test_a_node_has_its_own_words_folder_and_environment(tmp_path: Path, fork: b
 
 
 @pytest.mark.parametrize("fork", [False, True])
-@pytest.mark.skipif(not _leash(), reason="needs Linux's setpriv")
+@pytest.mark.skipif(not _parent_death_prefix(), reason="needs Linux's setpriv")
 def test_nodes_die_with_a_test_runner_that_is_killed(tmp_path: Path, fork: bool) -> None:
     address = f"127.0.0.1:{free_port()}"
     command = [sys.executable, str(NODE), "--addr", address, "--data_dir", str(tmp_path / "d")]
@@ -391,7 +391,7 @@ def test_outcomes_settle_operations_as_ok_failed_or_unknown() -> None:
     def status(outcome: Reply | NoReply) -> str:
         history = History(clock=lambda: 0)
         operation = history.invoke("c", "write", "k", 1)
-        assert settle(history, operation, outcome, lambda reply: reply.json["v"]) == (
+        assert record_outcome(history, operation, outcome, lambda reply: reply.json["v"]) == (
             operation.status == "ok"
         )
         return f"{operation.status} {operation.result}"

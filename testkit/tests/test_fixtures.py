@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.fixtures.clusters import LiveCluster, NotInstalled
 from testkit.fixtures.services import LAYOUTS
 
@@ -89,7 +89,7 @@ def test_a_suite_has_real_clusters_and_sees_their_logs_when_it_fails(tmp_path: P
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=110 * PATIENCE,
+        timeout=110 * TIMEOUT_SCALE,
         check=False,
     )
     assert "1 failed, 1 passed" in done.stdout, done.stdout

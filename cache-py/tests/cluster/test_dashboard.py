@@ -158,9 +158,9 @@ async def test_a_token_is_asked_for_and_gives_no_more_than_its_right(
     flags = argv(tokens_file(tmp_path, looks="read", works="write"))
     async with Cluster(flags, 2, root=tmp_path) as nodes:
         page = await visitor.open(nodes.url(0))
-        await visitor.show_token(page, "a wrong one")
+        await visitor.enter_token(page, "a wrong one")
         await expect(page.get_by_role("alert")).to_be_visible()
-        await visitor.show_token(page, "looks")
+        await visitor.enter_token(page, "looks")
         await expect(page.get_by_role("banner").get_by_role("status")).to_have_text("Live")
         async with nodes.client(1, {"Authorization": "Bearer works"}) as client:
             await client.post("/write", {"key": "guarded", "value": 1})
@@ -171,4 +171,4 @@ async def test_a_token_is_asked_for_and_gives_no_more_than_its_right(
         await page.get_by_label("Value", exact=True).fill("2")
         await page.get_by_role("button", name="Write", exact=True).click()
         await expect(page.locator(".told.bad")).to_contain_text("Insufficient permissions")
-        await visitor.leave()  # before the nodes do
+        await visitor.close()  # before the nodes do

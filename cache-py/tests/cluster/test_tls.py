@@ -107,6 +107,6 @@ async def test_over_tls_all_is_as_without_and_a_stranger_is_no_peer(tmp_path: Pa
             assert (await answer((b, a)[number % 2].get(f"/read?key={key}")))["value"] == number
         assert await peers(a) == [cluster.url(1)]
         assert await peers(b) == [cluster.url(0)]
-        plain = HttpClient.of_url(cluster.url(0).replace("https", "http"))
+        plain = HttpClient.from_url(cluster.url(0).replace("https", "http"))
         async with plain:
             assert isinstance(await plain.get("/healthz"), NoReply)

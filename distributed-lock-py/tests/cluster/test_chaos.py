@@ -19,11 +19,11 @@ import pytest
 from lock_support.chaos_clients import FOREVER, SEMAPHORE, ChaosClient, use_lock_client
 from lock_support.cluster import LockCluster, make_cluster, until
 from testkit.checkers import linearizable, locks
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.history import History
 
 SOAK_S = 60 * float(os.environ.get("SOAK", "0")) or 8.0
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240 * PATIENCE + 2 * SOAK_S)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240 * TIMEOUT_SCALE + 2 * SOAK_S)]
 ALL = frozenset(range(3))
 PATIENCE_S = 60.0
 

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from lock_support.cluster import LockCluster, make_cluster, until
-from testkit.browser import PHONE, Visitor, comes_to_rest, tokens_file
+from testkit.browser import PHONE, Visitor, tokens_file, wait_until_idle
 from testkit.cluster import Reply
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ async def look(visitor: Visitor, cluster: LockCluster, **how: Any) -> tuple[Page
 
     leader = await cluster.leader()
     page = await visitor.open(cluster.url((leader + 1) % cluster.size, "/"), **how)
-    await visitor.show_token(page, TOKEN)
+    await visitor.enter_token(page, TOKEN)
     await expect(page.get_by_text("Live", exact=True)).to_be_visible()
     return page, leader
 
@@ -199,6 +199,6 @@ async def test_of_ten_thousand_locks_any_is_found_and_none_is_asked_for_while_no
     rows = page.get_by_role("table", name="locks").locator("tbody tr")
     await expect(rows).to_have_count(1)
     await expect(rows).to_contain_text("one-of-many197")
-    await comes_to_rest(page, "/overview", beat="/nodes")
+    await wait_until_idle(page, "/overview", poll_path="/nodes")
     await cluster.ask(await cluster.leader(), "/release_all", {"client_id": "one-of-many197"})
     await expect(page.get_by_text("No rows match")).to_be_visible()

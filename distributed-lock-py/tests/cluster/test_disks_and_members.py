@@ -9,7 +9,7 @@ import pytest
 
 from lock_support.cluster import LockCluster, make_cluster, until
 from testkit.cluster import NoReply, Reply
-from testkit.cluster.files import CAN_LIMIT, cut_tail, flip_bit, limit_file_size
+from testkit.cluster.files import CAN_LIMIT_FILE_SIZE, cut_tail, flip_bit, limit_file_size
 
 pytestmark = pytest.mark.cluster
 
@@ -106,7 +106,7 @@ async def test_a_damaged_store_stops_its_node_in_one_line_and_nobody_else(tmp_pa
         await cluster.ready(victim)
 
 
-@pytest.mark.skipif(not CAN_LIMIT, reason="needs Linux's prlimit")
+@pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs Linux's prlimit")
 async def test_a_full_disk_stops_nobody_and_is_over_when_there_is_room(tmp_path: Path) -> None:
     async with make_cluster(tmp_path) as cluster:
         full = await cluster.leader()

@@ -76,7 +76,7 @@ class Machines:
         url = self.real(url)
         while True:
             host, _, path = url.removeprefix("http://").partition("/")
-            async with HttpClient.of_url(f"http://{host}") as client:
+            async with HttpClient.from_url(f"http://{host}") as client:
                 parsed = None if body is None else msgspec.json.decode(body)
                 reply = await (
                     client.get(f"/{path}", timeout_s=5.0)
@@ -89,7 +89,7 @@ class Machines:
                 case Reply():
                     return reply.json
                 case NoReply():
-                    return {"error": reply.why}
+                    return {"error": reply.reason}
 
     async def play(self, command: str, answer: str) -> None:
         if command.startswith("python"):

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from testkit.cluster import Cluster, HttpClient, NodeView, NoReply, Reply
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.history import History
 
 MAIN = Path(__file__).resolve().parents[2] / "src" / "main.py"
-DEADLINE_S = 20.0 * PATIENCE
+DEADLINE_S = 20.0 * TIMEOUT_SCALE
 
 
 def make_cluster(
@@ -36,8 +36,8 @@ def make_cluster(
             f"--id=node{view.index + 1}",
             f"--raft_addr={view.bind('raft')}",
             f"--http_addr={view.bind('http')}",
-            f"--peers={','.join(view.dials('raft'))}",
-            f"--peer_http_addrs={','.join(view.reals('http'))}",
+            f"--peers={','.join(view.dial_addresses('raft'))}",
+            f"--peer_http_addrs={','.join(view.real_addresses('http'))}",
             f"--data_dir={view.data_dir}",
             *more,
         ]

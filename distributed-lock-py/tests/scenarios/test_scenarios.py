@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 
 HERE = Path(__file__).resolve().parent
 
@@ -17,7 +17,7 @@ def play(*paths: Path) -> subprocess.CompletedProcess[str]:
         [sys.executable, str(HERE / "run.py"), *map(str, paths)],
         capture_output=True,
         text=True,
-        timeout=100 * PATIENCE,
+        timeout=100 * TIMEOUT_SCALE,
         check=False,
     )
 

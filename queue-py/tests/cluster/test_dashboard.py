@@ -14,7 +14,7 @@ import pytest_asyncio
 
 from queue_support.nodes import MAIN
 from queue_support.ring_cluster import FOUNDERS, ask, founded, ring
-from testkit.browser import PHONE, Visitor, comes_to_rest, tokens_file
+from testkit.browser import PHONE, Visitor, tokens_file, wait_until_idle
 from testkit.cluster import Cluster, NodeView, Reply
 
 if TYPE_CHECKING:
@@ -140,12 +140,12 @@ async def test_queues_are_asked_for_only_when_something_has_happened_on_some_nod
     await ask(cluster, 0, "/produce", {"queue": queue, "body": 1})
     page = await visitor.open(cluster.url(1, f"/#{queue}"))
     await expect(page.get_by_role("button", name="Ready 1")).to_be_visible()
-    await comes_to_rest(page, "/queues", beat="/nodes")
+    await wait_until_idle(page, "/queues", poll_path="/nodes")
     # The end of a delay is nobody's request.
     await ask(cluster, 0, "/produce", {"queue": queue, "body": 2, "delay_ms": 1500})
     await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
     await page.get_by_role("link", name="All queues").click()
-    await comes_to_rest(page, "/overview", beat="/nodes")
+    await wait_until_idle(page, "/overview", poll_path="/nodes")
 
 
 async def test_a_token_ten_thousand_queues_and_a_lost_connection(
@@ -177,7 +177,7 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
     async with Cluster(argv, 1, root=tmp_path) as alone:
         await asyncio.gather(*(fill(range(first, 10_000, 100)) for first in range(100)))
         page = await visitor.open(alone.url(0, "/"))
-        await visitor.show_token(page, "looks")
+        await visitor.enter_token(page, "looks")
         await expect(page.get_by_text("The first 100 of 10,000")).to_be_visible()
         await page.get_by_role("searchbox", name="Search queues").fill("many/9876")
         await page.get_by_role("link", name="many/9876").click()
@@ -198,7 +198,7 @@ async def test_a_token_ten_thousand_queues_and_a_lost_connection(
         await fill(range(9876, 9877), "second")
         await expect(state).to_have_text("Live")  # with the token it had
         await expect(page.get_by_role("button", name="Ready 2")).to_be_visible()
-        await visitor.leave()  # before the node does
+        await visitor.close()  # before the node does
 
 
 async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Cluster) -> None:
@@ -221,7 +221,9 @@ async def test_the_ring_moves_while_a_node_joins(visitor: Visitor, cluster: Clus
     await expect(nodes.filter(has_text=addr)).to_contain_text("Unreachable")
     await ask(cluster, 0, "/produce", {"queue": "meanwhile", "messages": [{"body": 1}] * 2})
     await expect(page.get_by_role("link", name="meanwhile")).to_be_visible()
-    await expect(page.get_by_text("Cannot list the queues")).to_have_count(0)  # it has no queues yet
+    await expect(page.get_by_text("Cannot list the queues")).to_have_count(
+        0
+    )  # it has no queues yet
     cluster.start(FOUNDERS)
     await expect(nodes.filter(has_text="node3")).to_contain_text("Member")
     await expect(drawn.get_by_text("led by node3")).not_to_have_count(0)

@@ -25,7 +25,7 @@ from store_support.cluster import (
     run_command,
     set_value,
 )
-from testkit.cluster import CAN_LIMIT, Cluster, NodeView, Reply, limit_file_size
+from testkit.cluster import CAN_LIMIT_FILE_SIZE, Cluster, NodeView, Reply, limit_file_size
 
 pytestmark = pytest.mark.cluster
 
@@ -344,7 +344,7 @@ def rewritten(lines: list[bytes], key: bytes) -> list[bytes]:
     return made
 
 
-@pytest.mark.skipif(not CAN_LIMIT, reason="needs RLIMIT_FSIZE of another process (Linux)")
+@pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs RLIMIT_FSIZE of another process (Linux)")
 async def test_requests_are_refused_while_the_audit_log_cannot_be_written(tmp_path: Path) -> None:
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
         audit = tmp_path / "data" / "nodeA" / "audit" / "audit.log"
@@ -369,7 +369,7 @@ async def test_requests_are_refused_while_the_audit_log_cannot_be_written(tmp_pa
         assert run_command(tmp_path, "audit", "verify", "--id", "nodeA").returncode == 0
 
 
-@pytest.mark.skipif(not CAN_LIMIT, reason="needs RLIMIT_FSIZE of another process (Linux)")
+@pytest.mark.skipif(not CAN_LIMIT_FILE_SIZE, reason="needs RLIMIT_FSIZE of another process (Linux)")
 async def test_a_disk_that_fails_ends_the_node_and_nothing_acknowledged_is_lost(tmp_path) -> None:
     async with make_pair(tmp_path) as cluster:
         async with cluster.client(0) as admin:

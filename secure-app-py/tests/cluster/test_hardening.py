@@ -24,7 +24,7 @@ from store_support.cluster import (
     set_value,
 )
 from testkit.cluster import HttpClient, Reply
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 
 pytestmark = pytest.mark.cluster
 
@@ -94,7 +94,7 @@ async def test_fuzzed_tokens_headers_and_request_lines_get_an_answer_and_no_more
     letters = [chr(c) for c in range(33, 127)] + ["é", "\t", " ", "token-admin-123", "Bearer"]
     async with make_pair(tmp_path) as cluster, cluster.client(0) as admin:
         before = await last_seq(admin)
-        async with HttpClient.of_url(cluster.url(0)) as client:
+        async with HttpClient.from_url(cluster.url(0)) as client:
             for _ in range(150):
                 token = "".join(rng.choices(letters, k=rng.randrange(60)))
                 scheme = rng.choice(["Bearer", "bearer", "Basic", "", "Bearer Bearer"])
@@ -113,7 +113,7 @@ async def test_fuzzed_tokens_headers_and_request_lines_get_an_answer_and_no_more
         assert "Traceback" not in cluster.nodes[0].output()
 
 
-@pytest.mark.timeout(120 * PATIENCE + 90 * float(os.environ.get("SOAK", "0")))
+@pytest.mark.timeout(120 * TIMEOUT_SCALE + 90 * float(os.environ.get("SOAK", "0")))
 async def test_every_acknowledged_write_has_its_audit_line_through_kills(tmp_path: Path) -> None:
     """SOAK=5 (minutes) goes on for longer."""
     acknowledged: list[str] = []

@@ -16,7 +16,7 @@ import pytest
 from store_support.cluster import eventually, http_get, make_pair, run_command
 from testkit.checkers import linearizable
 from testkit.cluster import Cluster, NoReply, Reply
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.history import History
 
 pytestmark = pytest.mark.cluster
@@ -116,7 +116,7 @@ async def faults(cluster: Cluster, until: float) -> None:
             await asyncio.sleep(rng.uniform(0.1, 0.6))
 
 
-@pytest.mark.timeout(120 * PATIENCE + 2 * SECONDS)
+@pytest.mark.timeout(120 * TIMEOUT_SCALE + 2 * SECONDS)
 async def test_the_history_of_a_tormented_pair_is_linearizable(tmp_path: Path) -> None:
     history = History()
     async with make_pair(tmp_path, proxied=True) as cluster:

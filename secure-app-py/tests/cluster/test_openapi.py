@@ -120,7 +120,7 @@ def test_every_operation_asks_for_a_token_unless_it_is_documented_as_public(pair
     document = ask(pair, "/openapi.json").json
 
     async def strangers() -> None:
-        async with HttpClient.of_url(pair.url(0)) as client:
+        async with HttpClient.from_url(pair.url(0)) as client:
             for path, operations in document["paths"].items():
                 for method, operation in operations.items():
                     where = path.replace("{role}", "user").replace("{file}", "page.css")

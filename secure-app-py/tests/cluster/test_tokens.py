@@ -206,7 +206,7 @@ async def test_a_watch_goes_on_where_it_broke_at_either_node(cluster, admin) -> 
 
 
 async def test_a_token_is_taken_from_one_authorization_header_only(cluster: Cluster) -> None:
-    async with HttpClient.of_url(cluster.url(0)) as client:
+    async with HttpClient.from_url(cluster.url(0)) as client:
         realm = 'Bearer realm="secure-store"'
         for value, challenge in {
             None: realm,

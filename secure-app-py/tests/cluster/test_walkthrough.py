@@ -26,7 +26,7 @@ pytestmark = pytest.mark.cluster
 
 async def walk(cluster: Cluster) -> None:
     async with (
-        HttpClient.of_url(cluster.url(0)) as stranger,
+        HttpClient.from_url(cluster.url(0)) as stranger,
         cluster.client(0, headers=USER) as user,
         cluster.client(0) as admin,
         cluster.client(1, headers=USER) as reader,
@@ -66,7 +66,7 @@ async def test_the_walkthrough_with_the_seeds_openssl_certificate(tmp_path: Path
 async def test_refusals_are_those_of_rfc_6750_and_every_answer_has_the_safe_headers(
     tmp_path: Path,
 ) -> None:
-    async with make_pair(tmp_path) as cluster, HttpClient.of_url(cluster.url(0)) as client:
+    async with make_pair(tmp_path) as cluster, HttpClient.from_url(cluster.url(0)) as client:
         none = await http_get(client, "/get?key=a")
         assert none.headers["www-authenticate"] == 'Bearer realm="secure-store"'
         wrong = await http_get(client, "/get?key=a", Authorization="Bearer nonsense")
@@ -125,7 +125,7 @@ async def test_tls_13_alone_by_flag_and_the_peers_route_needs_a_pinned_certifica
 
 
 async def test_brute_force_is_slowed_and_a_valid_token_still_works(tmp_path: Path) -> None:
-    async with make_pair(tmp_path) as cluster, HttpClient.of_url(cluster.url(0)) as client:
+    async with make_pair(tmp_path) as cluster, HttpClient.from_url(cluster.url(0)) as client:
         statuses = [
             (await http_get(client, "/get?key=a", Authorization=f"Bearer guess-{i}")).status
             for i in range(25)

@@ -18,12 +18,12 @@ from unittest import mock
 
 from secure_store.cli import script
 from testkit.cluster import Cluster, HttpClient, NodeView, Reply
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 
 MAIN = Path(__file__).resolve().parents[2] / "main.py"
 ADMIN = {"Authorization": "Bearer token-admin-123"}
 USER = {"Authorization": "Bearer token-user-ABC"}
-DEADLINE_S = 20.0 * PATIENCE
+DEADLINE_S = 20.0 * TIMEOUT_SCALE
 
 
 class Pair(Cluster):

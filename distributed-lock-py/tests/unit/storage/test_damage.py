@@ -28,11 +28,11 @@ from lock_manager.core.raft import (
 )
 from lock_manager.storage import CorruptStore, Store
 from lock_support.store_samples import MEMBERS, OWNER, entry
-from testkit.cluster.waiting import PATIENCE
+from testkit.cluster.waiting import TIMEOUT_SCALE
 
 DATABASE, WAL, COUNT = "raft.sqlite3", "raft.sqlite3-wal", "commits"
 EVERY = int(os.environ.get("DAMAGE_EVERY", "0"))
-pytestmark = pytest.mark.timeout(36_000 if EVERY else 120 * PATIENCE)
+pytestmark = pytest.mark.timeout(36_000 if EVERY else 120 * TIMEOUT_SCALE)
 PAGE, WAL_HEADER, FRAME_HEADER = 4096, 32, 24
 
 
