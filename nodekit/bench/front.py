@@ -49,19 +49,19 @@ _write, _encode = msgspec.json.Decoder(Write), msgspec.json.Encoder().encode
 async def serve_front(listening: socket.socket) -> None:
     from nodekit.http.application import Api
     from nodekit.http.json_body import decode
-    from nodekit.http.request import Call
+    from nodekit.http.request import Request
     from nodekit.http.routes import Route
-    from nodekit.http.server import Front
+    from nodekit.http.server import HttpServer
 
-    def read(call: Call) -> None:
-        call.answer(_encode({"key": call.query()["key"], "value": "Bandung", "hit": True}))
+    def read(call: Request) -> None:
+        call.respond(_encode({"key": call.query()["key"], "value": "Bandung", "hit": True}))
 
-    def write(call: Call) -> None:
+    def write(call: Request) -> None:
         asked = decode(call.body, _write)
-        call.answer(_encode({"status": "ok", "key": asked.key, "value": asked.value}))
+        call.respond(_encode({"status": "ok", "key": asked.key, "value": asked.value}))
 
     counts: Any = SimpleNamespace(requests=0, errors=0)
-    front = Front("bench")
+    front = HttpServer("bench")
     await front.listen(listening, None)
     front.serve(
         Api("bench", (Route("GET", "/read", read, ""), Route("POST", "/write", write, "")), counts)

@@ -20,17 +20,29 @@ from aiohttp import web
 from . import json_body
 from .auth import Origins, Tokens
 from .errors import JSON, PROBLEM, ApiError, Headers, clean_request_id, internal_error
-from .request import Call, read_query, unquoted
-from .routes import CALL, NAMES, REQUEST_ID, SIGNATURE, Either, Right, Route, Stream, Table
+from .request import Request, parse_query, unquote_utf8
+from .routes import (
+    BUFFERED_REQUEST,
+    COMMON_HEADERS,
+    PATH_PARAMS,
+    REQUEST_ID,
+    MaybeAsyncHandler,
+    Permission,
+    Route,
+    RouteTable,
+    StreamHandler,
+)
 
 log = logging.getLogger(__name__)
 
-BODY_STALLS_S = 60.0
-_STATUS = {status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in HTTPStatus}
-_SENTENCES = {404: "Not found", 405: "Method not allowed", 413: "Request body too large"}
+BODY_TIMEOUT_S = 60.0
+_STATUS_LINES = {
+    status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in HTTPStatus
+}
+_ERROR_MESSAGES = {404: "Not found", 405: "Method not allowed", 413: "Request body too large"}
 
 
-class Counts(Protocol):
+class RequestCounters(Protocol):
     """The metrics that the API updates for each response."""
 
     requests: int
@@ -44,13 +56,13 @@ class Api:
         self,
         name: str,
         routes: Sequence[Route],
-        counts: Counts,
+        counters: RequestCounters,
         *,
         origins: Origins | None = None,
         tokens: Tokens | None = None,
         max_body_bytes: int = 1 << 20,
         headers: Headers = (),
-        otherwise: Callable[[], ApiError] | None = None,
+        fallback_error: Callable[[], ApiError] | None = None,
     ) -> None:
         """Create the API.
 
@@ -65,189 +77,198 @@ class Api:
             fallback_error: Returns the error for requests that match no route, instead of 404 or
                 405.
         """
-        self.table = Table(routes, otherwise)
-        self.counts = counts
+        self.route_table = RouteTable(routes, fallback_error)
+        self.counters = counters
         self.max_body_bytes = max_body_bytes
         self._origins = origins
         self._tokens = tokens
-        self._common = (("Server", name), ("X-Content-Type-Options", "nosniff"), *headers)
-        self._constant = _lines(self._common)
-        self._dated = (0, "")
+        self._common_headers = (("Server", name), ("X-Content-Type-Options", "nosniff"), *headers)
+        self._common_header_lines = _format_headers(self._common_headers)
+        self._date_cache = (0, "")
 
     # --- Used by both the fast path and aiohttp ---
 
-    def admit(self, right: Right | None, authorization: str | None) -> None:
+    def authorize(self, permission: Permission | None, authorization: str | None) -> None:
         """Raise `ApiError` with status 401 or 403 unless the client has the permission."""
-        if self._tokens is not None and right is not None:
-            self._tokens.check(authorization, right)
+        if self._tokens is not None and permission is not None:
+            self._tokens.check(authorization, permission)
 
-    def run(self, route: Route, call: Call) -> None:
+    def dispatch(self, route: Route, request: Request) -> None:
         """Run the route's handler. This never raises: exceptions become error responses."""
-        run(cast("Either", route.handler), call)
+        run_handler(cast("MaybeAsyncHandler", route.handler), request)
 
-    def wire(
+    def encode_response(
         self, request_id: str, status: int, headers: Headers, content_type: str, body: bytes
     ) -> bytes:
         """Serialize a response to the same bytes that aiohttp writes for `make_response`."""
-        head = self.head(request_id, status, headers, content_type, len(body))
+        head = self.encode_head(request_id, status, headers, content_type, len(body))
         return head if status == 204 else head + body
 
-    def head(
+    def encode_head(
         self, request_id: str, status: int, headers: Headers, content_type: str, length: int
     ) -> bytes:
         """Serialize the status line and headers for a body of `length` bytes, and count the
         response.
         """
-        self.counts.requests += 1
+        self.counters.requests += 1
         if status >= 400:
-            self.counts.errors += 1
+            self.counters.errors += 1
         now_s = int(time())
-        if self._dated[0] != now_s:
-            self._dated = now_s, f"{self._constant}Date: {formatdate(now_s, usegmt=True)}\r\n\r\n"
-        more = _lines(headers) if headers else ""
+        if self._date_cache[0] != now_s:
+            self._date_cache = (
+                now_s,
+                f"{self._common_header_lines}Date: {formatdate(now_s, usegmt=True)}\r\n\r\n",
+            )
+        extra_lines = _format_headers(headers) if headers else ""
         if status == 204:  # A 204 response has no content type or length (RFC 9110, section 8.6).
-            head = f"{_STATUS[204]}{more}X-Request-Id: {request_id}\r\n{self._dated[1]}"
+            head = f"{_STATUS_LINES[204]}{extra_lines}X-Request-Id: {request_id}\r\n{self._date_cache[1]}"
             return head.encode("latin-1")
         head = (
-            f"{_STATUS[status]}{more}Content-Type: {content_type}\r\n"
-            f"Content-Length: {length}\r\nX-Request-Id: {request_id}\r\n{self._dated[1]}"
+            f"{_STATUS_LINES[status]}{extra_lines}Content-Type: {content_type}\r\n"
+            f"Content-Length: {length}\r\nX-Request-Id: {request_id}\r\n{self._date_cache[1]}"
         )
         return head.encode("latin-1")
 
     # --- Used only by aiohttp ---
 
-    async def respond(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def handle_aiohttp_request(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle a request that aiohttp has parsed."""
-        own_id = request[REQUEST_ID] = clean_request_id(request.headers.get("X-Request-Id"))
-        request[SIGNATURE] = (("X-Request-Id", own_id), *self._common)
+        request_id = request[REQUEST_ID] = clean_request_id(request.headers.get("X-Request-Id"))
+        request[COMMON_HEADERS] = (("X-Request-Id", request_id), *self._common_headers)
         try:
-            response = await self._handled(request)
+            response = await self._route(request)
         except ApiError as e:
-            response = self.worded(request, e)
+            response = self.format_error(request, e)
         except web.HTTPException as e:  # Handlers may raise aiohttp's exceptions.
-            kept = {k: v for k, v in e.headers.items() if k in ("Allow", "Location", "Retry-After")}
-            sentence = _SENTENCES.get(e.status) or e.text or e.reason
-            response = self.worded(request, ApiError(e.status, sentence, headers=kept))
+            headers = {
+                k: v for k, v in e.headers.items() if k in ("Allow", "Location", "Retry-After")
+            }
+            message = _ERROR_MESSAGES.get(e.status) or e.text or e.reason
+            response = self.format_error(request, ApiError(e.status, message, headers=headers))
         except web.RequestPayloadError:  # Malformed chunked encoding or compression.
-            response = self.worded(request, ApiError(400, "Unreadable request body"))
+            response = self.format_error(request, ApiError(400, "Unreadable request body"))
         except ConnectionError:
             raise  # The client has disconnected, so no response can be sent.
         except Exception:  # Last resort: log the traceback and respond with status 500.
             log.exception(
-                "unexpected error in %s %s (request %s)", request.method, request.path, own_id
+                "unexpected error in %s %s (request %s)", request.method, request.path, request_id
             )
-            response = self.worded(request, internal_error())
-        self.counts.requests += 1
+            response = self.format_error(request, internal_error())
+        self.counters.requests += 1
         if response.status >= 400:
-            self.counts.errors += 1
-        return response if response.prepared else self.signed(response, own_id)
+            self.counters.errors += 1
+        return response if response.prepared else self.add_common_headers(response, request_id)
 
-    def worded(self, request: web.BaseRequest, error: ApiError) -> web.Response:
+    def format_error(self, request: web.BaseRequest, error: ApiError) -> web.Response:
         """Build the response for an error that was raised outside a non-streaming handler.
 
         Subclasses override this for clients that expect a different error format.
         """
-        return refusal(request, error)
+        return make_error_response(request, error)
 
-    def signed(self, response: web.StreamResponse, request_id: str) -> web.StreamResponse:
+    def add_common_headers(
+        self, response: web.StreamResponse, request_id: str
+    ) -> web.StreamResponse:
         """Add the headers that every response carries, and return the response."""
         response.headers["X-Request-Id"] = request_id
-        response.headers.extend(self._common)
+        response.headers.extend(self._common_headers)
         return response
 
-    async def _handled(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _route(self, request: web.BaseRequest) -> web.StreamResponse:
         target = request.raw_path
         # Absolute form, as sent to a proxy (RFC 9112, section 3.2.2).
         if not target.startswith("/"):
             target = request.rel_url.raw_path_qs
         path, _, query = target.partition("?")
-        unquoted(query)
+        unquote_utf8(query)
         if "&" in query:
-            read_query(target)
-        route, names = self.table.find(request.method, path)
-        self.admit(route.right, request.headers.get("Authorization"))
+            parse_query(target)
+        route, path_params = self.route_table.find(request.method, path)
+        self.authorize(route.permission, request.headers.get("Authorization"))
         if self._origins is not None:
             self._origins.check(request.method, request.headers)
         if (request.content_length or 0) > self.max_body_bytes:
             raise ApiError(413, "Request body too large", limit=self.max_body_bytes)
-        await _expected(request)
-        request[NAMES] = names
+        await _handle_expect_header(request)
+        request[PATH_PARAMS] = path_params
         if route.streams:
-            return await cast("Stream", route.handler)(request)
-        body = json_body.in_charset(await read_body(request, self.max_body_bytes), request.charset)
-        answered: asyncio.Future[web.Response] = asyncio.get_running_loop().create_future()
+            return await cast("StreamHandler", route.handler)(request)
+        body = json_body.transcode_to_utf8(
+            await read_body(request, self.max_body_bytes), request.charset
+        )
+        response_future: asyncio.Future[web.Response] = asyncio.get_running_loop().create_future()
 
-        def reply(status: int, headers: Headers, content_type: str, body: bytes) -> None:
-            if not answered.done():
-                answered.set_result(response(body, status, headers, content_type))
+        def write_response(status: int, headers: Headers, content_type: str, body: bytes) -> None:
+            if not response_future.done():
+                response_future.set_result(make_response(body, status, headers, content_type))
 
-        call = Call(
+        buffered = Request(
             request.method,
             target,
-            names,
+            path_params,
             body,
             request[REQUEST_ID],
             request.headers,
             request.remote or "",
-            reply,
+            write_response,
         )
-        request[CALL] = call
-        self.run(route, call)
+        request[BUFFERED_REQUEST] = buffered
+        self.dispatch(route, buffered)
         try:
-            answer = await answered
+            result = await response_future
         except asyncio.CancelledError:
-            if call.is_open:
-                call.hang_up()
+            if buffered.is_open:
+                buffered.mark_disconnected()
             else:
-                unheard(call)
+                notify_disconnect(buffered)
             raise
         if request.transport is None or request.transport.is_closing():
-            unheard(call)
-        return answer
+            notify_disconnect(buffered)
+        return result
 
 
-def run(handler: Either, call: Call) -> None:
+def run_handler(handler: MaybeAsyncHandler, request: Request) -> None:
     """Run a handler and turn any exception into an error response.
 
     Code that has stored a request can also use this to continue processing it later.
     """
     try:
-        waits = handler(call)
+        coroutine = handler(request)
     except Exception as e:  # noqa: BLE001 - every exception becomes a response
-        _failed(call, e)
+        _respond_with_error(request, e)
     else:
-        if waits is not None:
-            task = asyncio.get_running_loop().create_task(_finish(waits, call))
+        if coroutine is not None:
+            task = asyncio.get_running_loop().create_task(_await_handler(coroutine, request))
             # This also keeps the task alive: the loop only has a weak reference.
-            call.on_gone = task.cancel
+            request.on_disconnect = task.cancel
 
 
-async def _finish(waits: Coroutine[Any, Any, None], call: Call) -> None:
+async def _await_handler(coroutine: Coroutine[Any, Any, None], request: Request) -> None:
     try:
-        await waits
-        if call.is_open:
+        await coroutine
+        if request.is_open:
             raise RuntimeError("the handler returned without sending a response")
     except Exception as e:  # noqa: BLE001 - every exception becomes a response
-        _failed(call, e)
+        _respond_with_error(request, e)
 
 
-def _failed(call: Call, e: Exception) -> None:
+def _respond_with_error(request: Request, e: Exception) -> None:
     if not isinstance(e, ApiError):
-        what = f"{call.method} {call.target} (request {call.request_id})"
-        log.error("unexpected error in %s", what, exc_info=e)
+        description = f"{request.method} {request.target} (request {request.request_id})"
+        log.error("unexpected error in %s", description, exc_info=e)
         e = internal_error()
-    call.refuse(e)
+    request.reject(e)
 
 
-def unheard(call: Call) -> None:
+def notify_disconnect(request: Request) -> None:
     """Run `on_disconnect` for a request whose client disconnected just before the response was
     sent.
     """
-    if call.on_gone is not None:
-        call.on_gone()
+    if request.on_disconnect is not None:
+        request.on_disconnect()
 
 
-def response(
+def make_response(
     body: bytes, status: int = 200, headers: Headers = (), content_type: str = JSON
 ) -> web.Response:
     """Build an aiohttp response."""
@@ -259,14 +280,14 @@ def response(
     )
 
 
-def refusal(request: web.BaseRequest, error: ApiError) -> web.Response:
+def make_error_response(request: web.BaseRequest, error: ApiError) -> web.Response:
     """Build an aiohttp response for an error, in RFC 9457 format if the client accepts that."""
     if PROBLEM in request.headers.get("Accept", ""):
-        return response(error.problem(request.path), error.status, error.headers, PROBLEM)
-    return response(error.body(), error.status, error.headers)
+        return make_response(error.problem(request.path), error.status, error.headers, PROBLEM)
+    return make_response(error.body(), error.status, error.headers)
 
 
-async def read_body(request: web.BaseRequest, most: int) -> bytes:
+async def read_body(request: web.BaseRequest, limit: int) -> bytes:
     """Read the whole request body.
 
     Raises:
@@ -276,18 +297,18 @@ async def read_body(request: web.BaseRequest, most: int) -> bytes:
     chunks, size = [], 0
     while not request.content.at_eof():
         try:
-            async with asyncio.timeout(BODY_STALLS_S):
+            async with asyncio.timeout(BODY_TIMEOUT_S):
                 chunk = await request.content.readany()
         except TimeoutError:
             raise ApiError(408, "The request body stopped coming") from None
         size += len(chunk)
-        if size > most:
-            raise ApiError(413, "Request body too large", limit=most)
+        if size > limit:
+            raise ApiError(413, "Request body too large", limit=limit)
         chunks.append(chunk)
     return b"".join(chunks)
 
 
-async def _expected(request: web.BaseRequest) -> None:
+async def _handle_expect_header(request: web.BaseRequest) -> None:
     """Acknowledge `Expect: 100-continue`, and reject any other expectation."""
     expected = request.headers.get("Expect")
     if expected is None:
@@ -298,7 +319,7 @@ async def _expected(request: web.BaseRequest) -> None:
     request.writer.output_size = 0  # The interim response does not count as part of the final one.
 
 
-def _lines(headers: Headers) -> str:
+def _format_headers(headers: Headers) -> str:
     lines = ""
     # For one or two headers, join() with a generator is three times slower.
     for name, value in headers:

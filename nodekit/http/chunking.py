@@ -6,25 +6,25 @@ import asyncio
 from collections.abc import Iterable
 from time import perf_counter
 
-STEP_S = 0.002  # Maximum time to work before yielding to the event loop.
+TIME_SLICE_S = 0.002  # Maximum time to work before yielding to the event loop.
 LARGE_BYTES = 1 << 20
 
 
-async def in_steps(pieces: Iterable[bytes]) -> bytes:
+async def join_chunks(chunks: Iterable[bytes]) -> bytes:
     """Concatenate `chunks`, yielding to the event loop after each time slice.
 
     A generator that works for a long time without output should yield empty chunks.
     """
-    made: list[bytes] = []
+    parts: list[bytes] = []
     size = 0
-    until_s = perf_counter() + STEP_S
-    for piece in pieces:
-        made.append(piece)
-        size += len(piece)
-        if perf_counter() > until_s:
+    deadline_s = perf_counter() + TIME_SLICE_S
+    for chunk in chunks:
+        parts.append(chunk)
+        size += len(chunk)
+        if perf_counter() > deadline_s:
             await asyncio.sleep(0)
-            until_s = perf_counter() + STEP_S
+            deadline_s = perf_counter() + TIME_SLICE_S
     if size < LARGE_BYTES:
-        return b"".join(made)
+        return b"".join(parts)
     # A large join is slow, but it releases the GIL, so it can run in a thread.
-    return await asyncio.get_running_loop().run_in_executor(None, b"".join, made)
+    return await asyncio.get_running_loop().run_in_executor(None, b"".join, parts)

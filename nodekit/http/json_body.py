@@ -16,8 +16,8 @@ T = TypeVar("T")
 
 _AT_BYTE = re.compile(r"\(byte (\d+)\)")
 _PATH = re.compile(r"^(?P<what>.*?)(?: - at `(?:key in )?\$\.?(?P<path>[^`]*)`)?$", re.DOTALL)
-_NAMED = re.compile(r"Object (?:missing required|contains unknown) field `(?P<field>[^`]*)`")
-_STEP = re.compile(r"\[[^\]]*\]|[^.\[\]]+")
+_FIELD_ERROR = re.compile(r"Object (?:missing required|contains unknown) field `(?P<field>[^`]*)`")
+_PATH_SEGMENT = re.compile(r"\[[^\]]*\]|[^.\[\]]+")
 _FORM = re.compile(rb"[\w.-]+=[^{\"]*", re.ASCII)
 # Typical damage that shells and word processors do to JSON, each with a hint for the user.
 _HINTS = (
@@ -28,14 +28,14 @@ _HINTS = (
     (re.compile(rb".*\d,\d+\s*[}\]]", re.DOTALL), "numbers use a decimal point, not a comma"),
     (re.compile('[^"]*[“”„«]'.encode()), "use straight quotes, not typographic ones"),
 )
-_EXCERPT = 12
+_EXCERPT_BYTES = 12
 # Error diagnosis decodes and searches at most this many bytes. Diagnosing 1 MiB would block the
 # event loop for as long as an election timeout.
-_EXAMINED_BYTES = 16 << 10
+_MAX_DIAGNOSED_BYTES = 16 << 10
 MAX_DEPTH = 64
-_ONE_KIND = bytes.maketrans(b"{}", b"[]")
-_NO_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
-_HALF = re.compile(rb"(?<!\\)(?:\\\\)*(\\u[dD][89abAB]..)(?!\\u[dD][c-fC-F])", re.DOTALL)
+_BRACES_TO_BRACKETS = bytes.maketrans(b"{}", b"[]")
+_NON_STRUCTURAL_BYTES = bytes(set(range(256)) - set(b'"[]{}'))
+_LONE_SURROGATE = re.compile(rb"(?<!\\)(?:\\\\)*(\\u[dD][89abAB]..)(?!\\u[dD][c-fC-F])", re.DOTALL)
 
 
 def decode(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
@@ -51,29 +51,35 @@ def decode(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
         # The typed decoder stops at the first invalid field, even if the rest is not valid JSON. A
         # syntax error takes precedence.
         _check_json(body)
-        raise bad_field(e, decoder.type) from None
+        raise field_error(e, decoder.type) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as e:
-        plain = _as_utf8(body)
-        if plain is not body:
-            return decode(plain, decoder)
-        if len(body) <= _EXAMINED_BYTES:
+        utf8_body = _as_utf8(body)
+        if utf8_body is not body:
+            return decode(utf8_body, decoder)
+        if len(body) <= _MAX_DIAGNOSED_BYTES:
             _check_json(body)  # This may find an earlier error in a part that the decoder skipped.
-        raise ApiError(400, "Invalid JSON", **_why(body, reason(e, body))) from None
+        raise ApiError(
+            400, "Invalid JSON", **_diagnose(body, describe_decode_error(e, body))
+        ) from None
     except RecursionError:
         raise ApiError(400, "JSON nested too deeply") from None
 
 
-def is_too_deep(valid: bytes, siblings: int = 0) -> bool:
+def is_too_deep(valid_json: bytes, siblings: int = 0) -> bool:
     """Return whether valid JSON is nested more than `MAX_DEPTH` levels deep.
 
     `siblings` is the number of objects that are known to be next to another object, not inside it.
     With this number, most batches pass the quick check and need no full scan.
     """
     # replace() uses memchr, which is ten times as fast as count(), and it stops at the limit.
-    most = MAX_DEPTH + siblings
-    if len(valid) - len(valid.replace(b"{", b"", most + 1).replace(b"[", b"", most + 1)) <= most:
+    limit = MAX_DEPTH + siblings
+    if (
+        len(valid_json)
+        - len(valid_json.replace(b"{", b"", limit + 1).replace(b"[", b"", limit + 1))
+        <= limit
+    ):
         return False
-    brackets = outside_strings(valid, _NO_STRUCTURE).translate(_ONE_KIND)
+    brackets = strip_strings(valid_json, _NON_STRUCTURAL_BYTES).translate(_BRACES_TO_BRACKETS)
     for _ in range(MAX_DEPTH):
         brackets = brackets.replace(b"[]", b"")  # Remove the innermost level.
         if not brackets:
@@ -81,18 +87,18 @@ def is_too_deep(valid: bytes, siblings: int = 0) -> bool:
     return True
 
 
-def outside_strings(valid: bytes, without: bytes = b"") -> bytes:
+def strip_strings(valid_json: bytes, delete: bytes = b"") -> bytes:
     """Remove all string literals, and the bytes in `delete`, from valid JSON.
 
     A regular expression would block the event loop for more than 100 ms per MiB.
     """
-    if b"\\" in valid:
-        valid = valid.replace(b"\\\\", b"").replace(b'\\"', b"")
+    if b"\\" in valid_json:
+        valid_json = valid_json.replace(b"\\\\", b"").replace(b'\\"', b"")
     # Once escaped quotes are gone, every second piece between quotes is the content of a string.
-    return b"".join(valid.translate(None, without).replace(b'""', b"").split(b'"')[::2])
+    return b"".join(valid_json.translate(None, delete).replace(b'""', b"").split(b'"')[::2])
 
 
-def in_charset(body: bytes, charset: str | None) -> bytes:
+def transcode_to_utf8(body: bytes, charset: str | None) -> bytes:
     """Convert a body from the charset in its `Content-Type` to UTF-8, or raise `ApiError` (400)."""
     if charset is None or charset.lower() in ("utf-8", "utf8", "us-ascii"):
         return body
@@ -106,47 +112,47 @@ def in_charset(body: bytes, charset: str | None) -> bytes:
         ) from None
 
 
-def bad_field(e: msgspec.ValidationError, kind: Any = None) -> ApiError:
+def field_error(e: msgspec.ValidationError, expected_type: Any = None) -> ApiError:
     """Convert a msgspec validation error to an `ApiError` that names the field (`locks[0].name`).
 
     If `expected_type` is given and the field is an enumeration, the error lists the valid values.
     """
     match = _PATH.match(str(e))
-    what, path = (match["what"], match["path"] or "") if match else (str(e), "")
-    if named := _NAMED.match(what):
-        field = f"{path}.{named['field']}" if path else named["field"]
-        sentence = "Missing field" if "missing" in what else "Unknown field"
-        return ApiError(400, sentence, field=field)
+    detail, path = (match["what"], match["path"] or "") if match else (str(e), "")
+    if field_match := _FIELD_ERROR.match(detail):
+        field = f"{path}.{field_match['field']}" if path else field_match["field"]
+        error = "Missing field" if "missing" in detail else "Unknown field"
+        return ApiError(400, error, field=field)
     if not path:
-        return ApiError(400, "Invalid JSON", detail=what)
-    if kind is not None and what.startswith("Invalid enum value"):
-        what += f" (one of {', '.join(_choices(kind, path))})"
-    return ApiError(400, "Invalid field", field=path, detail=what)
+        return ApiError(400, "Invalid JSON", detail=detail)
+    if expected_type is not None and detail.startswith("Invalid enum value"):
+        detail += f" (one of {', '.join(_choices(expected_type, path))})"
+    return ApiError(400, "Invalid field", field=path, detail=detail)
 
 
-def _choices(kind: Any, path: str) -> list[str]:
+def _choices(expected_type: Any, path: str) -> list[str]:
     """Return the valid values of the enumeration at `path`."""
-    found = _plain(inspect.type_info(kind))
-    for part in _STEP.findall(path):
-        inner = [each for outer in found for each in _inside(outer, part)]
-        found = [plain for each in inner for plain in _plain(each)]
+    types = _unwrap(inspect.type_info(expected_type))
+    for part in _PATH_SEGMENT.findall(path):
+        inner = [candidate for outer in types for candidate in _child_types(outer, part)]
+        types = [unwrapped for candidate in inner for unwrapped in _unwrap(candidate)]
     values: list[object] = []
-    for each in found:
-        if isinstance(each, inspect.LiteralType):
-            values += each.values
-        elif isinstance(each, inspect.EnumType):
-            values += [member.value for member in each.cls]
+    for candidate in types:
+        if isinstance(candidate, inspect.LiteralType):
+            values += candidate.values
+        elif isinstance(candidate, inspect.EnumType):
+            values += [member.value for member in candidate.cls]
     return [str(value) for value in values]
 
 
-def _plain(found: inspect.Type) -> list[inspect.Type]:
+def _unwrap(type_info: inspect.Type) -> list[inspect.Type]:
     """Flatten unions and remove metadata wrappers."""
-    if isinstance(found, inspect.UnionType):
-        return [plain for each in found.types for plain in _plain(each)]
-    return _plain(found.type) if isinstance(found, inspect.Metadata) else [found]
+    if isinstance(type_info, inspect.UnionType):
+        return [unwrapped for member in type_info.types for unwrapped in _unwrap(member)]
+    return _unwrap(type_info.type) if isinstance(type_info, inspect.Metadata) else [type_info]
 
 
-def _inside(outer: inspect.Type, part: str) -> list[inspect.Type]:
+def _child_types(outer: inspect.Type, part: str) -> list[inspect.Type]:
     if isinstance(outer, inspect.StructType):
         return [field.type for field in outer.fields if field.encode_name == part]
     if isinstance(outer, inspect.DictType):
@@ -165,40 +171,47 @@ def _as_utf8(body: bytes) -> bytes:
 def _check_json(body: bytes) -> None:
     """Raise `ApiError` with the position and likely cause if `body` is not valid JSON."""
     try:
-        msgspec.json.decode(body, type=Any if len(body) <= _EXAMINED_BYTES else msgspec.Raw)
+        msgspec.json.decode(body, type=Any if len(body) <= _MAX_DIAGNOSED_BYTES else msgspec.Raw)
     except (msgspec.DecodeError, UnicodeDecodeError) as e:
-        raise ApiError(400, "Invalid JSON", **_why(body, reason(e, body))) from None
+        raise ApiError(
+            400, "Invalid JSON", **_diagnose(body, describe_decode_error(e, body))
+        ) from None
     except RecursionError:
         raise ApiError(400, "JSON nested too deeply") from None
 
 
-def reason(e: Exception, body: bytes) -> str:
+def describe_decode_error(e: Exception, body: bytes) -> str:
     """Return msgspec's message for a decoding error.
 
     msgspec reports input as truncated if it ends after an unpaired surrogate, so this corrects that
     case.
     """
-    said = str(e).removeprefix("JSON is malformed: ")
-    if "truncated" in said and (half := _HALF.search(body, len(body) - _EXAMINED_BYTES)):
-        return f"half of a surrogate pair (byte {half.start(1)})"
-    return said
+    message = str(e).removeprefix("JSON is malformed: ")
+    if "truncated" in message and (
+        surrogate := _LONE_SURROGATE.search(body, len(body) - _MAX_DIAGNOSED_BYTES)
+    ):
+        return f"half of a surrogate pair (byte {surrogate.start(1)})"
+    return message
 
 
-def _why(body: bytes, said: str) -> dict[str, Any]:
+def _diagnose(body: bytes, message: str) -> dict[str, Any]:
     if not body.strip():
         return {"detail": "The body is empty"}
-    if _FORM.fullmatch(body, 0, _EXAMINED_BYTES):
+    if _FORM.fullmatch(body, 0, _MAX_DIAGNOSED_BYTES):
         return {"detail": "The body is a form, not JSON"}
     try:
         encoding.decode(body)
     except encoding.TextError as e:
         return {"detail": f"The body is {e}"}
-    detail = said.replace("Input data", "the body")
-    found = _AT_BYTE.search(said)
-    at = int(found[1]) if found else 0
-    seen = body[:_EXAMINED_BYTES] + body[max(_EXAMINED_BYTES, at - _EXCERPT) : at + 4 * _EXCERPT]
-    detail += "".join(f"; {hint}" for shape, hint in _HINTS if shape.match(seen))
-    if found is None:
+    detail = message.replace("Input data", "the body")
+    match = _AT_BYTE.search(message)
+    offset = int(match[1]) if match else 0
+    sample = (
+        body[:_MAX_DIAGNOSED_BYTES]
+        + body[max(_MAX_DIAGNOSED_BYTES, offset - _EXCERPT_BYTES) : offset + 4 * _EXCERPT_BYTES]
+    )
+    detail += "".join(f"; {hint}" for pattern, hint in _HINTS if pattern.match(sample))
+    if match is None:
         return {"detail": detail}
-    near = body[max(0, at - _EXCERPT) : at + _EXCERPT].decode("utf-8", "ignore")
+    near = body[max(0, offset - _EXCERPT_BYTES) : offset + _EXCERPT_BYTES].decode("utf-8", "ignore")
     return {"detail": detail, "near": near}

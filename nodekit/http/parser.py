@@ -26,15 +26,15 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from .errors import PROBLEM, REQUEST_ID
 from .request import NO_HEADERS
 
-MAX_LINES_BYTES = 2048
-MAX_KNOWN = 4096
-_FIRST = re.compile(
+MAX_HEADER_BLOCK_BYTES = 2048
+MAX_CACHED_BLOCKS = 4096
+_REQUEST_LINE = re.compile(
     rb"(GET|POST|PUT|DELETE) (/[A-Za-z0-9._~:/?@!$&'()*+,;=%-]*) HTTP/1\.1\r\n", re.ASCII
 )
 _CHARSET = re.compile(r"[^;]*(?:;\s*charset=\"?utf-?8\"?\s*)?", re.ASCII | re.IGNORECASE)
 # Maps each supported header to a check of its value. The fast path must reject any header or value
 # that could change how a request is handled.
-_PLAIN: dict[bytes, Callable[[str], object]] = {
+_SIMPLE_HEADERS: dict[bytes, Callable[[str], object]] = {
     b"host": bool,
     b"content-length": str.isdigit,
     b"content-type": _CHARSET.fullmatch,
@@ -61,16 +61,16 @@ _PLAIN: dict[bytes, Callable[[str], object]] = {
 }
 
 # Matches only whole lines of printable ASCII without folding, which all parsers interpret alike.
-_CHANGING = re.compile(
+_PER_REQUEST_HEADER = re.compile(
     rb"\r\n(X-Amz-Date|x-amz-date|amz-sdk-invocation-id|amz-sdk-request|traceparent|"
     rb"Idempotency-Key|idempotency-key|X-Request-Id|X-Request-ID|x-request-id|"
     rb"[Cc]ontent-[Ll]ength(?=: \d{1,9}\r)|[Aa]uthorization(?=: AWS4-)): "
     rb"([!-~][ -~]*)(?=\r\n[^ \t])"
 )
-_AS_PRINTABLE = bytes(byte if 32 <= byte < 127 else 32 for byte in range(256))
+_UNPRINTABLE_TO_SPACE = bytes(byte if 32 <= byte < 127 else 32 for byte in range(256))
 
 
-class Fields(msgspec.Struct, frozen=True, gc=False):
+class ParsedHeaders(msgspec.Struct, frozen=True, gc=False):
     """The headers of a simple request."""
 
     length: int = 0  # Content-Length.
@@ -79,70 +79,72 @@ class Fields(msgspec.Struct, frozen=True, gc=False):
     headers: Mapping[str, str] = NO_HEADERS  # All headers, with case-insensitive names.
 
 
-class Joined(Mapping[str, str]):
+class MergedHeaders(Mapping[str, str]):
     """A view that combines the per-request headers with the cached ones."""
 
-    __slots__ = ("_parts", "_places", "_shared")
+    __slots__ = ("_parts", "_positions", "_shared")
 
     def __init__(
-        self, places: Mapping[str, int], parts: Sequence[bytes], shared: Mapping[str, str]
+        self, positions: Mapping[str, int], parts: Sequence[bytes], shared: Mapping[str, str]
     ) -> None:
         """Create the view.
 
         `positions` maps each lowercase name to the index of its value in `parts`.
         """
-        self._places = places
+        self._positions = positions
         self._parts = parts
         self._shared = shared
 
     def get(self, name: str, default: Any = None) -> Any:
         """Return the value of a header, ignoring the case of its name."""
-        place = self._places.get(name.lower())
-        if place is None:
+        position = self._positions.get(name.lower())
+        if position is None:
             return self._shared.get(name, default)
-        return self._parts[place].decode().strip()
+        return self._parts[position].decode().strip()
 
     def __getitem__(self, name: str) -> str:
-        found: str | None = self.get(name)
-        if found is None:
+        value: str | None = self.get(name)
+        if value is None:
             raise KeyError(name)
-        return found
+        return value
 
     def __iter__(self) -> Iterator[str]:
-        yield from self._places
+        yield from self._positions
         yield from self._shared
 
     def __len__(self) -> int:
-        return len(self._places) + len(self._shared)
+        return len(self._positions) + len(self._shared)
 
 
-class _Lines:
+class _HeaderCollector:
     """The callback object for llhttp."""
 
     def __init__(self) -> None:
-        self.found: list[tuple[bytes, bytes]] = []
-        self.is_whole = False
+        self.headers: list[tuple[bytes, bytes]] = []
+        self.is_complete = False
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self.found.append((name.lower(), value))
+        self.headers.append((name.lower(), value))
 
     def on_headers_complete(self) -> None:
-        self.is_whole = True
+        self.is_complete = True
 
 
-def _parse(lines: bytes) -> Fields | None:
+def _parse(block: bytes) -> ParsedHeaders | None:
     """Parse a header block, including its final empty line. Return None if it is not simple."""
-    parsed = _Lines()
+    parsed = _HeaderCollector()
     try:
-        httptools.HttpRequestParser(parsed).feed_data(b"POST / HTTP/1.1\r\n" + lines)
+        httptools.HttpRequestParser(parsed).feed_data(b"POST / HTTP/1.1\r\n" + block)
     except (httptools.HttpParserError, httptools.HttpParserUpgrade):
         return None
-    headers = {name: value.decode("latin-1") for name, value in parsed.found}
-    if not parsed.is_whole or len(headers) < len(parsed.found) or b"host" not in headers:
+    headers = {name: value.decode("latin-1") for name, value in parsed.headers}
+    if not parsed.is_complete or len(headers) < len(parsed.headers) or b"host" not in headers:
         return None
-    if not all(name in _PLAIN and _PLAIN[name](value) for name, value in headers.items()):
+    if not all(
+        name in _SIMPLE_HEADERS and _SIMPLE_HEADERS[name](value) for name, value in headers.items()
+    ):
         return None
-    return Fields(
+    return ParsedHeaders(
         int(headers.get(b"content-length", 0)),
         headers.get(b"x-request-id", ""),
         headers.get(b"authorization"),
@@ -150,7 +152,7 @@ def _parse(lines: bytes) -> Fields | None:
     )
 
 
-def without_list(data: bytes) -> bytes:
+def rewrite_list_method(data: bytes) -> bytes:
     """Rewrite `LIST path` to `GET path?list=true`.
 
     llhttp does not support Vault's LIST method. Vault defines the second form for such parsers.
@@ -165,69 +167,75 @@ class _Layout(msgspec.Struct, frozen=True, gc=False):
     cut: Callable[[bytes], tuple[bytes, ...]]  # Returns fixed parts and values alternately.
     texts: tuple[bytes, ...]
     places: Mapping[str, int]  # See `MergedHeaders`.
-    shared: Fields
+    shared: ParsedHeaders
 
 
-_known: dict[bytes, Fields] = {}  # Header blocks that are likely to recur unchanged.
+_block_cache: dict[bytes, ParsedHeaders] = {}  # Header blocks that are likely to recur unchanged.
 _layouts: dict[int, _Layout] = {}  # Indexed by the length of the block.
 
 
-def _read_new(lines: bytes) -> Fields | None:
+def _parse_uncached(block: bytes) -> ParsedHeaders | None:
     """Parse a header block that is not in the cache, using a known layout if one matches."""
-    layout = _layouts.get(len(lines))
-    if layout is None or (parts := layout.cut(lines))[::2] != layout.texts:
-        return _learn(lines)
+    layout = _layouts.get(len(block))
+    if layout is None or (parts := layout.cut(block))[::2] != layout.texts:
+        return _parse_and_cache(block)
     values = b"".join(parts[1::2])
-    if values.translate(_AS_PRINTABLE) != values:
+    if values.translate(_UNPRINTABLE_TO_SPACE) != values:
         return None
-    places, shared = layout.places, layout.shared
+    positions, shared = layout.places, layout.shared
     length, request_id, authorization = shared.length, shared.request_id, shared.authorization
-    if place := places.get("content-length"):
-        if not parts[place].isdigit():
+    if position := positions.get("content-length"):
+        if not parts[position].isdigit():
             return None
-        length = int(parts[place])
-    if place := places.get("x-request-id"):
-        request_id = parts[place].decode()
+        length = int(parts[position])
+    if position := positions.get("x-request-id"):
+        request_id = parts[position].decode()
         if not REQUEST_ID.fullmatch(request_id):
             return None
-    if place := places.get("authorization"):
-        authorization = parts[place].decode().strip()
-    return Fields(length, request_id, authorization, Joined(places, parts, shared.headers))
+    if position := positions.get("authorization"):
+        authorization = parts[position].decode().strip()
+    return ParsedHeaders(
+        length, request_id, authorization, MergedHeaders(positions, parts, shared.headers)
+    )
 
 
-def _learn(lines: bytes) -> Fields | None:
+def _parse_and_cache(block: bytes) -> ParsedHeaders | None:
     """Parse a header block with a new layout, and cache the block or its layout."""
-    if len(lines) > MAX_LINES_BYTES:
+    if len(block) > MAX_HEADER_BLOCK_BYTES:
         return None
-    changing = list(_CHANGING.finditer(lines))
-    places = {line[1].decode().lower(): 2 * nth + 1 for nth, line in enumerate(changing)}
-    if places.keys() <= {"content-length"}:
-        fields = _parse(lines)
+    per_request = list(_PER_REQUEST_HEADER.finditer(block))
+    positions = {line[1].decode().lower(): 2 * index + 1 for index, line in enumerate(per_request)}
+    if positions.keys() <= {"content-length"}:
+        fields = _parse(block)
         if fields is not None:
-            if len(_known) >= MAX_KNOWN:
-                _known.clear()
-            _known[lines] = fields
+            if len(_block_cache) >= MAX_CACHED_BLOCKS:
+                _block_cache.clear()
+            _block_cache[block] = fields
         return fields
-    shared = _parse_shared(_CHANGING.sub(b"", lines))
-    if shared is None or len(places) < len(changing) or any(n in shared.headers for n in places):
+    shared = _parse_shared(_PER_REQUEST_HEADER.sub(b"", block))
+    if (
+        shared is None
+        or len(positions) < len(per_request)
+        or any(n in shared.headers for n in positions)
+    ):
         return None
-    ends = [0, *(end for line in changing for end in line.span(2)), len(lines)]
-    cut = struct.Struct("".join(f"{end - start}s" for start, end in pairwise(ends))).unpack
-    _layouts[len(lines)] = _Layout(cut, cut(lines)[::2], places, shared)
-    return _read_new(lines)
+    ends = [0, *(end for line in per_request for end in line.span(2)), len(block)]
+    split = struct.Struct("".join(f"{end - start}s" for start, end in pairwise(ends))).unpack
+    _layouts[len(block)] = _Layout(split, split(block)[::2], positions, shared)
+    return _parse_uncached(block)
 
 
-_parse_shared = lru_cache(maxsize=MAX_KNOWN)(_parse)
+_parse_shared = lru_cache(maxsize=MAX_CACHED_BLOCKS)(_parse)
 
 
-def read_head(data: bytes, end: int) -> tuple[str, str, Fields] | None:
+def parse_head(data: bytes, end: int) -> tuple[str, str, ParsedHeaders] | None:
     """Return the method, target and headers in `data[:end]`, or None if the request is not simple."""
-    first = _FIRST.match(data)
-    if first is None:
+    request_line = _REQUEST_LINE.match(data)
+    if request_line is None:
         return None
-    lines = data[first.end() : end]
-    fields = _known.get(lines) or _read_new(lines)
+    block = data[request_line.end() : end]
+    fields = _block_cache.get(block) or _parse_uncached(block)
     if fields is None:
         return None
-    method, target = first.groups()
+    method, target = request_line.groups()
     return method.decode(), target.decode(), fields

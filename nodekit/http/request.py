@@ -15,10 +15,10 @@ from urllib.parse import unquote_to_bytes
 from .errors import JSON, PROBLEM, ApiError, Headers
 
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
-Reply = Callable[[int, Headers, str, bytes], None]
+ResponseWriter = Callable[[int, Headers, str, bytes], None]
 
 
-class Call:
+class Request:
     """A fully received HTTP request, with methods for responding to it.
 
     Attributes:
@@ -31,13 +31,13 @@ class Call:
     """
 
     __slots__ = (
-        "_reply",
+        "_write_response",
         "body",
         "headers",
         "method",
-        "names",
-        "on_gone",
-        "on_untold",
+        "on_disconnect",
+        "on_undelivered",
+        "path_params",
         "remote",
         "request_id",
         "target",
@@ -47,28 +47,28 @@ class Call:
         self,
         method: str,
         target: str,
-        names: Mapping[str, str],
+        path_params: Mapping[str, str],
         body: bytes,
         request_id: str,
         headers: Mapping[str, str],
         remote: str,
-        reply: Reply,
+        write_response: ResponseWriter,
     ) -> None:
         self.method = method
         self.target = target
-        self.names = names
+        self.path_params = path_params
         self.body = body
         self.request_id = request_id
         self.headers = headers
         self.remote = remote
-        self.on_gone: Callable[[], object] | None = None
-        self.on_untold: Callable[[], object] | None = None
-        self._reply: Reply | None = reply
+        self.on_disconnect: Callable[[], object] | None = None
+        self.on_undelivered: Callable[[], object] | None = None
+        self._write_response: ResponseWriter | None = write_response
 
     @property
     def is_open(self) -> bool:
         """Whether the client is still waiting for a response."""
-        return self._reply is not None
+        return self._write_response is not None
 
     def query(self) -> dict[str, str]:
         """Parse the query string.
@@ -76,40 +76,43 @@ class Call:
         Raises:
             ApiError: Status 400, if a parameter is repeated or is not valid UTF-8.
         """
-        return read_query(self.target)
+        return parse_query(self.target)
 
-    def answer(
+    def respond(
         self, body: bytes, status: int = 200, headers: Headers = (), content_type: str = JSON
     ) -> None:
         """Send the response. Do nothing if one was already sent or the client has disconnected."""
-        reply, self._reply = self._reply, None
-        if reply is not None:
-            reply(status, headers, content_type, body)
+        write_response, self._write_response = self._write_response, None
+        if write_response is not None:
+            write_response(status, headers, content_type, body)
 
-    def refuse(self, error: ApiError) -> None:
+    def reject(self, error: ApiError) -> None:
         """Send an error response, in RFC 9457 format if the client accepts that."""
         if PROBLEM in self.headers.get("Accept", ""):
             path = self.target.partition("?")[0]
-            self.answer(error.problem(path), error.status, error.headers, PROBLEM)
+            self.respond(error.problem(path), error.status, error.headers, PROBLEM)
         else:
-            self.answer(error.body(), error.status, error.headers)
+            self.respond(error.body(), error.status, error.headers)
 
-    def hang_up(self) -> None:
+    def mark_disconnected(self) -> None:
         """Record that the client has disconnected, and run `on_disconnect` if it was still waiting."""
-        on_gone = self.on_gone
-        if self._reply is not None:
-            self._reply = None
-            if on_gone is not None:
-                on_gone()
+        on_disconnect = self.on_disconnect
+        if self._write_response is not None:
+            self._write_response = None
+            if on_disconnect is not None:
+                on_disconnect()
 
 
-def read_query(target: str) -> dict[str, str]:
+def parse_query(target: str) -> dict[str, str]:
     """Return the query parameters of a request target, or raise `ApiError` with status 400."""
     fields: dict[str, str] = {}
     for part in target.partition("?")[2].split("&"):
         name, _, value = part.partition("=")
         if "%" in part or "+" in part:
-            name, value = unquoted(name.replace("+", " ")), unquoted(value.replace("+", " "))
+            name, value = (
+                unquote_utf8(name.replace("+", " ")),
+                unquote_utf8(value.replace("+", " ")),
+            )
         if name in fields:
             raise ApiError(400, "Duplicate query parameter", field=name)
         if part:
@@ -117,7 +120,7 @@ def read_query(target: str) -> dict[str, str]:
     return fields
 
 
-def unquoted(text: str) -> str:
+def unquote_utf8(text: str) -> str:
     """Decode percent-encoded UTF-8, for example `caf%C3%A9` to `café`.
 
     Invalid UTF-8 raises `ApiError` with status 400. Substituting replacement characters would make

@@ -12,23 +12,23 @@ import msgspec
 from aiohttp import web
 
 from .errors import PROBLEM, ApiError, Headers
-from .request import Call, unquoted
+from .request import Request, unquote_utf8
 
-Right = Literal["read", "write", "admin"]
-Handler = Callable[[Call], None] | Callable[[Call], Coroutine[Any, Any, None]]
-Either = Callable[[Call], Coroutine[Any, Any, None] | None]  # Decides per request.
-Stream = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+Permission = Literal["read", "write", "admin"]
+Handler = Callable[[Request], None] | Callable[[Request], Coroutine[Any, Any, None]]
+MaybeAsyncHandler = Callable[[Request], Coroutine[Any, Any, None] | None]  # Decides per request.
+StreamHandler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 Struct = type[msgspec.Struct]
 
 # Keys under which an aiohttp request stores data for its handler.
 REQUEST_ID = web.RequestKey("request_id", str)
-CALL = web.RequestKey("call", Call)
-NAMES = web.RequestKey("names", dict[str, str])
+BUFFERED_REQUEST = web.RequestKey("call", Request)
+PATH_PARAMS = web.RequestKey("names", dict[str, str])
 # The headers of every response. A streaming handler writes its own head and must include them.
-SIGNATURE: web.RequestKey[Headers] = web.RequestKey("signature", tuple)
+COMMON_HEADERS: web.RequestKey[Headers] = web.RequestKey("signature", tuple)
 
 _REF = "#/components/schemas/{name}"
-_RETRIED = frozenset({429, 503, 507})
+_RETRY_AFTER_STATUSES = frozenset({429, 503, 507})
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,45 +64,45 @@ class Route:
 
     method: str
     path: str
-    handler: Handler | Either | Stream
+    handler: Handler | MaybeAsyncHandler | StreamHandler
     summary: str
-    right: Right | None = "read"
+    permission: Permission | None = "read"
     body: Struct | None = None
     query: Struct | None = None
-    gives: tuple[Struct, ...] = ()
-    answers: Mapping[int, str] = field(default_factory=lambda: {200: "OK"})
+    response_types: tuple[Struct, ...] = ()
+    responses: Mapping[int, str] = field(default_factory=lambda: {200: "OK"})
     media_type: str = "application/json"
     headers: Sequence[Mapping[str, object]] = ()
     description: str = ""
-    body_may_be_left_out: bool = False
-    body_forms: Sequence[Mapping[str, object]] = ()
+    body_is_optional: bool = False
+    body_variants: Sequence[Mapping[str, object]] = ()
     streams: bool = False
     is_safe: bool = True
     other_media_types: Sequence[str] = ()
-    answer_headers: Mapping[int, Mapping[str, bool]] = field(default_factory=dict)
-    name_schema: Mapping[str, object] | None = None
+    response_headers: Mapping[int, Mapping[str, bool]] = field(default_factory=dict)
+    path_param_schema: Mapping[str, object] | None = None
 
 
-class Table:
+class RouteTable:
     """A lookup table of routes.
 
     If given, `fallback_error` returns the error for unmatched requests.
     """
 
     def __init__(
-        self, routes: Sequence[Route], otherwise: Callable[[], ApiError] | None = None
+        self, routes: Sequence[Route], fallback_error: Callable[[], ApiError] | None = None
     ) -> None:
-        self._otherwise = otherwise
-        self._plain: dict[tuple[str, str], Route] = {}
-        self._shapes: list[tuple[re.Pattern[str], Route]] = []
+        self._fallback_error = fallback_error
+        self._exact: dict[tuple[str, str], Route] = {}
+        self._patterns: list[tuple[re.Pattern[str], Route]] = []
         for route in routes:
             if "{" in route.path:
-                shape = re.sub(r"[.+*]", r"\\\g<0>", route.path)
-                shape = re.sub(r"\{(\w+)\}", r"(?P<\1>[^/]+)", shape)
-                shape = re.sub(r"\{(\w+)\\\*\}$", r"(?P<\1>.+)", shape)
-                self._shapes.append((re.compile(shape), route))
+                pattern = re.sub(r"[.+*]", r"\\\g<0>", route.path)
+                pattern = re.sub(r"\{(\w+)\}", r"(?P<\1>[^/]+)", pattern)
+                pattern = re.sub(r"\{(\w+)\\\*\}$", r"(?P<\1>.+)", pattern)
+                self._patterns.append((re.compile(pattern), route))
             else:
-                self._plain[route.method, route.path] = route
+                self._exact[route.method, route.path] = route
 
     def find(self, method: str, path: str) -> tuple[Route, dict[str, str]]:
         """Return the matching route and its path parameters. HEAD matches safe GET routes.
@@ -110,30 +110,32 @@ class Table:
         Raises:
             ApiError: Status 404 or 405, or status 400 if a parameter is not valid UTF-8.
         """
-        route = self._plain.get((method, path))
+        route = self._exact.get((method, path))
         if route is not None:
             return route, {}
         if method == "HEAD":
-            route, names = self.find("GET", path)
+            route, path_params = self.find("GET", path)
             if route.is_safe:
-                return route, names
+                return route, path_params
             raise _not_allowed({"GET"})
-        for shape, route in self._shapes:
-            if route.method == method and (match := shape.fullmatch(path)):
-                return route, {name: unquoted(value) for name, value in match.groupdict().items()}
+        for pattern, route in self._patterns:
+            if route.method == method and (match := pattern.fullmatch(path)):
+                return route, {
+                    name: unquote_utf8(value) for name, value in match.groupdict().items()
+                }
         # For example, /re%61d is equivalent to /read.
         if "%" in path and "%2F" not in path.upper():
-            plain = quote(unquoted(path))
-            if plain != path:
-                return self.find(method, plain)
-        if self._otherwise is not None:
-            raise self._otherwise()
-        there = [route for (_, plain), route in self._plain.items() if plain == path]
-        there += [route for shape, route in self._shapes if shape.fullmatch(path)]
-        if not there:
+            exact_path = quote(unquote_utf8(path))
+            if exact_path != path:
+                return self.find(method, exact_path)
+        if self._fallback_error is not None:
+            raise self._fallback_error()
+        matching = [route for (_, exact_path), route in self._exact.items() if exact_path == path]
+        matching += [route for pattern, route in self._patterns if pattern.fullmatch(path)]
+        if not matching:
             raise ApiError(404, "Not found")
-        allowed = {route.method for route in there}
-        if any(route.method == "GET" and route.is_safe for route in there):
+        allowed = {route.method for route in matching}
+        if any(route.method == "GET" and route.is_safe for route in matching):
             allowed.add("HEAD")
         raise _not_allowed(allowed)
 
@@ -152,7 +154,7 @@ class Error(msgspec.Struct):
     definite: bool | None = None
 
 
-def document(
+def openapi_document(
     routes: Sequence[Route],
     title: str,
     version: str,
@@ -164,20 +166,20 @@ def document(
     `error` is the type of an error body, and `problem` is the type of its RFC 9457 equivalent.
     """
     structs = [error] if problem is None else [error, problem]
-    refusal = {
+    error_content = {
         "application/json": {"schema": _reference(error)},
         PROBLEM: {"schema": {"type": "object"} if problem is None else _reference(problem)},
     }
     for route in routes:
-        structs += route.gives
+        structs += route.response_types
         structs += [s for s in (route.body, route.query) if s is not None]
     _, components = msgspec.json.schema_components(structs, ref_template=_REF)
     paths: dict[str, dict[str, object]] = {}
     for route in routes:
-        if route.body is not None and route.body_forms:
-            components[route.body.__name__]["oneOf"] = route.body_forms
+        if route.body is not None and route.body_variants:
+            components[route.body.__name__]["oneOf"] = route.body_variants
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(
-            route, components, refusal
+            route, components, error_content
         )
     return {
         "openapi": "3.1.0",
@@ -190,12 +192,14 @@ def document(
     }
 
 
-def _operation(route: Route, components: Mapping[str, Any], refusal: object) -> dict[str, object]:
+def _operation(
+    route: Route, components: Mapping[str, Any], error_content: object
+) -> dict[str, object]:
     operation: dict[str, object] = {
         "summary": route.summary,
         "operationId": route.handler.__name__,
         "responses": {
-            str(s): _response(route, s, text, refusal) for s, text in route.answers.items()
+            str(s): _response(route, s, text, error_content) for s, text in route.responses.items()
         },
     }
     if route.description:
@@ -204,35 +208,39 @@ def _operation(route: Route, components: Mapping[str, Any], refusal: object) -> 
         operation["parameters"] = parameters
     if route.body is not None:
         schema: dict[str, object] = _reference(route.body)
-        if route.body_may_be_left_out:
+        if route.body_is_optional:
             schema = {"anyOf": [schema, {"type": "null"}]}
         operation["requestBody"] = {
-            "required": not route.body_may_be_left_out,
+            "required": not route.body_is_optional,
             "content": {"application/json": {"schema": schema}},
         }
     return operation
 
 
-def _response(route: Route, status: int, text: str, refusal: object) -> dict[str, object]:
+def _response(route: Route, status: int, text: str, error_content: object) -> dict[str, object]:
     headers: dict[str, dict[str, object]] = {"X-Request-Id": {"schema": {"type": "string"}}}
-    if status in _RETRIED:
+    if status in _RETRY_AFTER_STATUSES:
         headers["Retry-After"] = {"schema": {"type": "integer"}}
-    for name, is_always in route.answer_headers.get(status, {}).items():
-        headers.setdefault(name, {"schema": {"type": "string"}})["required"] = is_always
+    for name, is_required in route.response_headers.get(status, {}).items():
+        headers.setdefault(name, {"schema": {"type": "string"}})["required"] = is_required
     response: dict[str, object] = {"description": text, "headers": headers}
     if status >= 400:
-        response["content"] = refusal
+        response["content"] = error_content
     elif status not in (101, 204, 304):
-        found = [_reference(struct) for struct in route.gives]
-        schema = {"schema": {"anyOf": found} if len(found) > 1 else found[0]} if found else {}
+        references = [_reference(struct) for struct in route.response_types]
+        schema = (
+            {"schema": {"anyOf": references} if len(references) > 1 else references[0]}
+            if references
+            else {}
+        )
         response["content"] = {route.media_type: schema} | {t: {} for t in route.other_media_types}
     return response
 
 
 def _parameters(route: Route, components: Mapping[str, Any]) -> list[object]:
-    text = route.name_schema or {"type": "string", "minLength": 1, "maxLength": 256}
+    path_schema = route.path_param_schema or {"type": "string", "minLength": 1, "maxLength": 256}
     parameters: list[object] = [
-        {"name": name, "in": "path", "required": True, "schema": text}
+        {"name": name, "in": "path", "required": True, "schema": path_schema}
         for name in re.findall(r"\{(\w+)\}", route.path)
     ]
     parameters += route.headers

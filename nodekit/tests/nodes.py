@@ -12,12 +12,12 @@ from dataclasses import dataclass
 
 from aiohttp import web
 
-from nodekit.http.application import Api, response
+from nodekit.http.application import Api, make_response
 from nodekit.http.auth import Tokens
 from nodekit.http.errors import ApiError
-from nodekit.http.request import Call
+from nodekit.http.request import Request
 from nodekit.http.routes import Route
-from nodekit.http.server import Front
+from nodekit.http.server import HttpServer
 
 
 @dataclass
@@ -31,32 +31,32 @@ class Node:
 
     def __init__(self) -> None:
         self.counts = Counts()
-        self.slow: list[Call] = []
+        self.slow: list[Request] = []
         self.gone: list[str] = []
 
     def api(self, tokens: Tokens | None = None) -> Api:
-        def echo(call: Call) -> None:
+        def echo(call: Request) -> None:
             day = call.headers.get("X-Amz-Date", "1")
             own = (("X-Own", call.headers.get("Idempotency-Key", day)),)
-            call.answer(b'{"got":"%s"}' % call.body.hex().encode(), headers=own)
+            call.respond(b'{"got":"%s"}' % call.body.hex().encode(), headers=own)
 
-        def read(call: Call) -> None:
+        def read(call: Request) -> None:
             key = call.query().get("key")
             if key is None:
                 raise ApiError(400, "Missing field", field="key")
-            call.answer(b'"%s"' % key.encode())
+            call.respond(b'"%s"' % key.encode())
 
-        def lock(call: Call) -> None:
-            call.answer(b'"%s"' % call.names["name"].encode())
+        def lock(call: Request) -> None:
+            call.respond(b'"%s"' % call.path_params["name"].encode())
 
-        def slow(call: Call) -> None:
-            call.on_gone = lambda: self.gone.append(call.target)
+        def slow(call: Request) -> None:
+            call.on_disconnect = lambda: self.gone.append(call.target)
             self.slow.append(call)
 
-        def broken(call: Call) -> None:
+        def broken(call: Request) -> None:
             raise KeyError(call.target)
 
-        async def waits(call: Call) -> None:
+        async def waits(call: Request) -> None:
             self.slow.append(call)
             try:
                 await asyncio.sleep(0 if call.query() else 3600)
@@ -66,13 +66,13 @@ class Node:
             if call.query().get("fail"):
                 raise ApiError(409, "It is not as it was expected")
             if "forget" not in call.query():
-                call.answer(b'"waited"')
+                call.respond(b'"waited"')
 
-        def nothing(call: Call) -> None:
-            call.answer(b"", 204)
+        def nothing(call: Request) -> None:
+            call.respond(b"", 204)
 
         async def aiohttps(request: web.BaseRequest) -> web.StreamResponse:
-            return response(b'"aiohttp"')
+            return make_response(b'"aiohttp"')
 
         async def websocket(request: web.BaseRequest) -> web.StreamResponse:
             socket = web.WebSocketResponse()
@@ -96,10 +96,12 @@ class Node:
 
 
 @asynccontextmanager
-async def serving(api: Api, tls: ssl.SSLContext | None = None) -> AsyncIterator[tuple[Front, int]]:
+async def serving(
+    api: Api, tls: ssl.SSLContext | None = None
+) -> AsyncIterator[tuple[HttpServer, int]]:
     """A front that serves, and its port."""
     listening = socket.create_server(("127.0.0.1", 0))
-    front = Front("node")
+    front = HttpServer("node")
     await front.listen(listening, tls)
     front.serve(api)
     try:

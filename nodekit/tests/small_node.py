@@ -23,10 +23,10 @@ from nodekit.http import health, json_body
 from nodekit.http.application import Api
 from nodekit.http.auth import Origins, Tokens
 from nodekit.http.events import EventHub
-from nodekit.http.request import Call
+from nodekit.http.request import Request
 from nodekit.http.routes import Route
-from nodekit.http.server import Front
-from nodekit.http.static import Pages
+from nodekit.http.server import HttpServer
+from nodekit.http.static import StaticFiles
 from nodekit.observability import logs
 from nodekit.observability.metrics import prometheus
 from nodekit.peers.connections import Link, Links
@@ -102,10 +102,10 @@ class Node:
 
 
 def own_routes(node: Node) -> Sequence[Route]:
-    def say(call: Call) -> None:
+    def say(call: Request) -> None:
         word = json_body.decode(call.body, _say).word
         reached = sum(node.links.send(url, Said(word)) for url in node.config.peers)
-        call.answer(msgspec.json.encode({"reached": reached}))
+        call.respond(msgspec.json.encode({"reached": reached}))
 
     return (Route("POST", "/say", say, "Tell the peers a word", "write", body=Say),)
 
@@ -136,13 +136,13 @@ def run(argv: Sequence[str]) -> int:
 
 async def serve(config: Config, listening: socket.socket, tls: Tls | None) -> int:
     stop, hub = process.stop_requested(), EventHub()
-    front = Front(NAME, process.room_for_clients())
+    front = HttpServer(NAME, process.room_for_clients())
     await front.listen(listening, tls.server if tls else None)  # tells why it does not serve …
-    front.explain("reading its log")
+    front.serve_not_ready("reading its log")
     node = Node(config, hub, tls)
     peer = Route("GET", "/peer/link", node.links.accept, "", None, streams=True)
-    pages = Pages("nodekit.tests.page")
-    routes = (*health.routes(node, hub, pages, own_routes(node), NAME, "1"), peer)
+    pages = StaticFiles("nodekit.tests.page")
+    routes = (*health.with_common_routes(node, hub, pages, own_routes(node), NAME, "1"), peer)
     tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
     origins = Origins(config.scheme, config.addr)
     front.serve(Api(NAME, routes, node, origins=origins, tokens=tokens))  # … until now

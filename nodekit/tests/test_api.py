@@ -18,12 +18,12 @@ from nodekit.http.application import Api
 from nodekit.http.auth import Origins, Tokens
 from nodekit.http.errors import ApiError
 from nodekit.http.events import EventHub
-from nodekit.http.request import Call, read_query
-from nodekit.http.routes import Route, Table, document
-from nodekit.http.static import Pages
+from nodekit.http.request import Request, parse_query
+from nodekit.http.routes import Route, RouteTable, openapi_document
+from nodekit.http.static import StaticFiles
 from nodekit.tests.nodes import Counts, Node, ask, serving, until
 
-PAGES = Pages("nodekit.tests.page")
+PAGES = StaticFiles("nodekit.tests.page")
 TOKENS = {"reader": "read", "writer": "write", "operator": "admin"}
 
 
@@ -63,7 +63,7 @@ def tokens(folder: Path) -> Tokens:
 
 async def test_every_node_can_be_watched() -> None:
     node, hub = Inspected(), EventHub()
-    routes = health.routes(node, hub, PAGES, (), "A node", "1.2")
+    routes = health.with_common_routes(node, hub, PAGES, (), "A node", "1.2")
     async with serving(Api("node", routes, Counts())) as (_, port):
         assert (await get(port, "/status"))[::2] == (200, '{"id":"n1"}')
         assert (await get(port, "/healthz"))[2] == '{"status":"alive"}'
@@ -104,7 +104,7 @@ async def test_every_node_can_be_watched() -> None:
 )
 async def test_metrics_are_text_for_who_prefers_text(accept: str, is_text: bool) -> None:
     assert health.prefers_text(accept) == is_text
-    routes = health.routes(Inspected(), EventHub(), PAGES, (), "A node", "1")
+    routes = health.with_common_routes(Inspected(), EventHub(), PAGES, (), "A node", "1")
     async with serving(Api("node", routes, Counts())) as (_, port):
         for target, expected in (("/metrics", is_text), ("/metrics?format=prometheus", True)):
             body = (await get(port, target, f"Accept: {accept}"))[2]
@@ -159,22 +159,22 @@ def test_only_the_nodes_own_pages_may_change_something() -> None:
 
 
 def test_a_query_is_read_strictly() -> None:
-    assert read_query("/a?key=a+b%20c&&empty=&caf%C3%A9=%26") == {
+    assert parse_query("/a?key=a+b%20c&&empty=&caf%C3%A9=%26") == {
         "key": "a b c",
         "empty": "",
         "café": "&",
     }
-    assert read_query("/a") == {}
+    assert parse_query("/a") == {}
     for wrong, error in (("a=1&a=2", "Duplicate query parameter"), ("a=%ff", "Invalid URL")):
         with pytest.raises(ApiError, match=error):
-            read_query(f"/a?{wrong}")
+            parse_query(f"/a?{wrong}")
 
 
 def test_a_table_finds_what_it_has_and_says_what_is_allowed() -> None:
-    def quick(call: Call) -> None: ...
+    def quick(call: Request) -> None: ...
     async def aiohttps(request: web.BaseRequest) -> web.StreamResponse: ...  # type: ignore[empty-body]
 
-    table = Table(
+    table = RouteTable(
         [
             Route("GET", "/locks", quick, ""),
             Route("GET", "/locks/{name}", aiohttps, "", streams=True),
@@ -204,8 +204,8 @@ def test_a_table_finds_what_it_has_and_says_what_is_allowed() -> None:
 
 
 async def test_an_empty_answer_has_no_length_and_json_names_its_charset() -> None:
-    def empty(call: Call) -> None:
-        call.answer(b"", 204)
+    def empty(call: Request) -> None:
+        call.respond(b"", 204)
 
     api = Api("node", [Route("POST", "/", empty, "")], Counts())
     async with serving(api) as (_, port):
@@ -219,28 +219,28 @@ async def test_an_empty_answer_has_no_length_and_json_names_its_charset() -> Non
 
 
 def test_the_document_describes_names_in_paths() -> None:
-    def lock(call: Call) -> None: ...
+    def lock(call: Request) -> None: ...
 
-    described = document([Route("GET", "/locks/{name}", lock, "One lock")], "Locks", "1")
+    described = openapi_document([Route("GET", "/locks/{name}", lock, "One lock")], "Locks", "1")
     operation = described["paths"]["/locks/{name}"]["get"]
     assert operation["operationId"] == "lock"
     assert [parameter["name"] for parameter in operation["parameters"]] == ["name"]
 
 
 async def test_events_are_for_who_wants_them() -> None:
-    hub, told = EventHub(remembered=("rare",)), 0
+    hub, told = EventHub(history_kinds=("rare",)), 0
 
     def figures() -> dict[str, object]:
         nonlocal told
         told += 1
         return {"n": told}
 
-    hub.every(0.001, "regular", figures)
+    hub.publish_periodically(0.001, "regular", figures)
     hub.publish("rare", n=0)
-    routes = health.routes(Inspected(), hub, PAGES, (), "A node", "1")
+    routes = health.with_common_routes(Inspected(), hub, PAGES, (), "A node", "1")
     async with serving(Api("node", routes, Counts())) as (_, port):
         everything = asyncio.create_task(get(port, "/events"))
-        await until(lambda: hub.listened_to)
+        await until(lambda: hub.has_subscribers)
         assert not hub.wants("regular")
         some = asyncio.create_task(get(port, "/events?kinds=past,rare,regular"))
         await until(lambda: told > 2)
@@ -262,11 +262,11 @@ async def test_events_are_for_who_wants_them() -> None:
 
 async def test_events_reach_who_listens_until_the_node_stops() -> None:
     hub = EventHub()
-    routes = health.routes(Inspected(), hub, PAGES, (), "A node", "1")
+    routes = health.with_common_routes(Inspected(), hub, PAGES, (), "A node", "1")
     async with serving(Api("node", routes, Counts())) as (_, port):
         hub.publish("before", n=0)
         stream = asyncio.create_task(get(port, "/events"))
-        await until(lambda: hub.listened_to)
+        await until(lambda: hub.has_subscribers)
         hub.publish("change", n=1)
         hub.close()
         _, head, body = await stream

@@ -36,11 +36,11 @@ def test_a_body_is_read_however_it_was_saved(encoding: str) -> None:
 
 def test_a_charset_is_believed() -> None:
     for charset in ("latin-1", "windows-1252", "UTF-16", "utf-16le", "utf-8", None):
-        body = json_body.in_charset(BODY.encode(charset or "utf-8"), charset)
+        body = json_body.transcode_to_utf8(BODY.encode(charset or "utf-8"), charset)
         assert json_body.decode(body, decoder).key == "café"
     for charset in ("klingon", "ascii", "rot13"):
         with pytest.raises(ApiError, match="Invalid JSON"):
-            json_body.in_charset(BODY.encode(), charset)
+            json_body.transcode_to_utf8(BODY.encode(), charset)
 
 
 @pytest.mark.parametrize(

@@ -15,10 +15,17 @@ from hypothesis import strategies as st
 
 from nodekit.http.application import Api
 from nodekit.http.chunking import LARGE_BYTES
-from nodekit.http.request import Call
+from nodekit.http.request import Request
 from nodekit.http.routes import Route
-from nodekit.http.server import DEAF_S, HEAD_S, IDLE_S, MAX_HEAD_BYTES, Connection, Front
-from nodekit.http.unconfirmed_responses import Untold
+from nodekit.http.server import (
+    HEAD_TIMEOUT_S,
+    IDLE_TIMEOUT_S,
+    MAX_HEAD_BYTES,
+    WRITE_TIMEOUT_S,
+    Connection,
+    HttpServer,
+)
+from nodekit.http.unconfirmed_responses import UnconfirmedResponses
 from nodekit.tests.nodes import Counts, Node, ask, serving, undated, until
 
 HOST = b"Host: a\r\n"
@@ -108,12 +115,12 @@ async def test_both_ways_give_the_same_bytes_wherever_the_request_is_cut(
             *(ask(port, asked[:at], asked[at:]) for at in range(1, len(request_)))
         )
         assert {undated(answer) for answer in cut} == {whole}
-        monkeypatch.setattr("nodekit.http.server.read_head", lambda *_: None)  # all is aiohttp's
+        monkeypatch.setattr("nodekit.http.server.parse_head", lambda *_: None)  # all is aiohttp's
         assert undated(await ask(port, asked)) == whole
 
 
 async def test_a_plain_request_never_reaches_aiohttp(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Front, "hand_over", None)
+    monkeypatch.setattr(HttpServer, "hand_over", None)
     async with serving(Node().api()) as (_, port):
         for name in ("read", "a name", "post", "named", "signed", "two and one"):
             asked = CORPUS[name]
@@ -152,7 +159,7 @@ async def test_answers_keep_the_order_of_their_requests() -> None:
         for number in (b"1", b"2"):
             await until(lambda: node.slow)
             assert len(node.slow) == 1  # the next one is not begun before this one is answered
-            node.slow.pop().answer(number)
+            node.slow.pop().respond(number)
         order = [
             part.partition(b"\r\n\r\n")[2] for part in (await answer).split(b"HTTP/1.1 200 OK")
         ]
@@ -164,7 +171,7 @@ async def test_a_large_answer_is_whole_before_the_next_begins() -> None:
     async with serving(node.api()) as (_, port):
         asking = asyncio.ensure_future(ask(port, get(b"/slow") + LAST))
         await until(lambda: node.slow)
-        node.slow[0].answer(large)
+        node.slow[0].respond(large)
         head, _, rest = (await asking).partition(b"\r\n\r\n")
     assert b"Content-Length: %d\r\n" % len(large) in head
     assert rest.startswith(large + b"HTTP/1.1 200 OK")
@@ -183,7 +190,7 @@ async def test_who_hangs_up_is_not_waited_for() -> None:
             node.gone.clear()
             call = node.slow.pop()
             assert not call.is_open
-            call.answer(b"to nobody")
+            call.respond(b"to nobody")
 
 
 async def test_a_coroutine_is_cancelled_when_its_client_hangs_up() -> None:
@@ -211,7 +218,7 @@ async def test_a_stopping_node_answers_what_is_under_way_and_closes_the_rest() -
         stopping = asyncio.create_task(front.stop(60))
         assert [await reader.read() for reader, _ in idle] == [b"", b""]
         for call in node.slow:
-            call.answer(b"after all")
+            call.respond(b"after all")
         for answer in answers:
             assert (await answer).endswith(b"after all")
             assert b"\r\nConnection: close\r\n" in await answer
@@ -224,7 +231,7 @@ async def test_a_stopping_node_answers_what_is_under_way_and_closes_the_rest() -
 
 async def test_until_it_serves_a_node_says_why_not() -> None:
     async with serving(Node().api()) as (front, port):
-        front.explain("reading its log")
+        front.serve_not_ready("reading its log")
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(get(b"/healthz"))
         assert b"200 OK" in await reader.readuntil(b'{"status":"alive"}')
@@ -299,17 +306,17 @@ async def test_slow_silent_and_deaf_clients_are_shown_out() -> None:
         await until(lambda: node.slow)
         patient[1].write(get(b"/slow?patient"))
         await until(lambda: len(node.slow) == 2 and sum(c.is_idle for c in front.connections) == 1)
-        node.slow[0].answer(bytes(50_000_000))
+        node.slow[0].respond(bytes(50_000_000))
 
         now_s = front.loop.time()
-        front.look(now_s + HEAD_S + 1)
+        front.close_expired(now_s + HEAD_TIMEOUT_S + 1)
         assert b"408" in await slow[0].readline()
-        front.look(now_s + IDLE_S + 1)
+        front.close_expired(now_s + IDLE_TIMEOUT_S + 1)
         assert await silent[0].read() == b""
-        front.look(now_s + IDLE_S + DEAF_S + 2)
+        front.close_expired(now_s + IDLE_TIMEOUT_S + WRITE_TIMEOUT_S + 2)
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await deaf[0].readexactly(50_000_000)
-        node.slow[1].answer(b"it was the node that took its time")
+        node.slow[1].respond(b"it was the node that took its time")
         await patient[0].readuntil(b"took its time")
         for _, writer in (slow, silent, deaf, patient):
             writer.close()
@@ -318,7 +325,7 @@ async def test_slow_silent_and_deaf_clients_are_shown_out() -> None:
 
 async def test_a_crowd_of_idle_clients_keeps_nobody_out() -> None:
     async with serving(Node().api()) as (front, port):
-        front.most_connections = 20
+        front.max_connections = 20
         crowd = [await asyncio.open_connection("127.0.0.1", port) for _ in range(40)]
         assert b"200 OK" in await ask(port, get(b"/read?key=a"), end=b'"a"')
         assert len(front.connections) <= 20
@@ -328,7 +335,7 @@ async def test_a_crowd_of_idle_clients_keeps_nobody_out() -> None:
 
 async def test_nor_does_a_crowd_that_aiohttp_has_answered() -> None:
     async with serving(Node().api()) as (front, port):
-        front.most_connections = 20
+        front.max_connections = 20
         crowd = []
         for _ in range(40):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -349,7 +356,7 @@ async def test_nor_does_a_crowd_that_aiohttp_has_answered() -> None:
 )
 def test_a_stream_of_requests_may_be_cut_anywhere(names: list[str], places: list[int]) -> None:
     async def answers(*pieces: bytes) -> bytes:
-        front, transport = Front("node"), Transport()
+        front, transport = HttpServer("node"), Transport()
         front.serve(Node().api())
         connection = Connection(front)
         connection.connection_made(transport)
@@ -389,18 +396,20 @@ async def test_a_handler_may_ask_to_hear_that_its_answer_reached_nobody(
 ) -> None:
     undo: list[str] = []
 
-    def grant(call: Call) -> None:
-        call.on_untold = lambda: undo.append("grant")
-        call.answer(b"{}")
+    def grant(call: Request) -> None:
+        call.on_undelivered = lambda: undo.append("grant")
+        call.respond(b"{}")
 
     lost: list[Callable[[], None]] = []
-    answered = Untold.answered
+    answered = UnconfirmedResponses.track
 
-    def watched(self: Untold, transport: asyncio.BaseTransport, undo: Callable[[], object]) -> None:
+    def watched(
+        self: UnconfirmedResponses, transport: asyncio.BaseTransport, undo: Callable[[], object]
+    ) -> None:
         answered(self, transport, undo)
-        lost.append(lambda: self.lost(transport, ended))
+        lost.append(lambda: self.connection_lost(transport, ended))
 
-    monkeypatch.setattr(Untold, "answered", watched)
+    monkeypatch.setattr(UnconfirmedResponses, "track", watched)
     request = b"GET /grant HTTP/1.1\r\n" + HOST + unusual + b"\r\n"
     async with serving(Api("node", (Route("GET", "/grant", grant, ""),), Counts())) as (_, port):
         await ask(port, request, end=b"{}")

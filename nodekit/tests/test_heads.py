@@ -5,7 +5,7 @@ from __future__ import annotations
 import httptools
 import pytest
 
-from nodekit.http.parser import read_head
+from nodekit.http.parser import parse_head
 
 SIGNED = (
     b"POST / HTTP/1.1\r\nHost: h\r\nX-Amz-Date: 20261219T002313Z\r\nX-Request-Id: mine\r\n"
@@ -29,9 +29,9 @@ def parsed(head: bytes) -> dict[str, str]:
 def test_whichever_bytes_of_a_known_head_are_others(other: bytes) -> None:
     read = 0
     for at in range(SIGNED.index(b"Host"), len(SIGNED) - 4 - len(other) + 1):
-        assert read_head(SIGNED, len(SIGNED)) is not None
+        assert parse_head(SIGNED, len(SIGNED)) is not None
         changed = SIGNED[:at] + other + SIGNED[at + len(other) :]
-        head = read_head(changed, len(changed))
+        head = parse_head(changed, len(changed))
         if head is not None:
             read += changed != SIGNED
             fields, wanted = head[2], parsed(changed)

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable
 
 from nodekit.http.application import Api
-from nodekit.http.request import Call
+from nodekit.http.request import Request
 from nodekit.http.routes import Route
 from nodekit.peers.proxy import Neighbours
 from nodekit.tests.nodes import Counts, ask, serving
@@ -16,10 +16,10 @@ from testkit.cluster import free_port
 def other(heard: list[str]) -> Api:
     """A node that remembers who asked what."""
 
-    def tell(status: int) -> Callable[[Call], None]:
-        def answer(call: Call) -> None:
+    def tell(status: int) -> Callable[[Request], None]:
+        def answer(call: Request) -> None:
             heard.append(f"{call.headers.get('Authorization')} {call.target} {call.body.decode()}")
-            call.answer(b'{"id":"b"}', status)
+            call.respond(b'{"id":"b"}', status)
 
         return answer
 
@@ -41,8 +41,10 @@ async def test_others_are_asked_for_whoever_asks() -> None:
         found = {"b": f"http://127.0.0.1:{there}", "c": away}
         neighbours = Neighbours(lambda: found)
 
-        async def passed(call: Call) -> None:
-            await neighbours.pass_on(call, found[call.names["to"]] + "/" + call.names["what"])
+        async def passed(call: Request) -> None:
+            await neighbours.pass_on(
+                call, found[call.path_params["to"]] + "/" + call.path_params["what"]
+            )
 
         routes = [
             neighbours.route("a", "http://a", lambda: {"id": "a"}),

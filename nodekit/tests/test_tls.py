@@ -79,7 +79,7 @@ async def is_trusted(tls: Tls) -> bool:
             assert b"200 OK" in await reader.readuntil(b'"a"')
         writer.close()
         while front.transports:
-            front.look(front.loop.time())
+            front.close_expired(front.loop.time())
             await asyncio.sleep(0)
         return True
 

@@ -20,7 +20,7 @@ import import_paths  # noqa: F401
 from aiohttp import web
 
 from message_queue.api.websocket import WebSocket
-from message_queue.vendor.nodekit.http.routes import SIGNATURE
+from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
 from testkit.bench.event_loop import run_with_uvloop
 
 IMPLEMENTATIONS = ("queue", "aiohttp")
@@ -32,7 +32,7 @@ async def _echo_with_queue(request: web.Request) -> web.StreamResponse:
     def echo(opcode: int, payload: bytes) -> None:
         websocket.send(payload, opcode)
 
-    request[SIGNATURE] = ()
+    request[COMMON_HEADERS] = ()
     websocket = WebSocket(request, echo, max_bytes=1 << 20, heartbeat_s=600)
     await websocket.closed()
     websocket.end()

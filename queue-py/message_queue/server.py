@@ -31,7 +31,7 @@ from message_queue.vendor.nodekit.config.tls import Tls
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.http.routes import Route
-from message_queue.vendor.nodekit.http.server import Front
+from message_queue.vendor.nodekit.http.server import HttpServer
 from message_queue.vendor.nodekit.observability import logs
 from message_queue.vendor.nodekit.peers.proxy import Neighbours
 from message_queue.vendor.nodekit.system import process
@@ -72,11 +72,11 @@ async def live(
     config: Config, listening: socket.socket, tls: Tls | None, tokens: Tokens | None
 ) -> int:
     """From the first explanation of why the node does not serve yet to its end."""
-    front = Front(NAME, process.room_for_clients())
+    front = HttpServer(NAME, process.room_for_clients())
     client_ssl = tls.client if tls else None
 
     async def explain(reason: str) -> None:
-        front.explain(reason)
+        front.serve_not_ready(reason)
         await front.listen(listening, tls.server if tls else None)
 
     place = bootstrap.place_at_start(config)
@@ -107,7 +107,7 @@ async def live(
 async def serve(
     node: Node,
     cluster: str,
-    front: Front,
+    front: HttpServer,
     listening: socket.socket,
     tls: Tls | None,
     tokens: Tokens | None,

@@ -49,7 +49,7 @@ from secure_store.transport.link import PEER_PATH, Links
 from secure_store.transport.listener import MAX_STRANGERS, Listener
 from secure_store.transport.tls import Tls, certificate_problems, ensure_certificate
 from secure_store.vault import routes as vault
-from secure_store.vendor.nodekit.http.server import Front
+from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.observability import logs
 from secure_store.vendor.nodekit.system import process
 
@@ -208,7 +208,7 @@ async def serve(
         streams=True,
     )
     room = process.room_for_clients()
-    front = Front("secure-store", room * 4 // 5)
+    front = HttpServer("secure-store", room * 4 // 5)
     front.serve(SecureApi(node, config, [peer, *vault.ROUTES]))
     listener = Listener(
         lambda: tls.server, links.on_broken_handshake, min(MAX_STRANGERS, room // 5)

@@ -23,7 +23,7 @@ from mesi_cache.core.step import Answer, Found, Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.health import not_ready
-from mesi_cache.vendor.nodekit.http.request import Call
+from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Handler, Route
 from mesi_cache.vendor.nodekit.system.offload import has_many_parts, offloaded
 
@@ -61,28 +61,28 @@ class Handlers:
 
     # --- single keys ----------------------------------------------------------------------------
 
-    def read(self, call: Call) -> None:
+    def read(self, call: Request) -> None:
         plain = _PLAIN_READ.fullmatch(call.target)  # nothing to decode, nothing to check
         key = plain[1] if plain else check_key(convert(call.query(), schemas.KeyQuery).key)
         found = self._service.lookup(key)
         if found is not None:
-            call.answer(_encode(shown(key, found)))
+            call.respond(_encode(shown(key, found)))
         else:
             self._service.begin(key, None, _Waiting(call, key, None, self._metrics))
 
-    def write(self, call: Call) -> Maybe:
+    def write(self, call: Request) -> Maybe:
         return self._change(call, schemas.decode_write)
 
-    def cas(self, call: Call) -> Maybe:
+    def cas(self, call: Request) -> Maybe:
         return self._change(call, schemas.decode_cas)
 
-    def delete(self, call: Call) -> Maybe:
+    def delete(self, call: Request) -> Maybe:
         return self._change(call, schemas.decode_delete)
 
-    def incr(self, call: Call) -> Maybe:
+    def incr(self, call: Request) -> Maybe:
         return self._change(call, schemas.decode_incr)
 
-    def _change(self, call: Call, decode: Callable[[bytes], schemas.Asked]) -> Maybe:
+    def _change(self, call: Request, decode: Callable[[bytes], schemas.Asked]) -> Maybe:
         if self._offloads and has_many_parts(call.body):
             return self._change_large(call, decode)
         key, operation = decode(call.body)
@@ -92,19 +92,19 @@ class Handlers:
         self._service.begin(key, operation, _Waiting(call, key, operation, self._metrics))
         return None
 
-    async def _change_large(self, call: Call, decode: Callable[[bytes], schemas.Asked]) -> None:
+    async def _change_large(self, call: Request, decode: Callable[[bytes], schemas.Asked]) -> None:
         key, operation = await offloaded(decode, call.body)
         await self._change_once(call, key, operation, idempotency_key(call.headers))
 
     async def _change_once(
-        self, call: Call, key: str, operation: Operation, name: str | None
+        self, call: Request, key: str, operation: Operation, name: str | None
     ) -> None:
         answer = await self._service.change(key, operation, name)
-        call.answer(_encode(answer_of(key, operation, answer)))
+        call.respond(_encode(answer_of(key, operation, answer)))
 
     # --- many keys ------------------------------------------------------------------------------
 
-    async def mread(self, call: Call) -> None:
+    async def mread(self, call: Request) -> None:
         asked = decode_json(call.body, _read_many).keys
         keys = [check_key(key, f"keys[{i}]") for i, key in enumerate(asked)]
         results: list[object] = []
@@ -120,9 +120,9 @@ class Handlers:
             most = (MOST_READ_BYTES - size) * len(results) // max(1, size)
             most = min(max(1, most), MOST_READ_AT_ONCE)
         results += [{"key": key, "error": "Answer is full"} for key in keys[len(results) :]]
-        call.answer(_encode({"results": results}))
+        call.respond(_encode({"results": results}))
 
-    async def mwrite(self, call: Call) -> None:
+    async def mwrite(self, call: Request) -> None:
         if schemas.IDEMPOTENCY_KEY in call.headers:  # ignoring it would break what it asks for
             field = schemas.IDEMPOTENCY_KEY
             raise ApiError(400, "Idempotency-Key is for single changes", field=field)
@@ -133,48 +133,48 @@ class Handlers:
             one_of_many(key, operation, answer)
             for (key, operation), answer in zip(changes, answers, strict=True)
         ]
-        call.answer(_encode({"results": results}))
+        call.respond(_encode({"results": results}))
 
     # --- looking inside -------------------------------------------------------------------------
 
-    async def lines(self, call: Call) -> None:
+    async def lines(self, call: Request) -> None:
         # The first release ignored a query here, so what is unknown in it still is.
         query = {name: value for name, value in call.query().items() if name in ("most", "after")}
         asked = convert(query, schemas.LinesQuery)
-        call.answer(await self._service.lines(asked.most, asked.after))
+        call.respond(await self._service.lines(asked.most, asked.after))
 
-    async def directory(self, call: Call) -> None:
+    async def directory(self, call: Request) -> None:
         key = check_key(convert(call.query(), schemas.KeyQuery).key)
         entry = await self._service.directory(key)
         if isinstance(entry, Unavailable):
             raise unavailable(entry, key)
-        call.answer(_encode(entry))
+        call.respond(_encode(entry))
 
-    async def copies(self, call: Call) -> None:
+    async def copies(self, call: Request) -> None:
         asked = convert(call.query(), schemas.CopiesQuery)
-        call.answer(_encode(await self._service.copies(asked.search, asked.after)))
+        call.respond(_encode(await self._service.copies(asked.search, asked.after)))
 
-    def readyz(self, call: Call) -> None:
-        reason, warnings = self._service.not_ready_because(), self._service.warnings()
+    def readyz(self, call: Request) -> None:
+        reason, warnings = self._service.not_ready_reason(), self._service.warnings()
         if reason is not None:
             raise not_ready(reason)
-        call.answer(_encode({"status": "ready", **({"warnings": warnings} if warnings else {})}))
+        call.respond(_encode({"status": "ready", **({"warnings": warnings} if warnings else {})}))
 
     # --- members --------------------------------------------------------------------------------
 
-    def members(self, call: Call) -> None:
-        call.answer(_encode(self._service.members()))
+    def members(self, call: Request) -> None:
+        call.respond(_encode(self._service.members()))
 
-    async def join(self, call: Call) -> None:
+    async def join(self, call: Request) -> None:
         addr = decode_json(call.body, _join).addr
         await self._change_members(call, "join", addr, lost=False)
 
-    async def leave(self, call: Call) -> None:
+    async def leave(self, call: Request) -> None:
         asked = decode_json(call.body, _leave)
         await self._change_members(call, "leave", asked.addr, lost=asked.lost)
 
     async def _change_members(
-        self, call: Call, kind: Literal["join", "leave"], addr: str, *, lost: bool
+        self, call: Request, kind: Literal["join", "leave"], addr: str, *, lost: bool
     ) -> None:
         check_secret(call, self._secret)
         urls = ",".join(
@@ -182,19 +182,19 @@ class Handlers:
             for one in (part.strip().rstrip("/") for part in addr.split(","))
         )
         status, body = await self._service.change_members(kind, urls, lost=lost)
-        call.answer(_encode(body), status)
+        call.respond(_encode(body), status)
 
-    def peer_name(self, call: Call) -> None:
+    def peer_name(self, call: Request) -> None:
         """Who is here, for a member that is asked to let him in."""
         check_secret(call, self._secret)
-        call.answer(_encode({"name": self._service.name}))
+        call.respond(_encode({"name": self._service.name}))
 
-    async def peer_join(self, call: Call) -> None:
+    async def peer_join(self, call: Request) -> None:
         """A node that was started with --join asks for itself."""
         check_secret(call, self._secret)
         addr = decode_json(call.body, _join).addr
         status, body = await self._service.change_members("join", addr, lost=False)
-        call.answer(_encode(body), status)
+        call.respond(_encode(body), status)
 
     def peer_routes(self) -> tuple[Route, ...]:
         """What only members ask, who have the cluster's secret and no token."""
@@ -211,7 +211,7 @@ class Handlers:
                 self.read,
                 "Read a key",
                 query=schemas.KeyQuery,
-                answers={200: "The value", 404: "Key not found", **_FAILS},
+                responses={200: "The value", 404: "Key not found", **_FAILS},
             ),
             Route(
                 "POST",
@@ -220,7 +220,7 @@ class Handlers:
                 "Write a key",
                 "write",
                 body=schemas.Write,
-                answers={200: "Written", **_NAMED, **_FAILS},
+                responses={200: "Written", **_NAMED, **_FAILS},
                 headers=(schemas.NAME,),
             ),
             Route(
@@ -231,7 +231,7 @@ class Handlers:
                 "write",
                 body=schemas.Cas,
                 headers=(schemas.NAME,),
-                answers={200: "Written", 409: "Version mismatch", **_NAMED, **_FAILS},
+                responses={200: "Written", 409: "Version mismatch", **_NAMED, **_FAILS},
             ),
             Route(
                 "POST",
@@ -240,7 +240,7 @@ class Handlers:
                 "Delete a key",
                 "write",
                 body=schemas.Delete,
-                answers={200: "Absent now", **_NAMED, **_FAILS},
+                responses={200: "Absent now", **_NAMED, **_FAILS},
                 headers=(schemas.NAME,),
             ),
             Route(
@@ -251,7 +251,7 @@ class Handlers:
                 "write",
                 body=schemas.Incr,
                 headers=(schemas.NAME,),
-                answers={200: "The new value", 409: "Not an integer", **_NAMED, **_FAILS},
+                responses={200: "The new value", 409: "Not an integer", **_NAMED, **_FAILS},
             ),
             Route(
                 "POST",
@@ -259,7 +259,7 @@ class Handlers:
                 self.mread,
                 "Read many keys",
                 body=schemas.ReadMany,
-                answers={200: "A result for each", **_FAILS},
+                responses={200: "A result for each", **_FAILS},
             ),
             Route(
                 "POST",
@@ -268,7 +268,7 @@ class Handlers:
                 "Write many keys",
                 "write",
                 body=schemas.WriteMany,
-                answers={200: "A result for each", **_FAILS},
+                responses={200: "A result for each", **_FAILS},
             ),
             Route(
                 "GET",
@@ -283,7 +283,7 @@ class Handlers:
                 self.directory,
                 "The home's entry of a key",
                 query=schemas.KeyQuery,
-                answers={200: "Home, owner, sharers, version", **_FAILS},
+                responses={200: "Home, owner, sharers, version", **_FAILS},
             ),
             Route(
                 "GET",
@@ -300,7 +300,7 @@ class Handlers:
                 "Let a new node in",
                 "admin",
                 body=schemas.Join,
-                answers=_CHANGES,
+                responses=_CHANGES,
             ),
             Route(
                 "POST",
@@ -309,12 +309,12 @@ class Handlers:
                 "Take a member out",
                 "admin",
                 body=schemas.Leave,
-                answers={404: "No such member", **_CHANGES},
+                responses={404: "No such member", **_CHANGES},
             ),
         )
 
 
-def check_secret(call: Call, secret: bytes | None) -> None:
+def check_secret(call: Request, secret: bytes | None) -> None:
     """Who changes the members must have what they present to each other. Raises ApiError 403."""
     if secret is None:
         return
@@ -325,7 +325,7 @@ def check_secret(call: Call, secret: bytes | None) -> None:
         raise ApiError(403, "Cluster secret required", header=CLUSTER_SECRET)
 
 
-def _either(handler: Callable[[Call], Maybe]) -> Handler:
+def _either(handler: Callable[[Request], Maybe]) -> Handler:
     """It answers at once, or is a coroutine: the nodekit takes both, its type has one of them."""
     return cast("Handler", handler)
 
@@ -335,7 +335,9 @@ class _Waiting:
 
     __slots__ = ("_began_ms", "_call", "_key", "_metrics", "_operation")
 
-    def __init__(self, call: Call, key: str, operation: Operation | None, metrics: Metrics) -> None:
+    def __init__(
+        self, call: Request, key: str, operation: Operation | None, metrics: Metrics
+    ) -> None:
         self._call = call
         self._key = key
         self._operation = operation
@@ -350,9 +352,9 @@ class _Waiting:
         kind = self._metrics.miss_ms if operation is None else self._metrics.write_ms
         kind.observe(now_ms() - self._began_ms)
         try:
-            self._call.answer(_encode(answer_of(self._key, operation, answer)))
+            self._call.respond(_encode(answer_of(self._key, operation, answer)))
         except ApiError as e:
-            self._call.refuse(e)
+            self._call.reject(e)
 
 
 _FAILS = {400: "Bad input", 503: "Unavailable; `definite` says whether anything happened"}

@@ -142,7 +142,7 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
     if (
         len(kept) > MAX_DIGITS
         and _LONG_RUN in kept.translate(_DIGITS)
-        and _LONG_INTEGER.search(json_body.outside_strings(kept))
+        and _LONG_INTEGER.search(json_body.strip_strings(kept))
     ):
         detail = f"An integer of more than {MAX_DIGITS} digits"
         raise ApiError(400, "Invalid JSON", field=field, detail=detail)
@@ -191,7 +191,7 @@ def convert(query: Mapping[str, str], struct: type[T]) -> T:
     try:
         return msgspec.convert(query, struct, strict=False)
     except msgspec.ValidationError as e:
-        raise json_body.bad_field(e) from None
+        raise json_body.field_error(e) from None
 
 
 def idempotency_key(headers: Mapping[str, str]) -> str | None:

@@ -7,7 +7,7 @@ from typing import Literal, Protocol
 
 from mesi_cache.core.records import Operation
 from mesi_cache.core.step import Answer, Changed, Found, Missing, Unavailable
-from mesi_cache.vendor.nodekit.http.health import Inspected
+from mesi_cache.vendor.nodekit.http.health import MonitoredNode
 
 
 class Listener(Protocol):
@@ -20,7 +20,7 @@ class Listener(Protocol):
         """Called at most once, and not if `done`."""
 
 
-class Service(Inspected, Protocol):
+class Service(MonitoredNode, Protocol):
     """What a handler may ask of the node."""
 
     @property

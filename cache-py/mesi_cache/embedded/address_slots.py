@@ -24,7 +24,7 @@ from mesi_cache.config import Config, ConfigError
 from mesi_cache.embedded.address_list import as_they_begin, put_away, was_here
 from mesi_cache.node.member import Member, Opened, PlaceTaken, bind, open_member
 from mesi_cache.vendor.nodekit.config.tls import Tls
-from mesi_cache.vendor.nodekit.http.request import Call
+from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Route
 
 log = logging.getLogger(__name__)
@@ -106,10 +106,10 @@ class _StandIn:
         if self._member is not None:
             await self._member.stop()
 
-    def _give_way(self, call: Call) -> None:
+    def _give_way(self, call: Request) -> None:
         check_secret(call, self.opened.config.cluster_secret)
         self.wanted.set()
-        call.answer(b'{"status":"ok"}')
+        call.respond(b'{"status":"ok"}')
 
 
 class StandIns:

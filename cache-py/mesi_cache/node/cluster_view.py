@@ -107,8 +107,8 @@ class ClusterView:
     def start(self, peers: Peers) -> None:
         """Pages can be shown from now on."""
         self._peers = peers
-        self._events.every(TELL_S, "lines", self._tell_lines)
-        self._events.every(FIGURES_S, "nodes", self._tell_nodes)
+        self._events.publish_periodically(TELL_S, "lines", self._tell_lines)
+        self._events.publish_periodically(FIGURES_S, "nodes", self._tell_nodes)
 
     # --- what happens here ------------------------------------------------------------------------
 

@@ -23,7 +23,7 @@ from mesi_cache.node.queries import Replies
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailable
 from mesi_cache.transport.wire import AskEntry, TellEntry, Wire
-from mesi_cache.vendor.nodekit.http.chunking import in_steps
+from mesi_cache.vendor.nodekit.http.chunking import join_chunks
 
 ASK_S = 2.0
 MOST_ANSWERING = 1_000
@@ -50,7 +50,7 @@ class Inspection:
 
     async def lines(self, most: int, after: int) -> bytes:
         """A line that goes while the list is made is left out."""
-        return await in_steps(self._lines(most, after))
+        return await join_chunks(self._lines(most, after))
 
     def _lines(self, most: int, after: int) -> Iterator[bytes]:
         slots, end = self._machine.cache.lines, after + most

@@ -27,8 +27,8 @@ from mesi_cache.vendor.nodekit.http.application import Api
 from mesi_cache.vendor.nodekit.http.auth import Origins, Tokens
 from mesi_cache.vendor.nodekit.http.events import EventHub
 from mesi_cache.vendor.nodekit.http.routes import Route
-from mesi_cache.vendor.nodekit.http.server import Front
-from mesi_cache.vendor.nodekit.http.static import Pages
+from mesi_cache.vendor.nodekit.http.server import HttpServer
+from mesi_cache.vendor.nodekit.http.static import StaticFiles
 from mesi_cache.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ HAND_OVER_WITHIN_S = 3.0
 CLOSE_WITHIN_S = 1.5
 BACK_WITHIN_S = 5.0
 NAME = "mesi-cache"  # as `Server` says it
-_PAGES = Pages("mesi_cache.dashboard")
+_PAGES = StaticFiles("mesi_cache.dashboard")
 
 
 class Opened:
@@ -80,7 +80,9 @@ def open_member(config: Config) -> Opened:
 class Member:
     """A running member. `start` returns it serving; `stop` hands over what it holds."""
 
-    def __init__(self, url: str, node: Node, peers: Peers, front: Front, hub: EventHub) -> None:
+    def __init__(
+        self, url: str, node: Node, peers: Peers, front: HttpServer, hub: EventHub
+    ) -> None:
         self.url = url
         self.node = node
         self._peers = peers
@@ -115,14 +117,16 @@ class Member:
         peers = Peers(me, node, config.cluster_secret, client_ssl, slow_motion=config.classroom)
         if replaced:
             peers.on_out_of_reach = _told_later(peers, config.addr.host)
-        front = Front(NAME, most_connections)
+        front = HttpServer(NAME, most_connections)
         handlers = Handlers(node, counted, config.scheme, config.cluster_secret, offloads=offloads)
         own = (*handlers.routes(), *routes)
         front.serve(
             Api(
                 NAME,
                 (
-                    *health.routes(node, hub, _PAGES, own, "Coherent cache", __version__),
+                    *health.with_common_routes(
+                        node, hub, _PAGES, own, "Coherent cache", __version__
+                    ),
                     *handlers.peer_routes(),
                     Route("GET", "/readyz", handlers.readyz, "The node can serve", None),
                     Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True),

@@ -19,8 +19,8 @@ from mesi_cache.core.step import Answer, Changed, Found, Missing, Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.http.application import Api
 from mesi_cache.vendor.nodekit.http.errors import ApiError
-from mesi_cache.vendor.nodekit.http.request import Call
-from mesi_cache.vendor.nodekit.http.server import Front
+from mesi_cache.vendor.nodekit.http.request import Request
+from mesi_cache.vendor.nodekit.http.server import HttpServer
 
 
 class FakeNode:
@@ -103,7 +103,7 @@ async def _ask(address: tuple[str, int], request: bytes, header: bytes) -> bytes
 
 
 async def test_both_ways_give_the_same_answer_and_ask_the_node_the_same() -> None:
-    node, front = FakeNode(), Front("mesi-cache")
+    node, front = FakeNode(), HttpServer("mesi-cache")
     handlers = Handlers(cast("Service", node), Metrics(), "http", None)
     front.serve(Api("mesi-cache", handlers.routes(), Metrics()))
     with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -127,7 +127,7 @@ async def test_members_change_only_for_who_has_the_clusters_secret(secret: bytes
         async def change_members(self, *_: object, lost: bool) -> tuple[int, dict[str, object]]:
             return 202, {"lost": lost}
 
-    front = Front("mesi-cache")
+    front = HttpServer("mesi-cache")
     handlers = Handlers(cast("Service", Deciding()), Metrics(), "http", secret)
     front.serve(Api("mesi-cache", handlers.routes(), Metrics()))
     with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -159,7 +159,7 @@ class Asked:
 async def test_the_answer_to_mread_is_bounded(sizes: list[int], read: int) -> None:
     handlers = Handlers(cast("Service", FakeNode()), Metrics(), "http", None)
     asked = Asked(sizes)
-    await handlers.mread(cast("Call", asked))
+    await handlers.mread(cast("Request", asked))
     assert [each["key"] for each in asked.results] == [str(size) for size in sizes]
     assert [each.get("error") for each in asked.results] == [None] * read + ["Answer is full"] * (
         len(sizes) - read
@@ -169,8 +169,8 @@ async def test_the_answer_to_mread_is_bounded(sizes: list[int], read: int) -> No
 def test_a_secret_with_accents_is_taken_from_curl_and_from_nodes() -> None:
     secret = "kafé-密码".encode()
 
-    def call(header: str) -> Call:
-        return cast("Call", SimpleNamespace(headers={"X-Cluster-Secret": header}))
+    def call(header: str) -> Request:
+        return cast("Request", SimpleNamespace(headers={"X-Cluster-Secret": header}))
 
     for header in (secret.decode(), secret.decode("latin-1")):
         check_secret(call(header), secret)

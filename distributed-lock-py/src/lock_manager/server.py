@@ -28,8 +28,8 @@ from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.auth import Origins, Tokens
 from lock_manager.vendor.nodekit.http.events import EventHub
 from lock_manager.vendor.nodekit.http.routes import Route
-from lock_manager.vendor.nodekit.http.server import Front
-from lock_manager.vendor.nodekit.http.static import Pages
+from lock_manager.vendor.nodekit.http.server import HttpServer
+from lock_manager.vendor.nodekit.http.static import StaticFiles
 from lock_manager.vendor.nodekit.observability import logs
 from lock_manager.vendor.nodekit.peers.proxy import Neighbours
 from lock_manager.vendor.nodekit.system import process
@@ -104,13 +104,13 @@ async def serve(
             config.node_id, f"{config.scheme}://{config.public_http_addr}", node.status
         ),
     )
-    pages = Pages("lock_manager.dashboard")
-    clients = Front(NAME, connections)
-    peers = Front(NAME, max(PEER_CONNECTIONS, connections // PEERS_ONE_IN))
+    pages = StaticFiles("lock_manager.dashboard")
+    clients = HttpServer(NAME, connections)
+    peers = HttpServer(NAME, max(PEER_CONNECTIONS, connections // PEERS_ONE_IN))
     clients.serve(
         Api(
             NAME,
-            health.routes(node, events, pages, own, "Lock manager", __version__),
+            health.with_common_routes(node, events, pages, own, "Lock manager", __version__),
             metrics,
             origins=Origins(config.scheme, config.http_addr, config.public_http_addr),
             tokens=tokens,

@@ -52,7 +52,7 @@ from lock_manager.core.raft import (
     SteppedDown,
     WonElection,
 )
-from lock_manager.vendor.nodekit.http.unconfirmed_responses import UNTOLD_S
+from lock_manager.vendor.nodekit.http.unconfirmed_responses import DELIVERY_TIMEOUT_S
 from lock_support.raft_node import RaftNode, small_limits
 from lock_support.register_harness import EVERYTHING, scenario, through_the_wire
 from testkit.checkers import locks
@@ -436,7 +436,7 @@ class VanishingHarness(LockHarness):
         more, the answer counts as told (DESIGN.md, "Who was told?")."""
         world, node = self.world, answer.node
         world.coverage.hit(f"never heard: {type(reply).__name__}")
-        await world.sleep_ms(UNTOLD_S * 1_000)
+        await world.sleep_ms(DELIVERY_TIMEOUT_S * 1_000)
         if node is not None and node in world.nodes.values() and node.leads:
             node.hang_up(answer)
         else:

@@ -19,7 +19,7 @@ from msgspec import Meta, Struct
 
 from message_queue.api.response_schemas import Size
 from message_queue.api.schemas import read_query
-from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.peers.proxy import Neighbours, NoAnswer
 
@@ -95,11 +95,11 @@ class Overviews:
             self.answer,
             "Of all queues those that matter first",
             query=OverviewQuery,
-            gives=(Overview,),
-            answers={200: "OK", 400: "Bad input"},
+            response_types=(Overview,),
+            responses={200: "OK", 400: "Bad input"},
         )
 
-    async def answer(self, call: Call) -> None:
+    async def answer(self, call: Request) -> None:
         query = read_query(call.target, OverviewQuery)
         found = await self._here(query)
         if not query.here:
@@ -115,7 +115,7 @@ class Overviews:
                 found.messages += theirs.messages
                 found.cpu_ms = max(found.cpu_ms, theirs.cpu_ms)
             found.queues = nsmallest(query.most, found.queues, key=_ORDER[query.by])
-        call.answer(msgspec.json.encode(found))
+        call.respond(msgspec.json.encode(found))
 
     async def _here(self, query: OverviewQuery) -> Overview:
         found = Overview([])

@@ -69,13 +69,13 @@ from message_queue.core.operations import Answer, Consume, Operation, Peek, Purg
 from message_queue.metrics import Metrics
 from message_queue.vendor.nodekit.config.addresses import read_address
 from message_queue.vendor.nodekit.http import health
-from message_queue.vendor.nodekit.http.application import Api, run
+from message_queue.vendor.nodekit.http.application import Api, run_handler
 from message_queue.vendor.nodekit.http.auth import Origins, Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.events import EventHub
-from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
-from message_queue.vendor.nodekit.http.static import Pages
+from message_queue.vendor.nodekit.http.static import StaticFiles
 from message_queue.vendor.nodekit.peers.proxy import Neighbours
 
 _settings = msgspec.json.Decoder(SettingsBody)
@@ -99,24 +99,24 @@ class Handlers:
 
     # --- messages ---------------------------------------------------------------------------------
 
-    def produce(self, call: Call) -> None:
+    def produce(self, call: Request) -> None:
         self._service.begin(produce_of(call), partial(_tell, call), read_forward(call))
 
-    def nack(self, call: Call) -> None:
+    def nack(self, call: Request) -> None:
         self._service.begin(nack_of(call.body), partial(_tell, call), read_forward(call))
 
-    def extend(self, call: Call) -> None:
+    def extend(self, call: Request) -> None:
         self._service.begin(extend_of(call.body), partial(_tell, call), read_forward(call))
 
-    async def _ask(self, operation: Operation, call: Call, *, forward: bool) -> None:
+    async def _ask(self, operation: Operation, call: Request, *, forward: bool) -> None:
         respond(await self._service.ask(operation, forward), call)
 
-    def consume(self, call: Call) -> Coroutine[Any, Any, None] | None:
+    def consume(self, call: Request) -> Coroutine[Any, Any, None] | None:
         short = len(call.target) <= MAX_REMEMBERED_BYTES
         return self._fetch(*(_wanted if short else _wanted.__wrapped__)(call.target), call)
 
     def _fetch(
-        self, operation: Consume, forward: bool, call: Call
+        self, operation: Consume, forward: bool, call: Request
     ) -> Coroutine[Any, Any, None] | None:
         """Lease and deliver, in this very turn of the loop if something is ready here."""
         if not call.is_open:
@@ -127,10 +127,10 @@ class Handlers:
         _deliver(delivered, call)
         return None
 
-    async def _wait(self, operation: Consume, forward: bool, call: Call) -> None:
+    async def _wait(self, operation: Consume, forward: bool, call: Request) -> None:
         _deliver(await self._service.consume(operation, forward), call)
 
-    def ack(self, call: Call) -> None:
+    def ack(self, call: Request) -> None:
         asked, ids = ack_of(call.body)
         forward = read_forward(call)
         statuses: dict[int, int] = {}
@@ -139,7 +139,7 @@ class Handlers:
             if asked.next is not None and set(statuses.values()) == {200}:
                 # Not now: the leader is in the middle of telling its answers.
                 fetch = partial(self._fetch, consume_of(asked.next), forward)
-                self._loop.call_soon(run, fetch, call)
+                self._loop.call_soon(run_handler, fetch, call)
             else:
                 _tell(call, answer)
 
@@ -155,16 +155,16 @@ class Handlers:
 
     # --- queues -----------------------------------------------------------------------------------
 
-    async def queues(self, call: Call) -> None:
+    async def queues(self, call: Request) -> None:
         query = read_query(call.target, QueuesQuery)
         page = await self._service.queues(query.after, query.most)
-        call.answer(_encode(page | {"queues": msgspec.Raw(await json_list(page["queues"]))}))
+        call.respond(_encode(page | {"queues": msgspec.Raw(await json_list(page["queues"]))}))
 
-    async def queue(self, call: Call) -> None:
+    async def queue(self, call: Request) -> None:
         read_query(call.target, NoQuery)
         respond(await self._service.show(queue_name(call)), call)
 
-    async def configure(self, call: Call) -> None:
+    async def configure(self, call: Request) -> None:
         body = decode_json(call.body, _settings)
         forward = read_forward(call)
         name = queue_name(call)
@@ -172,19 +172,19 @@ class Handlers:
             check_name(body.dead_letter, "dead_letter")
         respond(await self._service.configure(name, _encode(body), forward), call)
 
-    async def peek(self, call: Call) -> None:
+    async def peek(self, call: Request) -> None:
         query = read_query(call.target, PeekQuery)
         await self._ask(Peek(queue_name(call), query.max, query.state), call, forward=query.forward)
 
-    async def purge(self, call: Call) -> None:
+    async def purge(self, call: Request) -> None:
         operation = Purge(queue_name(call), delete=False)
         await self._ask(operation, call, forward=read_forward(call))
 
-    async def delete(self, call: Call) -> None:
+    async def delete(self, call: Request) -> None:
         operation = Purge(queue_name(call), delete=True)
         await self._ask(operation, call, forward=read_forward(call))
 
-    async def redrive(self, call: Call) -> None:
+    async def redrive(self, call: Request) -> None:
         query = read_query(call.target, RedriveQuery)
         body = decode_json(call.body, _redrive) if call.body else None
         most = body.max if body is not None and query.max is None else query.max
@@ -193,17 +193,17 @@ class Handlers:
 
     # --- the ring ---------------------------------------------------------------------------------
 
-    def ring(self, call: Call) -> None:
+    def ring(self, call: Request) -> None:
         query = read_query(call.target, RingQuery)
-        call.answer(_encode(self._service.ring(query.queue)))
+        call.respond(_encode(self._service.ring(query.queue)))
 
-    async def join(self, call: Call) -> None:
+    async def join(self, call: Request) -> None:
         await self._change_ring(call, join=True)
 
-    async def leave(self, call: Call) -> None:
+    async def leave(self, call: Request) -> None:
         await self._change_ring(call, join=False)
 
-    async def _change_ring(self, call: Call, *, join: bool) -> None:
+    async def _change_ring(self, call: Request, *, join: bool) -> None:
         body = decode_json(call.body, _ring)
         read_query(call.target, NoQuery)
         try:
@@ -220,14 +220,14 @@ def _wanted(target: str) -> tuple[Consume, bool]:
     return consume_of(query), query.forward
 
 
-def _tell(call: Call, answer: Answer) -> None:
+def _tell(call: Request, answer: Answer) -> None:
     """Pass on what a leader answered. Never raises: the leader is in the middle of its work."""
-    run(partial(respond, answer), call)
+    run_handler(partial(respond, answer), call)
 
 
-def _deliver(delivered: Delivered, call: Call) -> None:
+def _deliver(delivered: Delivered, call: Request) -> None:
     """A client that has hung up before it is answered has leased nothing."""
-    call.on_gone = delivered.undo
+    call.on_disconnect = delivered.undo
     respond(delivered.answer, call)
 
 
@@ -268,8 +268,8 @@ def api(
             Overviews(config.node_id, service.queues_here, neighbours).route(),
             neighbours.route(config.node_id, url, service.status),
         )
-    pages = Pages("message_queue.dashboard")
-    common = health.routes(service, events, pages, own, "Message queue", __version__)
+    pages = StaticFiles("message_queue.dashboard")
+    common = health.with_common_routes(service, events, pages, own, "Message queue", __version__)
     origins = Origins(config.scheme, config.addr, config.public_addr)
     return Api(
         NAME,
@@ -290,10 +290,10 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "Store a message, or a batch of them",
             "write",
             body=ProduceBody,
-            body_forms=ONE_OR_MANY,
+            body_variants=ONE_OR_MANY,
             query=RouteQuery,
-            gives=(Created, CreatedBatch),
-            answers={
+            response_types=(Created, CreatedBatch),
+            responses={
                 201: "Stored on a majority",
                 200: "Deduplicated",
                 429: "Queue or node is full",
@@ -308,8 +308,8 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "Lease messages",
             "write",
             query=ConsumeQuery,
-            gives=(Delivery, Deliveries),
-            answers={204: "Nothing to deliver", **_ROUTED},
+            response_types=(Delivery, Deliveries),
+            responses={204: "Nothing to deliver", **_ROUTED},
             is_safe=False,
         ),
         Route(
@@ -319,10 +319,10 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "Acknowledge messages: they are gone for ever",
             "write",
             body=AckBody,
-            body_forms=ONE_ID_OR_MANY,
+            body_variants=ONE_ID_OR_MANY,
             query=RouteQuery,
-            gives=(Acknowledged, SettledBatch, Delivery, Deliveries),
-            answers={204: "Acknowledged, and nothing to deliver next", **_DONE},
+            response_types=(Acknowledged, SettledBatch, Delivery, Deliveries),
+            responses={204: "Acknowledged, and nothing to deliver next", **_DONE},
         ),
         Route(
             "POST",
@@ -332,8 +332,8 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "write",
             body=NackBody,
             query=RouteQuery,
-            gives=(Returned,),
-            answers=_DONE,
+            response_types=(Returned,),
+            responses=_DONE,
         ),
         Route(
             "POST",
@@ -343,8 +343,8 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "write",
             body=ExtendBody,
             query=RouteQuery,
-            gives=(Extended,),
-            answers=_DONE,
+            response_types=(Extended,),
+            responses=_DONE,
         ),
         Route(
             "GET",
@@ -352,16 +352,16 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             on.queues,
             "All queues",
             query=QueuesQuery,
-            gives=(QueueList,),
-            answers={200: "OK", 400: "Bad input"},
+            response_types=(QueueList,),
+            responses={200: "OK", 400: "Bad input"},
         ),
         Route(
             "GET",
             "/queues/{queue}",
             on.queue,
             "One queue",
-            gives=(QueueFigures,),
-            answers={200: "OK", 400: "Bad input", 404: "No such queue", 503: "No quorum"},
+            response_types=(QueueFigures,),
+            responses={200: "OK", 400: "Bad input", 404: "No such queue", 503: "No quorum"},
         ),
         Route(
             "PUT",
@@ -371,8 +371,8 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "admin",
             body=SettingsBody,
             query=RouteQuery,
-            gives=(Configured,),
-            answers=_ROUTED,
+            response_types=(Configured,),
+            responses=_ROUTED,
         ),
         Route(
             "DELETE",
@@ -381,8 +381,8 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "Delete a queue with its messages",
             "admin",
             query=RouteQuery,
-            gives=(Purged,),
-            answers=_ROUTED,
+            response_types=(Purged,),
+            responses=_ROUTED,
         ),
         Route(
             "GET",
@@ -390,8 +390,8 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             on.peek,
             "Browse without leasing",
             query=PeekQuery,
-            gives=(Browsed,),
-            answers=_ROUTED,
+            response_types=(Browsed,),
+            responses=_ROUTED,
         ),
         Route(
             "DELETE",
@@ -400,8 +400,8 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "Remove every message",
             "admin",
             query=RouteQuery,
-            gives=(Purged,),
-            answers=_ROUTED,
+            response_types=(Purged,),
+            responses=_ROUTED,
         ),
         Route(
             "POST",
@@ -410,10 +410,10 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "Send dead letters back to their source",
             "admin",
             body=RedriveBody,
-            body_may_be_left_out=True,
+            body_is_optional=True,
             query=RedriveQuery,
-            gives=(Redriven,),
-            answers={409: "A redrive is under way", **_ROUTED},
+            response_types=(Redriven,),
+            responses={409: "A redrive is under way", **_ROUTED},
         ),
         Route(
             "GET",
@@ -421,8 +421,8 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             on.ring,
             "Placement of queues and partitions",
             query=RingQuery,
-            gives=(Ring,),
-            answers={200: "OK", 400: "Bad input"},
+            response_types=(Ring,),
+            responses={200: "OK", 400: "Bad input"},
         ),
         Route(
             "POST",
@@ -431,8 +431,8 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "Let a node into the ring; progress on /events and /ring",
             "admin",
             body=RingBody,
-            gives=(RingAnswer,),
-            answers=_CHANGED,
+            response_types=(RingAnswer,),
+            responses=_CHANGED,
         ),
         Route(
             "POST",
@@ -441,8 +441,8 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "Have a node hand everything over and leave the ring",
             "admin",
             body=RingBody,
-            gives=(RingAnswer,),
-            answers={404: "No such node", **_CHANGED},
+            response_types=(RingAnswer,),
+            responses={404: "No such node", **_CHANGED},
         ),
         Route(
             "GET",
@@ -450,7 +450,7 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             on.stream,
             "The same service over a WebSocket",
             "write",
-            answers={
+            responses={
                 101: "Frames of JSON from here on",
                 400: "Bad handshake",
                 426: "WebSocket upgrade required",

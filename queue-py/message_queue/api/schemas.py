@@ -30,8 +30,8 @@ from message_queue.core.operations import (
 from message_queue.vendor.nodekit.formats import encoding as text
 from message_queue.vendor.nodekit.http import json_body, request
 from message_queue.vendor.nodekit.http.errors import ApiError
-from message_queue.vendor.nodekit.http.json_body import bad_field
-from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.json_body import field_error
+from message_queue.vendor.nodekit.http.request import Request
 
 MAX_JSON_DEPTH = json_body.MAX_DEPTH
 
@@ -248,9 +248,9 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
 def read_query(target: str, struct: type[T]) -> T:
     """What stands behind the `?` as `struct` (numbers are read from text); raises ApiError 400."""
     try:
-        return msgspec.convert(request.read_query(target), struct, strict=False)
+        return msgspec.convert(request.parse_query(target), struct, strict=False)
     except msgspec.ValidationError as e:
-        raise json_body.bad_field(e, struct) from None
+        raise json_body.field_error(e, struct) from None
 
 
 def check_name(value: str, field: str) -> str:
@@ -285,27 +285,27 @@ def error_of(answer: Answer) -> ApiError:
     return ApiError(answer.status, error, headers=headers, **details)
 
 
-def respond(answer: Answer, call: Call) -> None:
+def respond(answer: Answer, call: Request) -> None:
     """Answer as the leader did. Raises its refusal as ApiError."""
     if answer.status >= 400:
         raise error_of(answer)
-    call.answer(answer.body, answer.status)
+    call.respond(answer.body, answer.status)
 
 
-def read_forward(call: Call) -> bool:
+def read_forward(call: Request) -> bool:
     """`?forward=`, true unless said otherwise."""
     return "?" not in call.target or read_query(call.target, RouteQuery).forward
 
 
-def queue_name(call: Call) -> str:
+def queue_name(call: Request) -> str:
     """The queue in the path."""
-    name = call.names["queue"]
+    name = call.path_params["queue"]
     if len(name) > 256:
         raise ApiError(400, "Invalid field", field="queue", detail="Expected at most 256 bytes")
     return check_name(name, "queue")
 
 
-def produce_of(call: Call) -> Produce:
+def produce_of(call: Request) -> Produce:
     """What a POST /produce asks for. Raises ApiError 400."""
     asked = decode_json(call.body, _produce)
     queue = check_name(asked.queue, "queue")
@@ -394,7 +394,7 @@ def _headers(headers: Headers, place: int) -> bytes:
         _header_values.decode(text)
     except msgspec.MsgspecError as e:
         path = "`$.headers" if place < 0 else f"`$.messages[{place}].headers"
-        raise bad_field(msgspec.ValidationError(str(e).replace("`$", path))) from None
+        raise field_error(msgspec.ValidationError(str(e).replace("`$", path))) from None
     return text
 
 

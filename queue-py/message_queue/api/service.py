@@ -8,10 +8,10 @@ from typing import Any, Protocol
 from message_queue.core.delivery.message import Settings
 from message_queue.core.operations import Answer, Consume, Direct, Operation
 from message_queue.core.operations import Delivered as Delivered
-from message_queue.vendor.nodekit.http.health import Inspected
+from message_queue.vendor.nodekit.http.health import MonitoredNode
 
 
-class Service(Inspected, Protocol):
+class Service(MonitoredNode, Protocol):
     async def ask(self, operation: Operation, forward: bool = True) -> Answer:
         """Have the leader do it, wherever that is. 503: there is none; 421: it is another node,
         and `forward` is false."""

@@ -21,7 +21,7 @@ from typing import Final, Protocol
 
 from aiohttp import WSCloseCode, web
 
-from message_queue.vendor.nodekit.http.routes import SIGNATURE
+from message_queue.vendor.nodekit.http.routes import COMMON_HEADERS
 
 CONTINUATION: Final = 0
 TEXT: Final = 1
@@ -209,7 +209,7 @@ class WebSocket(asyncio.Protocol):
     ) -> None:
         """Shake hands. Each message is handed to `on_message`. Raises HTTPBadRequest, or
         ConnectionError when the client is gone."""
-        lines = (("Sec-WebSocket-Accept", accept_key(request.headers)), *request[SIGNATURE])
+        lines = (("Sec-WebSocket-Accept", accept_key(request.headers)), *request[COMMON_HEADERS])
         if request.transport is None:
             raise ConnectionResetError("the client is gone")
         self.full = False

@@ -31,7 +31,7 @@ from message_queue.storage.data_dir import Identity
 from message_queue.transport.peers import SECRET_HEADER
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.errors import ApiError
-from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.system.data_dir import stored_identity
 from message_queue.vendor.nodekit.system.files import write_durably
@@ -188,7 +188,7 @@ async def place_from(
 def route(secret: bytes | None, admit: Callable[[JoinRequest], Awaitable[Place | Answer]]) -> Route:
     """`POST /peer/join`. `admit` makes that node a member, or says why not."""
 
-    async def join(call: Call) -> None:
+    async def join(call: Request) -> None:
         given = call.headers.get(SECRET_HEADER, "").encode("latin-1", "replace")
         if secret is not None and not hmac.compare_digest(given, secret):
             raise ApiError(403, "Cluster secret required")
@@ -198,8 +198,8 @@ def route(secret: bytes | None, admit: Callable[[JoinRequest], Awaitable[Place |
             raise ApiError(400, str(e)) from None
         found = await admit(asked)
         if isinstance(found, Place):
-            call.answer(msgspec.json.encode(found))
+            call.respond(msgspec.json.encode(found))
         else:
-            call.answer(found.body, found.status)
+            call.respond(found.body, found.status)
 
     return Route("POST", JOIN_PATH, join, "Let a node into the ring", None)

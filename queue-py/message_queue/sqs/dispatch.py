@@ -20,7 +20,7 @@ from message_queue.sqs.request import Action, Asked, Later
 from message_queue.sqs.sending import Sending
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
-from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 
 _TARGET: Final = "AmazonSQS."
@@ -47,7 +47,7 @@ class Sqs:
             for name, action in self._actions.items()
         }
 
-    def handle(self, call: Call) -> Later | None:
+    def handle(self, call: Request) -> Later | None:
         target = call.headers.get("X-Amz-Target")
         asked = Asked(call, self._scheme)
         if target is None:

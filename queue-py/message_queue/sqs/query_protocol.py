@@ -122,7 +122,7 @@ class AskedByForm(Asked):
 
     def _answer(self, text: str, status: int) -> None:
         headers = (("x-amzn-RequestId", self.call.request_id),)
-        self.call.answer(f'<?xml version="1.0"?>{text}'.encode(), status, headers, _XML)
+        self.call.respond(f'<?xml version="1.0"?>{text}'.encode(), status, headers, _XML)
 
 
 def _elements(fields: Mapping[str, Any], entry: str) -> Iterator[str]:

@@ -223,7 +223,7 @@ def _only_looks(operation: Consume, traits: Traits) -> bool:
 
 def _deliver(asked: Asked, delivered: Delivered, wanted: ReceiveMessage, traits: Traits) -> None:
     """A client that has hung up before it is answered has leased nothing."""
-    asked.call.on_gone = delivered.undo
+    asked.call.on_disconnect = delivered.undo
     asked.tell(partial(_messages, asked, wanted, traits), delivered.answer)
 
 

@@ -13,8 +13,8 @@ import msgspec
 from message_queue.core.operations import Answer
 from message_queue.sqs.errors import SqsError, missing, refused
 from message_queue.sqs.messages import ACCOUNT
-from message_queue.vendor.nodekit.http.request import Call
-from message_queue.vendor.nodekit.http.routes import Right
+from message_queue.vendor.nodekit.http.request import Request
+from message_queue.vendor.nodekit.http.routes import Permission
 
 log = logging.getLogger(__name__)
 
@@ -31,14 +31,14 @@ class Asked:
 
     __slots__ = ("call", "scheme")
 
-    def __init__(self, call: Call, scheme: str) -> None:
+    def __init__(self, call: Request, scheme: str) -> None:
         self.call = call
         self.scheme = scheme
 
     def give(self, result: object) -> None:
         """Done: `result` is what SQS's model says of the action."""
         headers = (("x-amzn-RequestId", self.call.request_id),)
-        self.call.answer(_encode(result), 200, headers, JSON)
+        self.call.respond(_encode(result), 200, headers, JSON)
 
     def refuse(self, error: SqsError) -> None:
         headers = (
@@ -46,7 +46,7 @@ class Asked:
             ("x-amzn-query-error", f"{error.code};{error.fault}"),
         )
         body = {"__type": f"com.amazonaws.sqs#{error.shape}", "message": error.message}
-        self.call.answer(_encode(body), error.status, headers, JSON)
+        self.call.respond(_encode(body), error.status, headers, JSON)
 
     def tell(self, result: Callable[[Answer], object], answer: Answer) -> None:
         """Answer with what `result` makes of the queue's answer. Never raises: the queue is in the
@@ -63,7 +63,7 @@ class Asked:
 
     def queue(self, url: str) -> str:
         """The queue's name: the last part of its URL, or the name itself."""
-        name = url.rpartition("/")[2] if url else self.call.names.get("queue", "")
+        name = url.rpartition("/")[2] if url else self.call.path_params.get("queue", "")
         if not name:
             raise missing("QueueUrl")
         return unquote(name) if "%" in name else name
@@ -90,4 +90,4 @@ class Action(msgspec.Struct, frozen=True):
 
     takes: type[msgspec.Struct]
     handler: Handler
-    right: Right
+    right: Permission

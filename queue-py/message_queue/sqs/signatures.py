@@ -17,8 +17,8 @@ from urllib.parse import quote
 
 from message_queue.sqs.errors import SqsError
 from message_queue.vendor.nodekit.http.auth import Tokens
-from message_queue.vendor.nodekit.http.request import Call
-from message_queue.vendor.nodekit.http.routes import Right
+from message_queue.vendor.nodekit.http.request import Request
+from message_queue.vendor.nodekit.http.routes import Permission
 
 MAX_SKEW_S: Final = 900
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
@@ -30,7 +30,7 @@ _SIGNED: Final = re.compile(
 )
 
 
-def check(tokens: Tokens, call: Call, right: Right) -> None:
+def check(tokens: Tokens, call: Request, right: Permission) -> None:
     """Raises SqsError (or ApiError, for a bearer token) unless the client may do that."""
     authorization = call.headers.get("Authorization", "")
     if authorization[:7].lower() == "bearer ":
@@ -60,7 +60,7 @@ def check(tokens: Tokens, call: Call, right: Right) -> None:
             "your secret key, and that no proxy changes the Host header.",
             403,
         )
-    if not holder.may(right):
+    if not holder.allows(right):
         raise SqsError("AccessDenied", f"Access denied: it needs the right {right}.", 403)
 
 
@@ -79,7 +79,7 @@ def _check_time(moment: str, date: str) -> None:
         raise SqsError("SignatureDoesNotMatch", message, 403)
 
 
-def canonical(call: Call, names: list[str]) -> str:
+def canonical(call: Request, names: list[str]) -> str:
     """The request as both sides write it down before they sign it."""
     if "host" not in names:
         raise SqsError("IncompleteSignature", "The Host header is not signed.", 403)

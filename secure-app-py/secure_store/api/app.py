@@ -21,10 +21,10 @@ from secure_store.config import Config
 from secure_store.vendor.nodekit.config.addresses import read_address
 from secure_store.vendor.nodekit.http import routes as table
 from secure_store.vendor.nodekit.http.application import Api
-from secure_store.vendor.nodekit.http.application import response as for_aiohttp
+from secure_store.vendor.nodekit.http.application import make_response as for_aiohttp
 from secure_store.vendor.nodekit.http.auth import Origins
 from secure_store.vendor.nodekit.http.errors import ApiError, clean_request_id, internal_error
-from secure_store.vendor.nodekit.http.request import Call
+from secure_store.vendor.nodekit.http.request import Request
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class SecureApi(Api):
     def _row(self, route: Route) -> table.Route:
         """The route as the front's table has it."""
 
-        def answer(call: Call) -> Coroutine[Any, Any, None] | None:
+        def answer(call: Request) -> Coroutine[Any, Any, None] | None:
             return self._begin(route, call)
 
         async def stream(request: web.BaseRequest) -> web.StreamResponse:
@@ -74,7 +74,7 @@ class SecureApi(Api):
 
     # --- a call -----------------------------------------------------------------------------------
 
-    def _begin(self, route: Route, call: Call) -> Coroutine[Any, Any, None] | None:
+    def _begin(self, route: Route, call: Request) -> Coroutine[Any, Any, None] | None:
         """Answer, or give what will."""
         began_ns = time.perf_counter_ns()
         asked = Asked(
@@ -86,7 +86,7 @@ class SecureApi(Api):
             call.request_id,
             route.dialect,
         )
-        asked.names, asked.body = call.names, call.body
+        asked.names, asked.body = call.path_params, call.body
         found: Answer | ApiError | Awaitable[Answer]
         try:
             self._let_in(route, asked)
@@ -107,7 +107,7 @@ class SecureApi(Api):
         return None
 
     async def _later(
-        self, route: Route, call: Call, asked: Asked, answer: Awaitable[Answer], began_ns: int
+        self, route: Route, call: Request, asked: Asked, answer: Awaitable[Answer], began_ns: int
     ) -> None:
         found: Answer | ApiError
         try:
@@ -123,7 +123,7 @@ class SecureApi(Api):
 
     async def _tell(
         self,
-        call: Call,
+        call: Request,
         asked: Asked,
         found: Answer | ApiError,
         durable: asyncio.Future[None] | None,
@@ -137,13 +137,13 @@ class SecureApi(Api):
                 found = e
         self._send(call, asked, found, began_ns)
 
-    def _send(self, call: Call, asked: Asked, found: Answer | ApiError, began_ns: int) -> None:
+    def _send(self, call: Request, asked: Asked, found: Answer | ApiError, began_ns: int) -> None:
         if isinstance(found, ApiError) and asked.dialect is not None:
             found = asked.dialect.refusal(asked, found)
         if isinstance(found, Answer):
-            call.answer(found.body, found.status, found.headers, found.content_type)
+            call.respond(found.body, found.status, found.headers, found.content_type)
         else:
-            call.refuse(found)
+            call.reject(found)
         self._service.metrics.request_ms.observe((time.perf_counter_ns() - began_ns) / 1e6)
 
     def _refusal(self, asked: Asked, e: Exception) -> ApiError:
@@ -157,7 +157,7 @@ class SecureApi(Api):
 
     # --- aiohttp's way: streams, and whatever is unusual ------------------------------------------
 
-    async def respond(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def handle_aiohttp_request(self, request: web.BaseRequest) -> web.StreamResponse:
         """Who may not is told so before its body is read (and asked again when it has come); what
         no handler has seen, and streams that did not begin, get their audit line here."""
         request_id = clean_request_id(request.headers.get("X-Request-Id"))
@@ -178,14 +178,14 @@ class SecureApi(Api):
             except ApiError as e:
                 response: web.StreamResponse = self._refused(request, asked, e)
             else:
-                response = await super().respond(request)
+                response = await super().handle_aiohttp_request(request)
         except (asyncio.CancelledError, ConnectionError):
-            if table.CALL not in request:
+            if table.BUFFERED_REQUEST not in request:
                 access.note_hang_up(asked)
             raise
         if route.dialect is not None and not response.prepared:
             response.force_close()  # the next request may be a LIST, which aiohttp cannot read
-        if table.CALL in request or asked.is_noted or route.is_probe:
+        if table.BUFFERED_REQUEST in request or asked.is_noted or route.is_probe:
             return response
         asked.request_id = response.headers["X-Request-Id"]
         durable = access.note(asked, response.status)
@@ -198,20 +198,20 @@ class SecureApi(Api):
 
     def _find(self, request: web.BaseRequest) -> Route:
         try:
-            found, _ = self.table.find(request.method, request.raw_path.partition("?")[0])
+            found, _ = self.route_table.find(request.method, request.raw_path.partition("?")[0])
         except ApiError:
             return _NOWHERE
         return self._rows[found.method, found.path]
 
     def _refused(self, request: web.BaseRequest, asked: Asked, e: ApiError) -> web.StreamResponse:
-        self.counts.requests += 1
-        self.counts.errors += 1
-        return self.signed(self.worded(request, e), asked.request_id)
+        self.counters.requests += 1
+        self.counters.errors += 1
+        return self.add_common_headers(self.format_error(request, e), asked.request_id)
 
-    def worded(self, request: web.BaseRequest, error: ApiError) -> web.Response:
+    def format_error(self, request: web.BaseRequest, error: ApiError) -> web.Response:
         asked = request[ASKED]
         if asked.dialect is None:
-            return super().worded(request, error)
+            return super().format_error(request, error)
         found = asked.dialect.refusal(asked, error)
         return for_aiohttp(found.body, found.status, found.headers, found.content_type)
 

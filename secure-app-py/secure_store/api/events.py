@@ -56,7 +56,7 @@ class EventHub(events.Streams[Subscriber]):
         """Send `{"kind": …, **fields}` to everyone who listens; free when nobody does."""
         for subscriber in self.subscribers:
             if subscriber.wants(kind):
-                subscriber.tell(kind, fields)
+                subscriber.send_event(kind, fields)
 
     def naming(self, kind: str) -> list[Subscriber]:
         """Those who have asked for this kind."""

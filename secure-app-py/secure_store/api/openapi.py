@@ -68,7 +68,7 @@ class Route:
 
 def document(routes: Sequence[Route], title: str) -> bytes:
     """The OpenAPI 3.1 document as JSON."""
-    made = table.document(
+    made = table.openapi_document(
         [_described(route) for route in routes], title, __version__, Refusal, Problem
     )
     made["security"] = [{"bearer": []}]

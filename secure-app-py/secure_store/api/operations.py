@@ -48,7 +48,7 @@ from secure_store.core.plan import (
 )
 from secure_store.core.policy import Verb
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
-from secure_store.vendor.nodekit.http.request import unquoted
+from secure_store.vendor.nodekit.http.request import unquote_utf8
 from secure_store.vendor.nodekit.system.offload import offloaded
 
 IDEMPOTENCY_MS = 24 * 3_600_000
@@ -232,7 +232,7 @@ async def _idempotency(asked: Asked) -> Idempotency | None:
         raise ApiError(400, "Invalid field", field="Idempotency-Key", detail="1 to 128 characters")
     named = [asked.headers.get(name, "") for name in (IF_MATCH, IF_NONE_MATCH)]
     only_if = "\0".join(named).encode() if any(named) else b""
-    path = unquoted(asked.target.partition("?")[0])
+    path = unquote_utf8(asked.target.partition("?")[0])
     what = hashlib.sha256(path.encode() + b"\0" + asked.body + only_if).digest()
     await asked.service.founded()  # who repeats this later means the same store
     scope = asked.service.scope_hash(asked.principal, key)
@@ -267,7 +267,7 @@ async def watch(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
     query = read_query(asked, WatchQuery)
     prefix = asked.key = checked_prefix(query.prefix, "prefix")
     service, principal = asked.service, asked.principal
-    service.watches.check_room()
+    service.watches.check_capacity()
     watcher = Watcher(
         prefix,
         lambda key: service.allows(principal, "read", key),

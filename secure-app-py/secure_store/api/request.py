@@ -11,7 +11,7 @@ from aiohttp import web
 from secure_store.api.service import Service
 from secure_store.core.tokens import Principal
 from secure_store.vendor.nodekit.http.errors import JSON, ApiError, Headers
-from secure_store.vendor.nodekit.http.request import read_query
+from secure_store.vendor.nodekit.http.request import parse_query
 
 NOBODY = Principal("", ())
 DEGRADED: Headers = (("X-Replication", "degraded"),)
@@ -75,7 +75,7 @@ class Asked:
 
     def query(self) -> dict[str, str]:
         """The query's fields. Raises ApiError 400."""
-        return read_query(self.target)
+        return parse_query(self.target)
 
     def reading(self) -> Headers:
         """The headers of an answer that may be behind."""

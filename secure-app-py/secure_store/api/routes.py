@@ -31,9 +31,9 @@ from secure_store.api.schemas import (
     read_query,
 )
 from secure_store.vendor.nodekit.http import health
-from secure_store.vendor.nodekit.http.static import PAGE_HEADERS, Pages
+from secure_store.vendor.nodekit.http.static import DASHBOARD_HEADERS, StaticFiles
 
-_PAGES = Pages("secure_store.dashboard")
+_PAGES = StaticFiles("secure_store.dashboard")
 
 
 def status(asked: Asked) -> Answer:
@@ -67,7 +67,7 @@ def metrics(asked: Asked) -> Answer:
 async def events(asked: Asked, request: web.BaseRequest) -> web.StreamResponse:
     service, principal = asked.service, asked.principal
     query = read_query(asked, EventsQuery)
-    service.events.check_room()
+    service.events.check_capacity()
     access.note(asked, 200)
     kinds = frozenset(query.kinds.split(",")) if query.kinds else None
     subscriber = Subscriber(principal, lambda: service.is_still_valid(principal), kinds)
@@ -90,7 +90,7 @@ def page_file(asked: Asked) -> Answer:
 
 def _page_file(name: str) -> Answer:
     body, content_type = _PAGES.find(name)
-    return Answer(body, headers=PAGE_HEADERS, content_type=content_type)
+    return Answer(body, headers=DASHBOARD_HEADERS, content_type=content_type)
 
 
 _SSE = ("text/event-stream",)

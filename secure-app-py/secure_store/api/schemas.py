@@ -219,7 +219,7 @@ def read_query(asked: Asked, struct: type[T]) -> T:
     try:
         return msgspec.convert(asked.query(), struct, strict=False)
     except msgspec.ValidationError as e:
-        raise json_body.bad_field(e, struct) from None
+        raise json_body.field_error(e, struct) from None
 
 
 def checked(given: T, check: Callable[[T], object], field: str) -> T:
@@ -250,7 +250,7 @@ def compact(raw: bytes, field: str = "value") -> bytes:
         detail = "not UTF-8 text: send it as UTF-8"
         raise ApiError(400, "Invalid JSON", field=field, detail=detail) from None
     except (msgspec.MsgspecError, ValueError, RecursionError) as e:
-        detail = json_body.reason(e, raw)
+        detail = json_body.describe_decode_error(e, raw)
         raise ApiError(400, "Invalid JSON", field=field, detail=detail) from None
     if len(text) > MAX_VALUE_BYTES:
         raise ApiError(413, "Value too large", field=field, max_bytes=MAX_VALUE_BYTES)
@@ -274,7 +274,7 @@ def _with_numbers(raw: bytes) -> Any:
     if (
         len(raw) > MAX_DIGITS
         and _TOO_LONG in raw.translate(_DIGITS)
-        and _TOO_LONG in json_body.outside_strings(raw).translate(_DIGITS)
+        and _TOO_LONG in json_body.strip_strings(raw).translate(_DIGITS)
     ):
         raise ValueError("Number out of range")
     if b"-0" in raw and _MINUS_ZERO.search(raw):

@@ -65,8 +65,8 @@ class Showing:
 
     def begin(self, subscriber: Subscriber) -> None:
         """A page has come."""
-        if subscriber.names("state"):
-            subscriber.tell("state", self._node.status())
+        if subscriber.has_requested("state"):
+            subscriber.send_event("state", self._node.status())
         if self._telling is None or self._telling.done():
             self._telling = asyncio.create_task(self._tell(), name="pages")
 
@@ -80,7 +80,7 @@ class Showing:
                     self._keys[change.key] = None
                 case PutPolicy():
                     for page in self._events.naming("keys"):
-                        page.tell("rights", {})
+                        page.send_event("rights", {})
                 case _:
                     pass
 
@@ -92,7 +92,7 @@ class Showing:
             if turn == 0 and (pages := self._events.naming("state")):
                 status = self._node.status()
                 for page in pages:
-                    page.tell("state", status)
+                    page.send_event("state", status)
             self._tell_keys()
             await self._tell_lines()
 
@@ -109,7 +109,7 @@ class Showing:
                 if self._node.allows(page.principal, "list", key)
             }
             if seen or has_more:
-                page.tell("keys", {"there": seen, "more": has_more})
+                page.send_event("keys", {"there": seen, "more": has_more})
 
     def _is_there(self, key: str) -> bool:
         versions = self._node.history(key) or ()
@@ -131,5 +131,7 @@ class Showing:
         for page in pages:
             told = [line for seq, line in lines if seq > page.line_seq]
             missed = 0 if page.line_seq < 0 else max(0, first - page.line_seq)
-            page.tell("lines", {"node": self._node.node_id, "entries": told, "missed": missed})
+            page.send_event(
+                "lines", {"node": self._node.node_id, "entries": told, "missed": missed}
+            )
             page.line_seq = max(lines[-1][0] if lines else newest, page.line_seq)

@@ -15,7 +15,7 @@ import socket
 import ssl
 from collections.abc import Callable, Coroutine
 
-from secure_store.vendor.nodekit.http.server import Factory
+from secure_store.vendor.nodekit.http.server import ProtocolFactory
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class Listener:
         self._pausing: asyncio.TimerHandle | None = None
 
     async def accept(
-        self, listening: socket.socket, factory: Factory, _: ssl.SSLContext | None
+        self, listening: socket.socket, factory: ProtocolFactory, _: ssl.SSLContext | None
     ) -> Callable[[], None]:
         """Begin, as the front asks for it; gives what ends it."""
         self._listening, self._factory = listening, factory

@@ -16,7 +16,7 @@ import msgspec
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import WHOLE, Lock, shown
 from lock_manager.core.locks.views import Edge, waiting
-from lock_manager.vendor.nodekit.http.chunking import in_steps as in_steps
+from lock_manager.vendor.nodekit.http.chunking import join_chunks as in_steps
 
 ROWS = 200  # in a piece
 NAMES = 5_000  # looked through at once

@@ -127,7 +127,7 @@ class Reporter:
             self._count(resolution.reply)
         if self.lecture.on:
             self._explain(batch, outcomes)
-        if self._events.listened_to or self._is_rare:
+        if self._events.has_subscribers or self._is_rare:
             self._is_rare = False
             all_of_it = self._events.wants(*OFTEN)
             for command, answer in zip(batch.commands, outcomes.answers, strict=True):

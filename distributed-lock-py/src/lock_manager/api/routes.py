@@ -45,7 +45,7 @@ from lock_manager.vendor.nodekit.config.addresses import read_address
 from lock_manager.vendor.nodekit.config.settings import node_name
 from lock_manager.vendor.nodekit.http import json_body
 from lock_manager.vendor.nodekit.http.errors import ApiError
-from lock_manager.vendor.nodekit.http.request import Call
+from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.http.routes import Handler, Route
 from lock_manager.vendor.nodekit.observability.logs import Sparing
 from lock_manager.vendor.nodekit.peers.proxy import Neighbours
@@ -100,7 +100,7 @@ class Answer:
 
     __slots__ = ("_call", "_crowd", "_pending", "_service")
 
-    def __init__(self, service: Service, call: Call, crowd: Crowd | None) -> None:
+    def __init__(self, service: Service, call: Request, crowd: Crowd | None) -> None:
         self._service = service
         self._call = call
         self._crowd = crowd  # of those who may wait, if this one does
@@ -109,7 +109,7 @@ class Answer:
     def begin(self, command: Command) -> None:
         """Raises NotLeader or ApiError if nothing was begun."""
         self._pending = self._service.begin(command, self)
-        self._call.on_gone = self._hung_up
+        self._call.on_disconnect = self._hung_up
         if self._crowd is not None:
             self._crowd.waiting += 1
 
@@ -130,12 +130,12 @@ class Answer:
         try:
             body = _encode(body_of(reply))
         except ApiError as e:
-            call.refuse(e)
+            call.reject(e)
             return
         if pending is not None and pending.ticket and isinstance(reply, Acquired):
             # It waited: its machine may be gone since. (Who did not was there a moment ago.)
-            call.on_untold = self._untell
-        call.answer(body)
+            call.on_undelivered = self._untell
+        call.respond(body)
 
     def set_exception(self, error: Exception, /) -> None:
         self._over()
@@ -159,12 +159,12 @@ class Crowd:
         self.waiting = 0
 
 
-def refuse(call: Call, error: BaseException) -> None:
+def refuse(call: Request, error: BaseException) -> None:
     """Answer with what a handler or the node raised."""
     if isinstance(error, NotLeader):
-        call.refuse(redirection(call.target, error))
+        call.reject(redirection(call.target, error))
     elif isinstance(error, ApiError):
-        call.refuse(error)
+        call.reject(error)
     else:
         raise error
 
@@ -180,14 +180,14 @@ class Handlers:
 
     # --- commands ---------------------------------------------------------------------------------
 
-    def _command(self, call: Call, command: Command, crowd: Crowd | None = None) -> None:
+    def _command(self, call: Request, command: Command, crowd: Crowd | None = None) -> None:
         """Answer `call` with the reply to `command`."""
         try:
             Answer(self._service, call, crowd).begin(command)
         except NotLeader as e:
             refuse(call, e)
 
-    def acquire(self, call: Call) -> None:
+    def acquire(self, call: Request) -> None:
         command = acquire_command(json_body.decode(call.body, _acquire))
         crowd = self._crowd if command.wait_ms else None
         if crowd is not None and crowd.waiting >= crowd.most:
@@ -197,17 +197,17 @@ class Handlers:
             raise ApiError(503, "Too many clients are waiting", headers={"Retry-After": "1"})
         self._command(call, command, crowd)
 
-    def release(self, call: Call) -> None:
+    def release(self, call: Request) -> None:
         self._command(call, release_command(json_body.decode(call.body, _release)))
 
-    def release_all(self, call: Call) -> None:
+    def release_all(self, call: Request) -> None:
         body = json_body.decode(call.body, _release_all)
         self._command(call, ReleaseAll(check_name(body.client_id, "client_id")))
 
-    def keepalive(self, call: Call) -> None:
+    def keepalive(self, call: Request) -> None:
         self._command(call, keepalive_command(json_body.decode(call.body, _keepalive)))
 
-    def force_release(self, call: Call) -> Any:  # a coroutine only if another node is asked
+    def force_release(self, call: Request) -> Any:  # a coroutine only if another node is asked
         body = json_body.decode(call.body, _force_release)
         name = check_name(body.lock_name, "lock_name")
         try:
@@ -222,10 +222,10 @@ class Handlers:
 
     # --- reads ------------------------------------------------------------------------------------
 
-    def _read(self, call: Call, consistency: str, view: Callable[[], object]) -> None:
+    def _read(self, call: Request, consistency: str, view: Callable[[], object]) -> None:
         """Answer with what `view` gives when the node is as new as the client wants it."""
         if consistency == "stale":
-            call.answer(_encode(view()))
+            call.respond(_encode(view()))
             return
         try:
             confirmed = self._service.confirmation()
@@ -238,15 +238,15 @@ class Handlers:
                 return
             error = future.exception()
             if error is None:
-                call.answer(_encode(view()))
+                call.respond(_encode(view()))
             else:
                 refuse(call, error)
 
-        call.on_gone = confirmed.cancel
+        call.on_disconnect = confirmed.cancel
         confirmed.add_done_callback(answer)
 
     async def _list(
-        self, call: Call, consistency: str, pieces: Callable[[LockMachine, int], Iterator[bytes]]
+        self, call: Request, consistency: str, pieces: Callable[[LockMachine, int], Iterator[bytes]]
     ) -> None:
         """As `_read`, for what may be long."""
         try:
@@ -255,14 +255,14 @@ class Handlers:
         except NotLeader as e:
             refuse(call, e)
             return
-        call.answer(await listing.in_steps(pieces(*self._service.view())))
+        call.respond(await listing.in_steps(pieces(*self._service.view())))
 
-    def validate(self, call: Call) -> None:
+    def validate(self, call: Request) -> None:
         query = _query(call, ValidateQuery)
         valid = partial(self._service.validate, query.lock_name, query.fencing_token)
         self._read(call, "linearizable", lambda: {"valid": valid()})
 
-    async def locks(self, call: Call) -> None:
+    async def locks(self, call: Request) -> None:
         query = _query(call, LocksQuery)
         await self._list(
             call,
@@ -270,15 +270,15 @@ class Handlers:
             lambda machine, now_ms: listing.locks(machine, now_ms, query.most, query.after),
         )
 
-    def lock(self, call: Call) -> Any:  # a coroutine only if it takes its time
+    def lock(self, call: Request) -> Any:  # a coroutine only if it takes its time
         query = _query(call, ConsistencyQuery) if "?" in call.target else _LINEARIZABLE
-        name = check_name(call.names["lock_name"], "lock_name")
+        name = check_name(call.path_params["lock_name"], "lock_name")
         if self._service.is_crowded(name):
             return self._list(call, query.consistency, partial(listing.one, lock_name=name))
         self._read(call, query.consistency, partial(self._service.lock, name))
         return None
 
-    async def wait_graph(self, call: Call) -> None:
+    async def wait_graph(self, call: Request) -> None:
         query = _query(call, WaitGraphQuery)
         await self._list(
             call,
@@ -286,7 +286,7 @@ class Handlers:
             lambda machine, _: listing.wait_graph(machine, query.most),
         )
 
-    async def overview(self, call: Call) -> None:
+    async def overview(self, call: Request) -> None:
         query = _query(call, OverviewQuery)
         await self._list(
             call,
@@ -296,12 +296,12 @@ class Handlers:
 
     # --- operators --------------------------------------------------------------------------------
 
-    async def transfer(self, call: Call) -> None:
+    async def transfer(self, call: Request) -> None:
         body = json_body.decode(call.body, _transfer)
         leader_id = await self._service.operators.transfer(body.target)
-        call.answer(_encode({"status": "transferred", "leader_id": leader_id}))
+        call.respond(_encode({"status": "transferred", "leader_id": leader_id}))
 
-    async def members(self, call: Call) -> None:
+    async def members(self, call: Request) -> None:
         body = json_body.decode(call.body, _members)
         operators = self._service.operators
         if body.action == "remove":
@@ -311,22 +311,22 @@ class Handlers:
             raft_addr = _checked("raft_addr", read_address, body.raft_addr)
             http_addr = _checked("http_addr", read_address, body.http_addr)
             status, position = "added", await operators.add(name, str(raft_addr), str(http_addr))
-        call.answer(_encode({"status": status, "id": body.id, "position": position}))
+        call.respond(_encode({"status": status, "id": body.id, "position": position}))
 
-    async def recover(self, call: Call) -> None:
+    async def recover(self, call: Request) -> None:
         left = await self._service.operators.recover(json_body.decode(call.body, _recover).lost)
-        call.answer(_encode({"status": "recovered", "members": left}))
+        call.respond(_encode({"status": "recovered", "members": left}))
 
 
 _LINEARIZABLE = ConsistencyQuery()
 
 
-def _query(call: Call, struct: type[Q]) -> Q:
+def _query(call: Request, struct: type[Q]) -> Q:
     """The query as `struct` (numbers are read from text); raises ApiError 400."""
     try:
         return msgspec.convert(call.query(), struct, strict=False)
     except msgspec.ValidationError as e:
-        raise json_body.bad_field(e, struct) from None
+        raise json_body.field_error(e, struct) from None
 
 
 def _checked(field: str, read: Callable[[str], T], value: str | None) -> T:
@@ -338,11 +338,11 @@ def _checked(field: str, read: Callable[[str], T], value: str | None) -> T:
         raise ApiError(400, "Invalid field", field=field, detail=str(e)) from None
 
 
-def _redirects(handler: Callable[[Call], Coroutine[Any, Any, None]]) -> Handler:
+def _redirects(handler: Callable[[Request], Coroutine[Any, Any, None]]) -> Handler:
     """What operators ask of a leader: another node may have to answer."""
 
     @wraps(handler)
-    async def handle(call: Call) -> None:
+    async def handle(call: Request) -> None:
         try:
             await handler(call)
         except NotLeader as e:
@@ -374,7 +374,7 @@ def routes(
             "Take one lock, or several at once",
             "write",
             body=AcquireBody,
-            answers=_answers(
+            responses=_answers(
                 {
                     409: "Held, timed out, deadlock, lease lost, in use as another kind",
                     422: "Request id reused with another body",
@@ -388,7 +388,7 @@ def routes(
             "Give a lock back",
             "write",
             body=ReleaseBody,
-            answers=_answers({409: "Not held by this client (or not by this token)"}),
+            responses=_answers({409: "Not held by this client (or not by this token)"}),
         ),
         Route(
             "POST",
@@ -397,7 +397,7 @@ def routes(
             "Give back everything the client holds",
             "write",
             body=ReleaseAllBody,
-            answers=_answers({}),
+            responses=_answers({}),
         ),
         Route(
             "POST",
@@ -406,7 +406,7 @@ def routes(
             "Count the client's leases anew",
             "write",
             body=KeepaliveBody,
-            answers=_answers({409: "A lease is lost; the others were renewed"}),
+            responses=_answers({409: "A lease is lost; the others were renewed"}),
         ),
         Route(
             "GET",
@@ -414,7 +414,7 @@ def routes(
             on.validate,
             "Whether a fencing token is of a present hold",
             query=ValidateQuery,
-            answers=_answers({}),
+            responses=_answers({}),
         ),
         Route(
             "GET",
@@ -422,7 +422,7 @@ def routes(
             on.locks,
             "Locks in use, page by page",
             query=LocksQuery,
-            answers=_answers({}),
+            responses=_answers({}),
         ),
         Route(
             "GET",
@@ -430,7 +430,7 @@ def routes(
             on.lock,
             "One lock: its holders and waiters",
             query=ConsistencyQuery,
-            answers=_answers({}),
+            responses=_answers({}),
         ),
         Route(
             "GET",
@@ -438,7 +438,7 @@ def routes(
             on.wait_graph,
             "Who waits for whom",
             query=WaitGraphQuery,
-            answers=_answers({}),
+            responses=_answers({}),
         ),
         Route(
             "GET",
@@ -446,8 +446,8 @@ def routes(
             on.overview,
             "Locks in brief as this node knows them, those that are waited for first",
             query=OverviewQuery,
-            gives=(Overview,),
-            answers={200: "Done", 400: "Bad input"},
+            response_types=(Overview,),
+            responses={200: "Done", 400: "Bad input"},
         ),
         Route(
             "POST",
@@ -457,7 +457,7 @@ def routes(
             "admin",
             body=ForceReleaseBody,
             query=ForwardQuery,
-            answers=_answers({}),
+            responses=_answers({}),
         ),
         Route(
             "POST",
@@ -466,7 +466,7 @@ def routes(
             "Hand leadership over",
             "admin",
             body=TransferBody,
-            answers=_answers({409: "Not possible now"}),
+            responses=_answers({409: "Not possible now"}),
         ),
         Route(
             "POST",
@@ -475,7 +475,7 @@ def routes(
             "Add or remove a node",
             "admin",
             body=MembersBody,
-            answers=_answers({409: "Not possible now"}),
+            responses=_answers({409: "Not possible now"}),
         ),
         Route(
             "POST",
@@ -484,7 +484,7 @@ def routes(
             "Go on without nodes whose disks are lost for good",
             "admin",
             body=RecoverBody,
-            answers={
+            responses={
                 200: "This node leads those that are left",
                 400: "Bad input",
                 409: "There is a majority, or one of them lives",

@@ -23,8 +23,8 @@ from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Granted, Held, Released
 from lock_manager.metrics import Metrics
 from lock_manager.vendor.nodekit.http.application import Api
-from lock_manager.vendor.nodekit.http.server import Front
-from lock_manager.vendor.nodekit.http.unconfirmed_responses import Untold
+from lock_manager.vendor.nodekit.http.server import HttpServer
+from lock_manager.vendor.nodekit.http.unconfirmed_responses import UnconfirmedResponses
 
 PLAIN = b"Host: x\r\nX-Request-Id: r-1\r\n"
 UNUSUAL = PLAIN + b"X-Other: 1\r\n"  # aiohttp's way
@@ -128,7 +128,7 @@ class Served:
 @asynccontextmanager
 async def serving(node: FakeNode, most_waiting: int = 100) -> AsyncIterator[Served]:
     listening = socket.create_server(("127.0.0.1", 0))
-    front = Front("lock_manager")
+    front = HttpServer("lock_manager")
     front.serve(Api("lock_manager", routes(node, most_waiting), Metrics()))
     await front.listen(listening, None)
     served = Served(listening.getsockname()[1])
@@ -249,7 +249,9 @@ async def test_a_grant_that_never_reached_its_waiter_was_not_told(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     undo: list[Any] = []
-    monkeypatch.setattr(Untold, "answered", lambda self, transport, untell: undo.append(untell))
+    monkeypatch.setattr(
+        UnconfirmedResponses, "track", lambda self, transport, untell: undo.append(untell)
+    )
     node = FakeNode()
     async with serving(node) as served:
         wire = await served.connect()

@@ -16,7 +16,7 @@ from lock_manager.transport import peers as module
 from lock_manager.transport.peers import LINK_PATH, Peers
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.routes import Route
-from lock_manager.vendor.nodekit.http.server import Front
+from lock_manager.vendor.nodekit.http.server import HttpServer
 
 
 def append(sender: int, to: int, index: int = 1) -> AppendEntries:
@@ -57,7 +57,7 @@ class End:
     async def serving(self) -> AsyncIterator[None]:
         listening = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{listening.getsockname()[1]}"
-        front = Front("lock_manager")
+        front = HttpServer("lock_manager")
         link = Route("GET", LINK_PATH, self.peers.accept, "", None, streams=True)
         front.serve(Api("lock_manager", (link,), Metrics()))
         await front.listen(listening, None)

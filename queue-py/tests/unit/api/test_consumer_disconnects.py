@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from message_queue.core.operations import Answer, Produce, Results
-from message_queue.vendor.nodekit.http.server import IDLE_S
+from message_queue.vendor.nodekit.http.server import IDLE_TIMEOUT_S
 from queue_support.fake_node import Served, Wire, connected, serving, until
 from queue_support.http_requests import HEAD, NEXT, PLAIN, WAIT, ack, get, post, produce
 
@@ -35,7 +35,7 @@ async def test_what_comes_while_a_request_waits_is_asked_after_its_answer(tmp_pa
     async with serving(tmp_path) as served, connected(served) as wire:
         answer = await _begun(served, wire, produce("wait"))
         wire.writer.write(READY + produce("q") + get(b"/status"))
-        await until(lambda: served.clients[0]._held.endswith(get(b"/status")))
+        await until(lambda: served.clients[0]._buffer.endswith(get(b"/status")))
         assert [type(op) for op in served.node.asked] == [Produce]
         answer(STORED)
         # An owner in the middle of telling its answers is not asked the next thing.
@@ -68,7 +68,7 @@ async def test_who_goes_away_in_the_middle_of_a_body_has_asked_nothing(tmp_path:
     async with serving(tmp_path) as served:
         async with connected(served) as wire:
             wire.writer.write(produce("q")[:-4])
-            await until(lambda: served.clients and served.clients[0]._held)
+            await until(lambda: served.clients and served.clients[0]._buffer)
         await until(lambda: served.clients[0].transport is None)
         assert served.node.asked == []
 
@@ -135,7 +135,7 @@ async def test_a_client_that_does_not_read_is_not_written_to_without_end(tmp_pat
             assert mine.transport is not None
             mine.transport.set_write_buffer_limits(high=100_000)
             wire.writer.write(READY * 120)
-            await until(lambda: mine._is_full)
+            await until(lambda: mine._is_write_paused)
             await asyncio.sleep(0.05)
             assert len(served.node.asked) < 80
             assert mine.transport.get_write_buffer_size() < 500_000
@@ -180,12 +180,12 @@ async def test_an_idle_connection_is_closed_and_one_that_waits_for_its_answer_is
     async with serving(tmp_path) as served, connected(served) as wire:
         now_s = asyncio.get_running_loop().time()
         answer = await _begun(served, wire, produce("wait"))
-        served.look(now_s + 2 * IDLE_S)
+        served.close_expired(now_s + 2 * IDLE_TIMEOUT_S)
         answer(STORED)
         assert (await wire.answer())[0] == b"HTTP/1.1 201 Created"
-        served.look(now_s + 2.9 * IDLE_S)  # it counts from the answer on
+        served.close_expired(now_s + 2.9 * IDLE_TIMEOUT_S)  # it counts from the answer on
         assert (await wire.ask(READY))[0] == b"HTTP/1.1 200 OK"
-        served.look(now_s + 4 * IDLE_S)
+        served.close_expired(now_s + 4 * IDLE_TIMEOUT_S)
         async with asyncio.timeout(20):
             assert await wire.reader.read() == b""
 

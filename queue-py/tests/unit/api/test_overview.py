@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from message_queue.api.overview import Overview, Overviews
-from message_queue.vendor.nodekit.http.request import NO_HEADERS, Call
+from message_queue.vendor.nodekit.http.request import NO_HEADERS, Request
 from message_queue.vendor.nodekit.peers.proxy import Neighbours, NoAnswer
 
 
@@ -20,7 +20,7 @@ class Others(Neighbours):
         self.asked = ""
 
     async def ask_all(
-        self, call: Call, target: str, within_s: float = 1.0
+        self, call: Request, target: str, within_s: float = 1.0
     ) -> list[tuple[str, str, Any]]:
         self.asked = target
         return [("b", "http://b", self.theirs), ("c", "http://c", NoAnswer("no answer in time"))]
@@ -39,7 +39,7 @@ def figures(queue: str, ready: int, age_ms: int | None) -> dict[str, Any]:
 
 async def overview(here: list[dict[str, Any]], others: Others, query: str) -> Overview:
     answers: list[bytes] = []
-    call = Call(
+    call = Request(
         "GET",
         f"/overview?{query}",
         {},

@@ -40,7 +40,7 @@ async def test_both_ways_give_the_same_bytes_and_count_the_same(
         first = {}
         for name, request in asked.items():
             first[name] = await seen(served, request), figures(served.node)
-        monkeypatch.setattr(server, "read_head", lambda *_: None)  # all is aiohttp's
+        monkeypatch.setattr(server, "parse_head", lambda *_: None)  # all is aiohttp's
         for name, request in asked.items():
             assert (await seen(served, request), figures(served.node)) == first[name], name
 

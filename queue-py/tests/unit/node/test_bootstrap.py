@@ -29,10 +29,10 @@ from message_queue.node.bootstrap import (
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.transport.peers import SECRET_HEADER
 from message_queue.vendor.nodekit.config.settings import ConfigError
-from message_queue.vendor.nodekit.http.application import Api, run
+from message_queue.vendor.nodekit.http.application import Api, run_handler
 from message_queue.vendor.nodekit.http.errors import Headers
-from message_queue.vendor.nodekit.http.request import Call
-from message_queue.vendor.nodekit.http.server import Front
+from message_queue.vendor.nodekit.http.request import Request
+from message_queue.vendor.nodekit.http.server import HttpServer
 
 THREE = founding(("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"), 128, 3)
 
@@ -129,7 +129,7 @@ async def test_a_joiner_asks_until_a_member_lets_it_in(tmp_path: Path) -> None:
             return refusal(409, "Another ring change is in progress")
         return Place(3, "c", FOUR)
 
-    member = Front("queue")
+    member = HttpServer("queue")
     member.serve(Api("queue", (route(b"s3cret", let_in),), Metrics()))
     with socket.create_server(("127.0.0.1", 0)) as listening:
         await member.listen(listening, None)
@@ -170,6 +170,6 @@ async def test_strangers_and_nonsense_are_not_let_in(secret: str, body: bytes, s
         statuses.put_nowait(status)
 
     headers = {SECRET_HEADER: secret}
-    call = Call("POST", "/peer/join", {}, body, "r-1", headers, "127.0.0.1", reply)
-    run(route(b"s3cret", never).handler, call)  # type: ignore[arg-type]  # it is no stream's
+    call = Request("POST", "/peer/join", {}, body, "r-1", headers, "127.0.0.1", reply)
+    run_handler(route(b"s3cret", never).handler, call)  # type: ignore[arg-type]  # it is no stream's
     assert await statuses.get() == status

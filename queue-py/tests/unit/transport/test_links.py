@@ -15,7 +15,7 @@ from message_queue.metrics import Metrics
 from message_queue.transport.peers import LINK_PATH, SECRET_HEADER, Hello, Links
 from message_queue.vendor.nodekit.http.application import Api
 from message_queue.vendor.nodekit.http.routes import Route
-from message_queue.vendor.nodekit.http.server import Front
+from message_queue.vendor.nodekit.http.server import HttpServer
 from message_queue.vendor.nodekit.peers import connections as module
 from testkit.cluster import free_port
 
@@ -53,14 +53,14 @@ class Side:
             has_left=self.departed.__contains__,
             may_be_new=self.new.__contains__,
         )
-        self.front: Front | None = None
+        self.front: HttpServer | None = None
 
     async def start(self) -> None:
         await self.listen()
         self.links.start()
 
     async def listen(self) -> None:
-        self.front = Front("queue")
+        self.front = HttpServer("queue")
         link = Route("GET", LINK_PATH, self.links.accept, "", None, streams=True)
         self.front.serve(Api("queue", (link,), self.metrics))
         await self.front.listen(socket.create_server(("127.0.0.1", self.port)), None)

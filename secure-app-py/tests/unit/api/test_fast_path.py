@@ -21,7 +21,7 @@ from secure_store.core.kv import Damaged
 from secure_store.core.limiter import MAX_INVALID, Limiter
 from secure_store.core.tokens import Principal
 from secure_store.metrics import Metrics
-from secure_store.vendor.nodekit.http.server import Front
+from secure_store.vendor.nodekit.http.server import HttpServer
 
 ADMIN, LIMITED = Principal("demo:admin", ("admin",)), Principal("token:l", ("admin",), "l", 3)
 GET = "GET /get?key=a HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer good\r\n"
@@ -149,11 +149,11 @@ async def served() -> AsyncIterator[Served]:
     it = Served(service, listening.getsockname()[1])
 
     class Counting(SecureApi):
-        async def respond(self, request: Any) -> Any:
+        async def handle_aiohttp_request(self, request: Any) -> Any:
             it.unusual += 1
-            return await super().respond(request)
+            return await super().handle_aiohttp_request(request)
 
-    front = Front("secure-store")
+    front = HttpServer("secure-store")
     front.serve(Counting(service, config, []))  # type: ignore[arg-type]  # a stub of Service
     await front.listen(listening, None)
     try:

@@ -25,7 +25,7 @@ from secure_store.transport.listener import Listener
 from secure_store.transport.tls import Tls, certificate_problems, make_certificate
 from secure_store.vendor.nodekit.http.application import Api
 from secure_store.vendor.nodekit.http.routes import Route
-from secure_store.vendor.nodekit.http.server import Front
+from secure_store.vendor.nodekit.http.server import HttpServer
 from secure_store.vendor.nodekit.peers import connections
 from secure_store.vendor.nodekit.system.process import bind
 from testkit.cluster import Reservation
@@ -66,7 +66,7 @@ class Side:
             on_frame=lambda _, messages: self.heard.put_nowait(messages),
         )
         self._socket = bind(self.config.addr, "--addr")
-        self._front = Front("secure-store")
+        self._front = HttpServer("secure-store")
         route = Route("GET", PEER_PATH, self.links.accept, "", None, streams=True)
         self._front.serve(Api("secure-store", [route], Metrics()))
         listener = Listener(lambda: self.tls.server, self.links.on_broken_handshake)
