@@ -13,8 +13,9 @@ import msgspec
 from msgspec.structs import replace
 
 from message_queue.api.rendering import Slice, delivery_receipt, message, messages
+from message_queue.core.delivery.dedupe import repeats
 from message_queue.core.delivery.in_flight import Spanned, Taken, receipts_of
-from message_queue.core.delivery.machine import PartitionMachine, repeats
+from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import MIN_PREFETCH_LEASE_MS, State
 from message_queue.core.operations import (
     MAX_ANSWER_BYTES,
