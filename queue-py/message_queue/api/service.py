@@ -1,4 +1,4 @@
-"""The node, as its handlers know it: the api never imports it."""
+"""The interface between the API and the node, which keeps the API from importing the node."""
 
 from __future__ import annotations
 
@@ -12,42 +12,50 @@ from message_queue.vendor.nodekit.http.health import MonitoredNode
 
 
 class Service(MonitoredNode, Protocol):
+    """The operations that a node offers to request handlers."""
+
     async def ask(self, operation: Operation, forward: bool = True) -> Answer:
-        """Have the leader do it, wherever that is. 503: there is none; 421: it is another node,
-        and `forward` is false."""
+        """Run an operation on its leader and return the response.
+
+        The status is 503 if there is no leader. It is 421 if another node is the leader and
+        `forward` is false.
+        """
 
     def begin(
         self, operation: Direct, done: Callable[[Answer], None], forward: bool = True
     ) -> None:
-        """Like `ask`, for those who have many under way: they reach a partition in the order of
-        these calls. `done` is called once, maybe at once."""
+        """Start an operation like `execute`, but with a callback instead of a task.
+
+        Operations reach their partition in the order of these calls. `done` is called exactly once,
+        possibly before this method returns.
+        """
 
     async def consume(self, operation: Consume, forward: bool = True) -> Delivered:
-        """Like `ask`; cancelling it leaves nothing leased."""
+        """Run a consume like `execute`. If the call is canceled, no message stays leased."""
 
     def consume_now(self, operation: Consume) -> Delivered | None:
-        """What can be leased in this very turn; None: nothing was done, `consume` knows more."""
+        """Lease messages without waiting. If this returns None, nothing changed: call `consume`."""
 
     async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Answer:
-        """Change a queue's settings, after checking that no dead letter cycle comes of it."""
+        """Change a queue's settings, unless the change would create a dead-letter cycle."""
 
     async def redrive(self, queue: str, most: int | None, forward: bool = True) -> Answer:
-        """Send dead letters back: those of a queue, or all that lie in a dead letter queue."""
+        """Move a queue's dead letters back, or empty it if it is itself a dead-letter queue."""
 
     def settings_here(self, queue: str) -> Settings | None:
-        """Those in force of a queue that exists, if this node leads it."""
+        """Return a queue's settings if it exists and this node leads it."""
 
     async def show(self, queue: str) -> Answer:
-        """The figures of a queue, its dead letters included."""
+        """Return a queue's statistics, including its number of dead letters."""
 
     async def queues(self, after: str = "", most: int | None = None) -> dict[str, Any]:
-        """The queues of all reachable leaders, by name: `most` of those behind `after`."""
+        """Return up to `limit` queues of all reachable leaders whose names sort after `after`."""
 
     def queues_here(self) -> Iterator[dict[str, Any]]:
-        """The figures of those that this node leads."""
+        """Yield the statistics of each queue that this node leads."""
 
     async def change_ring(self, join: bool, addr: str) -> Answer:
-        """Let the node at that address into the ring, or out of it."""
+        """Add the node at `addr` to the ring, or remove it."""
 
     def ring(self, queue: str | None) -> dict[str, object]:
-        """Placement: nodes, partitions, leaders, epochs."""
+        """Describe the ring: its nodes, partitions, leaders and epochs."""

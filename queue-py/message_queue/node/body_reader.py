@@ -1,4 +1,4 @@
-"""What was leased, with its bodies: from memory, or read back where they are only on disk."""
+"""Loading of message bodies for deliveries and for peers, from memory or from the log on disk."""
 
 from __future__ import annotations
 
@@ -24,31 +24,37 @@ from message_queue.storage.store import Store
 log = logging.getLogger(__name__)
 
 AHEAD = 8192
-"""Messages of a queue that lies on disk whose bodies may be in memory before their turn."""
+"""Maximum number of a queue's message bodies to load from disk before they are delivered."""
 AHEAD_BYTES = 4 << 20
 AT_ONCE = 1024
-"""Messages of one fetch: some milliseconds of the loop's time."""
+"""Maximum number of messages in one fetch.
+
+A full fetch occupies the event loop for a few milliseconds.
+"""
 MAX_QUEUES = 1000
 _CHUNK_LOW = 1023
 StoredPuts = dict[int, tuple[bytes, bytes]]
-"""LSN -> (meta, body)"""
+"""A mapping from LSN to (encoded metadata, body)."""
 Spawn = Callable[[Coroutine[Any, Any, None]], None]
 
 
 class Reader:
-    """Of one partition that this node leads. `report_damage`: stored records are unreadable."""
+    """Loader of message bodies for one partition that this node leads.
+
+    `report_damage` is called with the records that turn out to be unreadable.
+    """
 
     def __init__(
         self, machine: PartitionMachine, store: Store, report_damage: Callable[[int, Spans], None]
     ) -> None:
         self.at_hand = True
-        """What was asked for last had all its bodies in memory."""
+        """Whether the most recent lookup found all its bodies in memory."""
         self.machine = machine
         self._store = store
         self._report_damage = report_damage
 
     def slices_now(self, taken: Sequence[Taken]) -> list[Slice] | None:
-        """What was leased, ready to be rendered. None: some of it is on disk."""
+        """Return leased messages as slices for rendering, or None if a body is only on disk."""
         slices: list[Slice] = []
         for its in taken:
             if type(its) is InFlightBatch:
@@ -78,8 +84,11 @@ class Reader:
         return slices
 
     async def slices(self, taken: Sequence[Taken]) -> list[Slice] | None:
-        """The same, with what is on disk. None: one is unreadable here, now or for good (then the
-        replication was told)."""
+        """Return leased messages as slices for rendering, reading bodies from disk if necessary.
+
+        Return None if a body cannot be read. If its record is corrupt, the damage has then been
+        reported to the replication core.
+        """
         slices = self.slices_now(taken)
         if slices is not None:
             return slices
@@ -102,7 +111,7 @@ class Reader:
         return slices
 
     async def bodies(self, entries: Sequence[Entry]) -> list[bytes] | None:
-        """Of entries. None: as `slices`."""
+        """Return the bodies of `entries`, or None if one of them cannot be read."""
         slices = await self.slices(entries)
         return [its.bodies[0] for its in slices] if slices is not None else None
 
@@ -114,7 +123,8 @@ class Reader:
                     wanted += range(its.first, its.first + its.count)
             elif its.body is None:
                 wanted.append(its.lsn)
-        # Whose turn is next is read in the same breath: one read of many costs little more.
+        # Also read the messages that will be delivered next, because a larger read costs little
+        # more than a small one.
         queues = self.machine.queues
         ahead = {entry.lsn: entry for entry in queues.ahead(taken[0].queue)}
         needed = set(wanted)
@@ -126,13 +136,13 @@ class Reader:
         return read if needed.issubset(read) else None
 
     async def read(self, wanted: Collection[int]) -> StoredPuts:
-        """What is on disk of these LSNs. What turns out unreadable is reported."""
+        """Read the given LSNs from disk, and report any unreadable records as damaged."""
         lsns = [unpack_lsn(lsn) for lsn in wanted]
         store, partition = self._store, self.machine.partition
         try:
             found, damaged = await store.read(partition, lsns)
             if len(found) + len(damaged) < len(lsns):
-                # Committed by the others before this node's own disk had it.
+                # The other replicas committed these records before they reached the local disk.
                 await store.flushed()
                 found, damaged = await store.read(partition, lsns)
         except OSError as e:
@@ -144,10 +154,10 @@ class Reader:
 
 
 class ReadAhead:
-    """Fetches the bodies of what waits behind the head of a backlog before their turn comes, some
-    hundreds at a time: so consumers of a queue that lies on disk are served from memory.
+    """Prefetcher that loads the bodies at the front of a backlog before consumers request them.
 
-    Where memory is short nothing is fetched: then each delivery reads its own.
+    It reads hundreds of bodies at a time, so that consumers of a queue on disk are served from
+    memory. When memory is short, it fetches nothing, and each delivery reads its own bodies.
     """
 
     def __init__(self, reader: Reader, memory: MessageMemory, spawn: Spawn) -> None:
@@ -155,18 +165,23 @@ class ReadAhead:
         self._memory = memory
         self._spawn = spawn
         self._upto: dict[tuple[str, int], int] = {}
-        """(queue, priority) -> the LSN up to which everything was fetched, or is here anyway."""
+        """For each (queue, priority), the LSN up to which all bodies are in memory or being
+        fetched.
+        """
         self._idle = asyncio.Event()
-        """Nothing is being fetched."""
+        """Set while no fetch is running."""
         self._idle.set()
 
     async def wait(self, queue: str) -> None:
-        """Until what is next in this queue is in memory, as far as that is to be had."""
+        """Start a fetch for `queue` if one is useful, and wait until no fetch is running."""
         self.soon(queue)
         await self._idle.wait()
 
     def soon(self, queue: str) -> None:
-        """Somebody consumes this queue. Cheap where there is nothing to do."""
+        """Start a background fetch if consumers are approaching the end of the prefetched bodies.
+
+        This is cheap when there is nothing to fetch, so it can be called for every delivery.
+        """
         queues = self._reader.machine.queues
         if not self._idle.is_set() or not self._memory.keep_bodies or queues.index_view is None:
             return
@@ -176,7 +191,8 @@ class ReadAhead:
         priority, lsn, mean_bytes = head
         window = min(AHEAD, AHEAD_BYTES // max(1, mean_bytes))
         upto = max(self._upto.get((queue, priority), 0), lsn - 1)
-        # LSNs for messages: acks lie between them, which makes the window a little narrower.
+        # The LSN distance approximates a message count. Acks also take LSNs, so the effective
+        # window is slightly smaller.
         if upto - lsn > window // 2 or window < 2:
             return
         wanted: list[int] = []
@@ -184,7 +200,8 @@ class ReadAhead:
         for first, last in queues.behind(queue, priority, upto, min(AT_ONCE, window // 2)):
             if queues.waiting_batches.holding(first) is None:
                 sizes = accumulate(queues.index_view.sizes(first, last - first + 1), initial=size)
-                # As many as fit, whatever the others' mean is; the first one in any case.
+                # Apply the byte limit to the actual sizes, because they can be far above the mean.
+                # The first message is always included.
                 count = sum([before < AHEAD_BYTES for before in islice(sizes, last - first + 1)])
                 wanted += range(first, first + count)
                 size += sum(queues.index_view.sizes(first, count)) if count else 0
@@ -206,6 +223,7 @@ class ReadAhead:
             self._idle.set()
 
     def _fill(self, queue: str, read: StoredPuts) -> None:
+        """Hand the fetched bodies to the backlog, in runs of consecutive LSNs with equal metadata."""
         queues = self._reader.machine.queues
         first, raw, bodies = 0, b"", list[bytes]()
         for lsn in [*sorted(read), 0]:
@@ -219,7 +237,7 @@ class ReadAhead:
 
 
 def _of_batch(batch: InFlightBatch, read: StoredPuts) -> list[Slice]:
-    """Those that were stored together share a meta."""
+    """Split a batch into slices, one for each run of messages that share their metadata."""
     slices: list[Slice] = []
     first = batch.first
     of_each = (read[lsn] for lsn in range(first, first + batch.count))
@@ -244,22 +262,29 @@ def _of_batch(batch: InFlightBatch, read: StoredPuts) -> list[Slice]:
 
 
 def _meta(raw: bytes) -> MessageMeta:
-    """Raises msgspec.MsgspecError."""
+    """Decode a message's metadata. Raise `msgspec.MsgspecError` if it is invalid."""
     meta = decode_meta(raw)
     if not isinstance(meta, MessageMeta):
-        raise msgspec.ValidationError("a mark among messages")
+        raise msgspec.ValidationError("expected message metadata, found a deduplication mark")
     return meta
 
 
-# --- for a peer that copies a partition -----------------------------------------------------------
+# --- Reading for a peer that is copying a partition -----------------------------------------------
 
 
 LSNS_AT_ONCE = 64
 
 
 async def read_page(store: Store, read: Read) -> tuple[tuple[Copy, ...], Spans]:
-    """From the start of what is wanted as many puts as fit, in order, and those on the way that are
-    unreadable. Raises OSError."""
+    """Read the first page of the puts that a peer has requested.
+
+    Returns:
+        About `request.max_bytes` of puts in LSN order, and the spans of the unreadable records that
+        were encountered among them.
+
+    Raises:
+        OSError: The log cannot be read.
+    """
     found: list[Copy] = []
     unreadable: list[tuple[int, int, int]] = []
     size = 0

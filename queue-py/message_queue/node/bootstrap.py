@@ -1,12 +1,12 @@
-"""Where a node stands in the ring when it starts: as stored, as founder, or as a member admits it.
+"""How a starting node determines its position in the ring.
 
-```
- ring.json in --dataDir ──yes──▶ as stored (--peers and --join are overridden)
-        │ no
-     --join ──yes──▶ POST /peer/join to a member, until it is admitted: a new position
-        │ no
-     --peers ──────▶ a founder: the position in the list
-```
+A node that finds `ring.json` in its data directory uses the stored ring, which overrides `--peers`
+and `--join`.
+
+Otherwise, a node with `--join` sends `POST /peer/join` to the listed members until one of them
+admits it and assigns it a new position.
+
+Otherwise, the node is one of the initial members, and its position is its index in `--peers`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ MAX_ANSWER_BYTES = 1 << 20
 
 
 class Place(msgspec.Struct, frozen=True):
-    """A node's position, the ring as last known, and the name of the cluster."""
+    """A node's position, the latest ring that it knows, and the fingerprint of its cluster."""
 
     position: Position
     cluster: str
@@ -53,7 +53,11 @@ class Place(msgspec.Struct, frozen=True):
 
 
 class JoinRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Who wants in; or, with the `position` that it has, where it is to be found."""
+    """The body of `POST /peer/join`.
+
+    A new node omits `position` to request admission. An existing member sends its `position` to
+    announce its current address.
+    """
 
     id: str
     addr: str
@@ -65,10 +69,11 @@ _request = msgspec.json.Decoder(JoinRequest)
 
 
 def fingerprint(config: Config) -> str:
-    """Names the cluster by what places its data: founders with other numbers would place it
-    elsewhere.
+    """Return a hash of the settings that determine where data is placed.
 
-    Addresses are not in it: they are only for dialling, and may differ from node to node.
+    The hash identifies the cluster, because initial members with different settings would place
+    data on different nodes. It excludes addresses, which are only used for connecting and may
+    differ from node to node.
     """
     copies = min(config.replication_factor, len(config.peers))
     facts = f"{len(config.peers)} {copies} {config.virtual_nodes}"
@@ -76,7 +81,14 @@ def fingerprint(config: Config) -> str:
 
 
 def place_at_start(config: Config) -> Place | None:
-    """From the data directory or the flags; None: it has to be admitted. Raises ConfigError."""
+    """Return this node's position and ring, from its data directory or its flags.
+
+    Returns:
+        The assignment, or None if the node must first be admitted by a member.
+
+    Raises:
+        ConfigError: The stored state is unreadable, or the node has left the cluster.
+    """
     stored = stored_identity(config.data_dir, Identity)
     ring = read_ring(config.data_dir) if stored is not None else None
     if stored is not None and ring is not None:
@@ -98,37 +110,45 @@ def place_at_start(config: Config) -> Place | None:
 
 
 def identity(config: Config, place: Place) -> Identity:
-    """What the data directory is bound to."""
+    """Return the identity that the data directory is bound to."""
     return Identity("queue", config.node_id, place.position, place.cluster)
 
 
 def read_ring(data_dir: Path) -> Membership | None:
-    """The stored ring; None if it was never changed. Raises ConfigError if it is unreadable."""
+    """Return the stored ring, or None if the ring has never changed.
+
+    Raises:
+        ConfigError: The file is unreadable or invalid.
+    """
     path = data_dir / "ring.json"
     try:
         ring = msgspec.json.decode(path.read_bytes(), type=Membership)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (msgspec.MsgspecError, OSError) as e:
-        raise ConfigError(f"{path} is not readable: {e}") from e
+        raise ConfigError(f"cannot read {path}: {e}") from e
     if not plausible_ring(ring):
-        raise ConfigError(f"{path} is not a ring")
+        raise ConfigError(f"{path} does not contain a valid ring")
     return ring
 
 
 def keep_ring(data_dir: Path, ring: Membership) -> None:
-    """Store a committed ring: it overrides ``--peers`` from now on. Raises OSError."""
+    """Store a committed ring durably, so that it overrides `--peers` from now on.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
     if ring.version > 1:
         write_durably(data_dir / "ring.json", msgspec.json.encode(ring))
 
 
-# --- the joiner's side ----------------------------------------------------------------------------
+# --- The joining node -----------------------------------------------------------------------------
 
 
 async def admitted(
     config: Config, client_ssl: ssl.SSLContext | None, stop: asyncio.Event
 ) -> Place | None:
-    """Ask members until one lets this node in. None: `stop` was set first."""
+    """Request admission until a member grants it. Return None if `stop` is set first."""
     asking = asyncio.create_task(_ask(config, client_ssl))
     stopping = asyncio.create_task(stop.wait())
     try:
@@ -150,14 +170,14 @@ async def _ask(config: Config, client_ssl: ssl.SSLContext | None) -> Place:
                 if isinstance(found, Place):
                     log.info("admitted by %s at position %d", member, found.position)
                     return found
-                if found != told:  # once per reason
+                if found != told:  # Log only when the reason changes.
                     told = found
                     log.warning("not admitted by %s yet: %s", member, found)
             await asyncio.sleep(ASK_AGAIN_S)
 
 
 def asking(client_ssl: ssl.SSLContext | None) -> aiohttp.ClientSession:
-    """For `place_from`."""
+    """Create the HTTP session for `send_join_request`."""
     connector = aiohttp.TCPConnector(ssl=client_ssl or True)
     timeout = aiohttp.ClientTimeout(total=ASK_WITHIN_S)
     return aiohttp.ClientSession(connector=connector, timeout=timeout)
@@ -166,7 +186,7 @@ def asking(client_ssl: ssl.SSLContext | None) -> aiohttp.ClientSession:
 async def place_from(
     session: aiohttp.ClientSession, config: Config, member: str, request: JoinRequest
 ) -> Place | str:
-    """What the node at `member` answers, or why that is nothing."""
+    """Send `request` to `member`. Return its response, or a description of the failure."""
     headers = {"Content-Type": "application/json"}
     if config.cluster_secret:
         headers[SECRET_HEADER] = config.cluster_secret.decode("latin-1")
@@ -177,16 +197,19 @@ async def place_from(
             if reply.status != 200:
                 return f"{reply.status} {answer[:200].decode('utf-8', 'replace')}"
             place = _place.decode(answer)
-            return place if plausible_ring(place.ring) else "that is no ring"
+            return place if plausible_ring(place.ring) else "the response contains an invalid ring"
     except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError) as e:
         return str(e) or type(e).__name__
 
 
-# --- the member's side ----------------------------------------------------------------------------
+# --- The admitting member -------------------------------------------------------------------------
 
 
 def route(secret: bytes | None, admit: Callable[[JoinRequest], Awaitable[Place | Answer]]) -> Route:
-    """`POST /peer/join`. `admit` makes that node a member, or says why not."""
+    """Return the route for `POST /peer/join`.
+
+    `admit` adds the node to the ring and returns its assignment, or returns an error response.
+    """
 
     async def join(call: Request) -> None:
         given = call.headers.get(SECRET_HEADER, "").encode("latin-1", "replace")

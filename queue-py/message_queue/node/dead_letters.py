@@ -1,15 +1,19 @@
-"""Moves between queues of different partitions: to the dead letter queue, and back from it.
+"""Moving messages to a dead-letter queue, and back to their source queue.
 
-```
-                 note stored here        stored at the target        end and note's end stored here
- exhausted ──▶ "these are being moved" ──▶ under one dedupe id each ──▶ gone here
-```
+The two queues usually belong to different partitions, so a move takes three durable steps:
 
-A message is stored at its target before it is removed at its source, so a crash in between leaves
-two, never none. The note makes the next leader take the move up at once, and the dedupe id, made of
-the message's own id, makes the repetition give the same message again: the same id, one copy. (The
-note is a setting of the partition, one for each queue: one whose dead letter queue is full does not
-keep the others waiting.)
+1. The source partition stores a note that lists the messages being moved.
+
+2. The target partition stores the messages, each with a deduplication ID.
+
+3. The source partition removes the messages and the note together.
+
+A message is stored at the target before it is removed from the source, so a crash in between cannot
+lose it. The note lets the next leader resume the move immediately. The deduplication ID is derived
+from the message ID, so repeating step 2 does not create a second copy.
+
+Notes are stored as settings of the partition. Each queue has its own note, so a full dead-letter
+queue does not block the moves of other queues.
 """
 
 from __future__ import annotations
@@ -34,22 +38,23 @@ log = logging.getLogger(__name__)
 BURY_NOTE = "note/dead/"
 REDRIVE_NOTE = "note/redrive/"
 _RETRY_S = (0.1, 5.0)
-"""How long a move pauses that was refused: at first, and at most when the same refusal (a full
-queue, a full disk) comes again and again. One without a leader has waited for one already."""
+"""Initial and maximum delay before a rejected move is retried."""
 _AT_ONCE = 300
-"""Letters of a batch: two syncs one after the other each, so thousands in small batches would take
-a busy machine long."""
+"""Maximum number of messages moved in one batch.
+
+Each batch needs two consecutive syncs, so small batches would be slow on a busy machine.
+"""
 _BYTES_AT_ONCE = 1 << 20
 _ANSWER_WITHIN_S = 1.2
-"""A redrive that takes longer goes on after its answer."""
+"""A redrive that takes longer than this continues in the background after the response."""
 _SKIPPED_MOST = 10_000
-"""Messages in a dead letter queue that are not for this redrive, beyond which it ends."""
+"""A redrive stops after it has skipped this many messages that it is not meant to move."""
 _STORED = (200, 201)
 _json = msgspec.json.Encoder()
 
 
 class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A dead letter's past, as its consumer sees it."""
+    """The source of a dead letter and the reason for its move, as shown to consumers."""
 
     source_id: str
     source: str
@@ -60,19 +65,22 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Burying(msgspec.Struct, frozen=True, array_like=True):
-    """Messages that are being moved to their dead letter queue: (LSN, attempts)."""
+    """The note for messages that are being moved to a dead-letter queue.
+
+    Each item of `letters` is a pair of an LSN and an attempt count.
+    """
 
     letters: tuple[tuple[int, int], ...]
 
 
 class Redriving(msgspec.Struct, frozen=True, array_like=True):
-    """A redrive that is under way."""
+    """The note for a redrive in progress."""
 
     source: str | None
     upto: int
-    """The last letter that it sends back: what dies again meanwhile stays."""
+    """LSN of the last message to move. Messages that are dead-lettered during the redrive stay."""
     most: int | None
-    """How many letters it may send back; after a failover it counts anew."""
+    """Maximum number of messages to move. The count restarts after a failover."""
 
 
 _origins = msgspec.json.Decoder(Origin)
@@ -82,7 +90,7 @@ _msgpack = msgspec.msgpack.Encoder()
 
 
 class MovingLeader(Protocol):
-    """What a `Mover` asks of its `PartitionLeader`,"""
+    """The part of `PartitionLeader` that `DeadLetterMover` uses."""
 
     partition: int
     ended: bool
@@ -90,34 +98,50 @@ class MovingLeader(Protocol):
     reader: Reader
     metrics: Metrics
 
-    def after(self) -> None: ...
-    async def keep_note(self, key: str, value: bytes) -> bool: ...
+    def after(self) -> None:
+        """Act on the delivery machine's pending output."""
+
+    async def keep_note(self, key: str, value: bytes) -> bool:
+        """Store a note for the next leader, and return whether it is known to be durable."""
 
 
 class MovingNode(Protocol):
-    """and of `Node`."""
+    """The part of `QueueNode` that `DeadLetterMover` uses."""
 
-    def cluster_ms(self) -> int: ...
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None: ...
-    async def ask(self, operation: Operation) -> Answer: ...
+    def cluster_ms(self) -> int:
+        """Return the current cluster time."""
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine in the background."""
+
+    async def ask(self, operation: Operation) -> Answer:
+        """Run an operation on the leader of its partition."""
 
 
 class Mover:
-    """One for each `PartitionLeader`, and as long: what it has not done is done by the next
-    leader's."""
+    """The dead-letter moves and redrives of one `PartitionLeader`.
+
+    When the leadership ends, the next leader's mover finishes any incomplete moves.
+    """
 
     def __init__(self, leader: MovingLeader, node: MovingNode) -> None:
         self._leader = leader
         self._node = node
         self._exhausted: dict[str, deque[Entry]] = {}
-        """By queue; a task for each, which ends when there is nothing left."""
-        self.redriving: set[str] = set()
-        """Dead letter queues that are being emptied."""
+        """Messages waiting to be moved, by queue.
 
-    # ── to the dead letter queue ────────────────────────────────────────────────────────────────
+        Each queue has a task that runs until its list is empty.
+        """
+        self.redriving: set[str] = set()
+        """Dead-letter queues with a redrive in progress."""
+
+    # --- Moving to the dead-letter queue ----------------------------------------------------------
 
     def bury(self, entries: Iterable[Entry]) -> None:
-        """Exhausted messages, already SETTLING: one task a queue moves them, some at a time."""
+        """Schedule messages that have reached `max_deliveries` for their dead-letter queue.
+
+        The messages must already be in the `SETTLING` state.
+        """
         for entry in entries:
             waiting = self._exhausted.get(entry.queue)
             if waiting is None:
@@ -134,23 +158,26 @@ class Mover:
         del self._exhausted[queue]
 
     async def _bury(self, queue: str, batch: Sequence[Entry]) -> None:
-        """Tried until done, until the queue's settings want it no more, or until the leadership
-        ends (then the note speaks)."""
+        """Move one batch to the dead-letter queue, retrying on failure.
+
+        Retries stop when the queue no longer has a dead-letter queue, or when the leadership ends.
+        In the latter case, the next leader resumes from the note.
+        """
         leader = self._leader
         queues = leader.machine.queues
         key = BURY_NOTE + queue
         retry_s, status = _RETRY_S[0], 503
         note = _msgpack.encode(Burying(tuple((e.lsn, e.attempt) for e in batch)))
         noted = await leader.keep_note(key, note)
-        # A consumer that was too slow may still ack one: then it is no dead letter.
+        # A slow consumer can still ack a message, which then must not become a dead letter.
         while not leader.ended and (left := [e for e in batch if e.state is not State.GONE]):
             target = queues.settings(queue).dead_letter
             if target is None:
-                # They have no place to go to (any more): they are delivered on.
+                # The queue has no dead-letter queue, so keep delivering the messages.
                 now_ms = self._node.cluster_ms()
                 for entry in left:
                     queues.unsettle(entry.lsn, now_ms)
-                    queues.nack(entry.lsn, None, 0, now_ms)  # its lease was over
+                    queues.nack(entry.lsn, None, 0, now_ms)  # The lease has already expired.
                 break
             if not noted:
                 noted = await leader.keep_note(key, note)
@@ -166,7 +193,7 @@ class Mover:
             leader.after()
 
     async def _store_letters(self, target: str, entries: Sequence[Entry]) -> int:
-        """The status; 0: they cannot be read here just now."""
+        """Produce `entries` to `target`. Return the status, or 0 if their bodies cannot be read."""
         leader = self._leader
         bodies = await leader.reader.bodies(entries)
         if bodies is None:
@@ -186,15 +213,21 @@ class Mover:
         answer = await self._node.ask(Produce(target, tuple(letters), batch=True))
         if answer.status not in _STORED:
             log.warning(
-                "%d dead letters not stored at %s yet: %d", len(letters), target, answer.status
+                "cannot store %d dead letters in %s (status %d), will retry",
+                len(letters),
+                target,
+                answer.status,
             )
         return answer.status
 
-    # ── and back ────────────────────────────────────────────────────────────────────────────────
+    # --- Redriving --------------------------------------------------------------------------------
 
     async def redrive(self, op: Redrive) -> Answer:
-        """Send dead letters back; answered when all are, or after a moment with `redriving`: it
-        goes on, also under the next leader."""
+        """Move dead letters back to their source queues.
+
+        If the move does not finish quickly, respond with the status `redriving`. The move then
+        continues in the background, even under the next leader.
+        """
         leader = self._leader
         if op.queue in self.redriving:
             return refusal(409, "A redrive is under way", queue=op.queue)
@@ -214,7 +247,7 @@ class Mover:
         return Answer(200, _json.encode(body))
 
     def resume(self, notes: Mapping[str, bytes]) -> None:
-        """What the last leader had noted and not finished."""
+        """Resume the moves that the previous leader recorded in `notes` but did not finish."""
         machine = self._leader.machine
         for key, value in notes.items():
             try:
@@ -226,7 +259,9 @@ class Mover:
                     self.redriving.add(queue)
                     self._node.spawn(self._redrive(queue, task, _Progress(), None))
             except msgspec.MsgspecError as e:
-                log.error("partition %d: unreadable %s: %s", self._leader.partition, key, e)
+                log.error(
+                    "partition %d: cannot decode the note %s: %s", self._leader.partition, key, e
+                )
 
     async def _redrive(
         self,
@@ -255,7 +290,12 @@ class Mover:
     async def _next_letters(
         self, queue: str, task: Redriving, progress: _Progress, skipped: set[int]
     ) -> bool | None:
-        """Send some back. False: not now. None: there are no more."""
+        """Move the next batch of dead letters back.
+
+        Returns:
+            True on progress, False if the caller should retry after a delay, or None if no messages
+            are left.
+        """
         leader = self._leader
         queues = leader.machine.queues
         most = _AT_ONCE if task.most is None else min(_AT_ONCE, task.most - progress.moved)
@@ -283,7 +323,7 @@ class Mover:
                 moved=True,
             )
             by_source.setdefault(origin.source, []).append((entry, message))
-        # One source that takes nothing now does not keep the others waiting.
+        # Try every source, so that one that rejects messages does not block the others.
         stored = [
             await self._send_back(its, letters, progress) for its, letters in by_source.items()
         ]
@@ -292,10 +332,11 @@ class Mover:
     async def _send_back(
         self, source: str, letters: Sequence[tuple[Entry, NewMessage]], progress: _Progress
     ) -> bool:
+        """Move `letters` to `source`. Return False if the source did not store them."""
         leader = self._leader
         queues = leader.machine.queues
-        # A consumer may have taken one since it was looked at: it keeps it. What is under way is
-        # not delivered meanwhile.
+        # Skip messages that a consumer has leased since they were browsed. Settling the others
+        # prevents their delivery during the move.
         taken = [
             (entry, message)
             for entry, message in letters
@@ -322,22 +363,26 @@ class Mover:
 
 
 class _Progress:
-    """How many letters a redrive has sent back."""
+    """The number of messages that a redrive has moved, and its backoff state."""
 
     def __init__(self) -> None:
         self.moved = 0
         self.refused = 0
-        """The status of what was refused last."""
+        """HTTP status of the last rejection, or 0 after a success."""
         self.pause_s = _RETRY_S[0]
 
 
 def next_pause_s(pause_s: float, status: int) -> float:
-    """Of a move that was refused with that status, after that pause."""
+    """Return the delay before the next retry of a move that was rejected with `status`.
+
+    The delay doubles for persistent conditions such as a full queue or a full disk. It is reset
+    after a 503, because that request has already waited for a leader.
+    """
     return _RETRY_S[0] if status == 503 else min(pause_s * 2, _RETRY_S[1])
 
 
 def _together(entries: Iterable[Entry], queue: str) -> list[Entry]:
-    """The first ones, if they are of that queue, as many as make a batch of bearable size."""
+    """Return the leading entries that belong to `queue`, up to the batch limits."""
     batch: list[Entry] = []
     size = 0
     for entry in entries:
@@ -349,7 +394,7 @@ def _together(entries: Iterable[Entry], queue: str) -> list[Entry]:
 
 
 def _origin(entry: Entry) -> Origin | None:
-    """A dead letter's past; None for a message that was put here by somebody else."""
+    """Return the origin of a dead letter, or None if a client produced the message directly."""
     if entry.origin is None:
         return None
     try:

@@ -1,4 +1,4 @@
-"""What the core notes, for people: a line in the log, an event, a counter."""
+"""Reporting of the replication core's notifications as log lines, events and metrics."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ log = logging.getLogger(__name__)
 _LOUD = frozenset(
     {"damaged", "disk_lost", "implausible", "origin_conflict", "outlived", "puts_lost"}
 )
-"""Said once a partition; the rest is on /events and in the metrics."""
+"""Notifications that are logged as a warning, once per partition.
+
+Repeats appear only in the debug log, on `/events` and in the metrics.
+"""
 
 
 class Notes:
-    """One per node."""
+    """The node's reporter of notifications from the replication core."""
 
     def __init__(self, metrics: Metrics, events: EventHub) -> None:
         self._metrics = metrics
@@ -25,7 +28,7 @@ class Notes:
         self._told: set[tuple[str, int]] = set()
 
     def tell(self, note: Note) -> None:
-        """Pass it on."""
+        """Log a notification, count it, and publish it on `/events`."""
         told = (note.name, note.partition)
         level = logging.WARNING if note.name in _LOUD and told not in self._told else logging.DEBUG
         self._told.add(told)

@@ -1,4 +1,8 @@
-"""The node's side of ring changes: who is dialled, what is kept and told, and how clients ask."""
+"""The node's handling of ring changes.
+
+The replication core decides what the ring is. This module connects to the ring's members, stores
+the ring on disk, tracks address changes, and serves join and leave requests.
+"""
 
 from __future__ import annotations
 
@@ -47,17 +51,20 @@ log = logging.getLogger(__name__)
 
 IN_FORCE_WITHIN_S = 1.6
 _HEARD_WITHIN_S = 0.5
-"""A heartbeat brings it to this node sooner."""
+"""How long to wait for a committed ring to reach this node.
+
+A heartbeat normally delivers it sooner.
+"""
 _LOOK_AGAIN_S = 0.02
 SEEK_S = 1.0
-"""Members that are away for so long may be elsewhere."""
+"""How often to search for disconnected members, which may have a new address."""
 LAST_WORD_S = 1.0
-"""A node that has left is still heard for so long: it has to be told."""
+"""How long the connection to a departed node stays open, so that the node learns of its removal."""
 _json = msgspec.json.Encoder()
 
 
 class MemberNode(Protocol):
-    """What its membership asks of `Node`."""
+    """The part of `QueueNode` that `ClusterMembership` uses."""
 
     config: Config
     events: EventHub
@@ -66,34 +73,47 @@ class MemberNode(Protocol):
     ids: dict[int, str]
     addresses: dict[int, str]
 
-    def apply(self, fx: Effects) -> None: ...
-    def wake(self) -> None: ...
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None: ...
-    async def changes(self, timeout_s: float) -> None: ...
-    async def ask(self, operation: Operation) -> Answer: ...
+    def apply(self, fx: Effects) -> None:
+        """Carry out the effects of a core step."""
+
+    def wake(self) -> None:
+        """Wake the tasks that are waiting in `wait_for_change`."""
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine in the background."""
+
+    async def changes(self, timeout_s: float) -> None:
+        """Wait until a leader or the ring changes, or until the timeout expires."""
+
+    async def ask(self, operation: Operation) -> Answer:
+        """Run an operation on the leader of its partition."""
 
 
 class ClusterMembership:
-    """One per node. `ring` is what the replication core knows to be committed."""
+    """One node's view of the cluster's members and their addresses."""
 
     def __init__(self, node: MemberNode, place: Place, data_dir: Path) -> None:
         self._node = node
         self._place = place
         self._data_dir = data_dir
         self.departed = False
-        """This node has left the ring: it serves nobody any more."""
+        """Whether this node has left the ring. A departed node rejects all operations."""
         config = node.config
         self._heard = {place.position: Member(str(config.public_addr), config.node_id)}
-        """As nodes announce themselves; the ring stores that with the next change."""
+        """The address and ID that each node has announced.
+
+        The next ring change records them in the ring.
+        """
         self._kept = place.ring
         self._keeping = False
 
     @property
     def ring(self) -> Membership:
+        """The latest ring that the replication core knows to be committed."""
         return self._node.replicator.ring
 
     def urls(self) -> dict[int, str]:
-        """Where to dial the others, by position."""
+        """Return the base URLs of the other members, by position."""
         config = self._node.config
         found = {p: f"{config.scheme}://{m.addr}" for p, m in nodes(self._place.ring).items()}
         found |= {p: self._dialled(p, url) for p, url in found.items()}
@@ -101,7 +121,7 @@ class ClusterMembership:
         return found
 
     def _dialled(self, position: int, url: str) -> str:
-        """``--peers`` says how to reach the founders, if it is the founders' list."""
+        """Return the node's URL from `--peers` if that flag lists the initial members, else `url`."""
         config = self._node.config
         founders = self._place.ring.founders
         if (
@@ -112,20 +132,24 @@ class ClusterMembership:
             return f"{config.scheme}://{config.peers[position]}"
         return url
 
-    # ── what the core says ──────────────────────────────────────────────────────────────────────
+    # --- Announcements ----------------------------------------------------------------------------
 
     def heard(self, position: int, addr: str, node_id: str) -> None:
-        """A peer announced itself."""
+        """Record the address and ID that a peer has announced, and save them if they are new."""
         self._heard[position] = Member(addr, node_id)
         if named(self.ring, self._heard) != self._kept:
             self._node.spawn(self._keep())
 
-    # ── nodes that have moved ───────────────────────────────────────────────────────────────────
+    # --- Address changes and ring updates ---------------------------------------------------------
 
     async def seek(self, client_ssl: ssl.SSLContext | None) -> None:
-        """For ever: while members are away, tell whoever may know them where this node is, and
-        hear where they are. So a cluster finds together again at new addresses, if each node is
-        told one other that is there (``--peers`` or ``--join``)."""
+        """Search for disconnected members until this node leaves the cluster.
+
+        While a member is disconnected, send this node's address to every known node, and learn the
+        other members' addresses from the responses. A cluster can therefore reconnect after all its
+        addresses have changed, provided that `--peers` or `--join` gives each node one running
+        peer.
+        """
         node, config = self._node, self._node.config
         request = JoinRequest(config.node_id, str(config.public_addr), config.position)
         async with asking(client_ssl) as session:
@@ -143,20 +167,20 @@ class ClusterMembership:
                             self._found(position, member.addr)
 
     def dialled_by(self, hello: Hello) -> None:
-        """A peer says where it is."""
+        """Record the address of a member that has connected to this node."""
         if hello.position in nodes(self.ring):
             self.heard(hello.position, hello.addr, hello.node_id)
             self._found(hello.position, hello.addr)
 
     def _found(self, position: int, addr: str) -> None:
-        """A node that is away may be there, or where ``--peers`` says: by turns, until it is."""
+        """Try to reach a disconnected member at `addr`, alternating with its address in `--peers`."""
         node = self._node
         if position in nodes(self.ring) and position not in node.links.connected:
             there = f"{node.config.scheme}://{addr}"
             node.links.move(position, there, self._dialled(position, there))
 
     def _moved(self, asked: JoinRequest) -> Place | Answer:
-        """A member says where it is now, and is told where the others are."""
+        """Record a member's new address, and return the ring with the addresses of the others."""
         member = nodes(self.ring).get(asked.position)
         known = self._node.ids.get(asked.position) or (member.id if member is not None else "")
         if member is None or known not in ("", asked.id):
@@ -166,7 +190,7 @@ class ClusterMembership:
         return Place(asked.position, self._place.cluster, ring)
 
     def adopted(self, ring: Membership) -> None:
-        """Another ring is in force."""
+        """Save a newly committed ring, and update the peer connections to match it."""
         node = self._node
         node.spawn(self._keep())
         members = nodes(ring)
@@ -181,7 +205,7 @@ class ClusterMembership:
                 url = f"{node.config.scheme}://{member.addr}"
                 node.links.add(position, self._dialled(position, url))
         if departed(ring, node.config.position):
-            self.leave("the ring's change is finished")
+            self.leave("the ring change has finished")
         node.wake()
 
     def _drop(self, position: int) -> None:
@@ -189,8 +213,12 @@ class ClusterMembership:
             self._node.links.remove(position)
 
     async def _keep(self) -> None:
-        """Not on the way of anything: a node that forgets a ring is told it again. One at a time,
-        or an older ring might replace a later one, and two writers spoil each other's file."""
+        """Write the ring to disk in the background.
+
+        No operation waits for this, because a node that loses the ring receives it again from its
+        peers. Only one write runs at a time. Concurrent writes could corrupt the file, or replace a
+        newer ring with an older one.
+        """
         if self._keeping:
             return
         self._keeping = True
@@ -199,39 +227,38 @@ class ClusterMembership:
                 await asyncio.to_thread(keep_ring, self._data_dir, ring)
                 self._kept = ring
         except OSError as e:
-            log.error("cannot keep the ring's version %d: %s", ring.version, e.strerror or e)
+            log.error("cannot save version %d of the ring: %s", ring.version, e.strerror or e)
         finally:
             self._keeping = False
 
     def has_left(self, position: int) -> bool:
-        """That node was a member, and never will be one again."""
+        """Return whether the node at `position` has permanently left the cluster."""
         return departed(self.ring, position)
 
     def may_be_new(self, position: int) -> bool:
-        """A later ring than this node knows may have given that position."""
+        """Return whether a ring newer than this node's could have assigned `position`."""
         return self.ring.next_position <= position < MAX_NODES
 
     def dismissed(self, position: int) -> None:
-        """A peer does not talk to this node any more, because it has left."""
-        self.leave(f"node {position} says so")
+        """Handle a peer's rejection of the connection because this node has left the cluster."""
+        self.leave(f"reported by node {position}")
 
     def leave(self, why: str) -> None:
-        """This node is no member any more."""
+        """Stop serving, because this node is no longer a member."""
         if not self.departed:
             self.departed = True
-            log.warning("this node has left the cluster (%s): it can be stopped", why)
+            log.warning("this node has left the cluster (%s) and can be stopped", why)
             self._node.events.publish("departed", detail=why)
             self._node.wake()
             loop = asyncio.get_running_loop()
             loop.call_later(LAST_WORD_S, self._hang_up)
 
     def _hang_up(self) -> None:
-        """Nobody talks to this node any more."""
         for position in nodes(self._place.ring) | nodes(self.ring):
             self._node.links.remove(position)
 
     def told(self, note: Note) -> None:
-        """Progress, for the log and /events."""
+        """Log and publish `note` if it reports the progress of a ring change."""
         state = _STATES.get(note.name)
         if state is None:
             return
@@ -240,10 +267,10 @@ class ClusterMembership:
         details = {("change" if key == "kind" else key): value for key, value in shown.items()}
         self._node.events.publish("ring_change", state=state, version=self.ring.version, **details)
 
-    # ── what clients see and ask ────────────────────────────────────────────────────────────────
+    # --- Client requests --------------------------------------------------------------------------
 
     def progress(self) -> dict[str, object] | None:
-        """The change under way, as /ring and /events show it."""
+        """Describe the ring change in progress for `/ring` and `/events`, or return None."""
         ring = self.ring
         if not changing(ring):
             return None
@@ -263,7 +290,7 @@ class ClusterMembership:
         }
 
     def described(self, owned: dict[int, int]) -> list[dict[str, object]]:
-        """The nodes, as /ring lists them. ``owned``: position -> partitions."""
+        """Describe the members for `/ring`. `owned` maps each position to its partition count."""
         ring, node = self.ring, self._node
         found: list[dict[str, object]] = []
         for position, member in sorted(nodes(ring).items()):
@@ -284,7 +311,7 @@ class ClusterMembership:
         return found
 
     async def change(self, op: ChangeRing) -> Answer | None:
-        """As the leader of the ring's partition; None if this node is not."""
+        """Start a join or a leave. Return None if this node does not lead the ring's partition."""
         asked = Join(op.addr, op.id) if op.join else Leave(op.addr)
         node = self._node
         done = node.replicator.change_ring(asked, monotonic_ms(), self._heard)
@@ -303,13 +330,16 @@ class ClusterMembership:
                 assert_never(done)
 
     async def heard_of(self, answer: Answer, within_s: float = _HEARD_WITHIN_S) -> bool:
-        """Wait for the ring that an accepted change was answered with: whoever was told of a change
-        here finds it in this node's /ring."""
+        """Wait until this node has the ring version named in the response to a ring change.
+
+        This ensures that a client whose change this node accepted also sees the change in this
+        node's `/ring`. Return False on timeout.
+        """
         version = msgspec.json.decode(answer.body, type=dict[str, object])["version"]
         return isinstance(version, int) and await self._in_force(version, within_s)
 
     async def _in_force(self, version: int, within_s: float = IN_FORCE_WITHIN_S) -> bool:
-        """That version, or a later one, is known here to be committed."""
+        """Wait until this node knows that `version` or a later ring is committed."""
         until_s = asyncio.get_running_loop().time() + within_s
         while self.ring.version < version:
             if asyncio.get_running_loop().time() >= until_s:
@@ -333,7 +363,7 @@ class ClusterMembership:
         return Answer(code, _json.encode(body))
 
     async def admit(self, asked: JoinRequest) -> Place | Answer:
-        """A node asks to be let in (`POST /peer/join`)."""
+        """Handle `POST /peer/join`: admit a new node, or record a member's new address."""
         try:
             addr = str(read_address(asked.addr))
         except ValueError as e:
@@ -342,7 +372,8 @@ class ClusterMembership:
             return self._moved(asked)
         for position, member in self.ring.members:
             if member.addr == addr and member.id == asked.id:
-                # Its disk is lost. It may be needed for the very quorum that would be asked.
+                # The node is a member that has lost its disk. Admit it without a ring change,
+                # because the quorum for that change might need this very node.
                 return Place(position, self._place.cluster, self.ring)
         answer = await self._node.ask(ChangeRing(True, addr, asked.id))
         if answer.status not in (200, 202):

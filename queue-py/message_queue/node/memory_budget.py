@@ -1,4 +1,4 @@
-"""How much memory messages may take, and what follows when they take it."""
+"""Limits on the memory that messages may use."""
 
 from __future__ import annotations
 
@@ -8,42 +8,52 @@ from contextlib import suppress
 from importlib import import_module
 
 METADATA_SHARE = 2
-"""What cannot leave memory may take this many times `--memory_bytes` besides,"""
+"""State that cannot be evicted may use this multiple of `--memory_bytes`, on top of the limit
+itself.
+"""
 METADATA_LEAST = 256 << 20
-"""or this much, if that is more: a small memory for bodies is no limit on how many there are."""
+"""Lower bound for that allowance, so that a small `--memory_bytes` does not limit the number of
+messages.
+"""
 KEPT_BYTES = 16 << 20
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # of glibc's malloc.h
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From glibc's malloc.h.
 
 
 def keep_freed_memory() -> None:
-    """Let glibc keep `KEPT_BYTES` of what is freed. By itself it gives the buffers of each batch
-    back to the system and takes new ones page by page: a tenth of a busy node's time."""
+    """Configure glibc to retain `RETAINED_HEAP_BYTES` of freed memory.
+
+    By default, glibc returns each batch's buffers to the operating system and faults new ones in
+    page by page, which takes a tenth of a busy node's time.
+    """
     if sys.platform != "linux" or platform.libc_ver()[0] != "glibc":
         return
-    with suppress(ImportError):  # a Python that was built without libffi
+    with suppress(ImportError):  # ctypes is missing if Python was built without libffi.
         mallopt = import_module("ctypes").CDLL(None).mallopt
         mallopt(_M_TRIM_THRESHOLD, KEPT_BYTES)
         mallopt(_M_MMAP_THRESHOLD, KEPT_BYTES // 2)
 
 
 class MessageMemory:
-    """As of the last look. Bodies, and messages that merely wait, are in memory as far as there is
-    room. What cannot leave it (leases, delays, lifetimes, groups, the index) has a bound as well:
-    beyond it new messages are refused."""
+    """The memory usage of messages as of the last `update`, and the resulting restrictions.
+
+    Bodies and waiting messages stay in memory only while usage is below the limit. Leases, delays,
+    TTLs, groups and the index cannot be evicted. They have a second, higher limit, above which the
+    node rejects new messages.
+    """
 
     __slots__ = ("_limit", "full", "keep_bodies", "used")
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self.keep_bodies = True
-        """Whether bodies may still be kept in memory."""
+        """Whether new bodies may be kept in memory."""
         self.full = False
-        """Whether new messages must be put off."""
+        """Whether new messages must be rejected."""
         self.used = 0
-        """About what messages take, in bytes."""
+        """Approximate memory usage in bytes."""
 
     def look(self, in_play: int, index: int) -> None:
-        """`in_play`: bytes of messages in play with their bodies; `index`: of the index."""
+        """Record the memory used by the delivery machines, including bodies, and by the index."""
         self.keep_bodies = in_play < self._limit
         self.used = in_play + index
         self.full = self.used > self._limit + max(METADATA_SHARE * self._limit, METADATA_LEAST)

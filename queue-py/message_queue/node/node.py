@@ -1,13 +1,16 @@
-"""The only file where the rooms meet: event -> core step -> persist -> send -> reply.
+"""The node, which connects the pure core to storage, peers and clients.
 
-```
-links ──▶ replicator ──▶ effects ──▶ 1 store.persist    (durable later: replicator.durable)
-clients ─▶ leaders ──▶ drafts ───┘     2 links.send       (in parallel with 1)
-                                     3 lost, gained, committed ──▶ leaders ──▶ answers
-```
+Peer messages, timer ticks and batches of client operations each cause one step of the replication
+core. `QueueNode.apply` carries out the effects of that step:
 
-Each partition that this node leads has a `PartitionLeader`. What clients ask gathers there while
-earlier batches are on their way, and leaves together, without a timer.
+1. It sends messages to peers.
+
+2. In parallel, it hands records to the store, which reports later that they are durable.
+
+3. It passes leadership changes and commits to the partition leaders, which respond to clients.
+
+Each partition that this node leads has a `PartitionLeader`. Client operations accumulate there
+while earlier batches are in flight, and are then proposed together. Batching uses no timer.
 """
 
 from __future__ import annotations
@@ -76,21 +79,30 @@ AnyMessage = PeerMessage | NodeMessage
 TICK_S = 0.01
 CORE_TICK_MS = 50
 BUSY_TICK_MS = 100
-"""While every partition has a leader, and no link or leader has changed for `RESTLESS_MS`;"""
+"""Core tick interval while timers are pending and the cluster is stable.
+
+Stable means that every partition has a leader, and no connection or leader has changed for
+`SETTLING_PERIOD_MS`.
+"""
 IDLE_TICK_MS = 200
-"""and nothing waits for a moment here: as often as heartbeats leave. A hang is noticed this much
-later."""
+"""Core tick interval while the cluster is stable and no timers are pending.
+
+It equals the heartbeat interval. Detection of a hung peer is delayed by up to this long.
+"""
 RESTLESS_MS = 2_000
 WATCH_MS = 200
 CALM_WATCH_MS = 1_000
 FOUNDING_MS = 3_000
 BATCH_BYTES = 4 << 20
 BATCHES_UNDER_WAY = 2
-"""Of a partition: while one is on the disks, the next is taken in."""
+"""Limit per partition. With two, the next batch is replicated while the first is being synced."""
 
 
 class Node:
-    """Made by `open`; then `attach` the links, `start`, and at the end `stop`."""
+    """One running node of the queue.
+
+    Create it with `open`, then call `attach` and `start`. Call `stop` to shut it down.
+    """
 
     def __init__(
         self,
@@ -120,18 +132,21 @@ class Node:
         self.addresses = {n: member.addr for n, member in members.items()} | {
             config.position: str(config.public_addr)
         }
-        """As each node announces itself; `--peers` may name a proxy."""
+        """The address that each node announces.
+
+        It can differ from `--peers`, which may name a proxy.
+        """
         self.changed = asyncio.Event()
-        """Set (and renewed) whenever a leader changed: who waits for one looks again."""
+        """Set and then replaced whenever a leader or the ring changes. See `wait_for_change`."""
         self.store: Store
         self.replicator: Replicator
         self.links: Links[AnyMessage]
         self._proposing: list[PartitionLeader] = []
         self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
-        """Partition -> loop time, as of the last look."""
+        """For each partition that had no leader at the last check, the loop time since when."""
         self._time_matters = asyncio.Event()
         self._timed: set[PartitionLeader] = set()
-        """Leaders in which something waits for a moment: an idle node looks at none."""
+        """Only these leaders are ticked, so an idle node does no work per partition."""
         self._notes = Notes(metrics, events)
         self.commentary = Commentary(
             Lecture(log, events.publish),
@@ -144,7 +159,7 @@ class Node:
         self._serving = Serving(self.send, self.begin)
         self.memory = MessageMemory(config.memory_bytes)
         self._stirred = True
-        """Something was stored since the memory was looked at."""
+        """Whether records were stored since the memory usage was last measured."""
         self._core_due_ms = self._restless_until_ms = 0
         self._leases_due: dict[int, int] = {}
         self._ticker: asyncio.Task[None] | None = None
@@ -158,7 +173,11 @@ class Node:
         events: EventHub,
         data_dir: DataDir[Identity],
     ) -> Node:
-        """Recover what the data directory holds. Raises OSError."""
+        """Create a node and recover its state from the data directory.
+
+        Raises:
+            OSError: The data directory cannot be read or written.
+        """
         node = cls(config, place, metrics, events, data_dir)
         node.store = await Store.open(
             data_dir.path / "log",
@@ -199,9 +218,11 @@ class Node:
             log.error("segment %d has damaged records at bytes %s", segment, spans)
             events.publish("storage_damaged", segment=segment)
         if recovered.cut_bytes:
-            log.warning("cut a torn write of %d bytes off the log's end", recovered.cut_bytes)
+            log.warning(
+                "truncated a torn write of %d bytes at the end of the log", recovered.cut_bytes
+            )
         log.info(
-            "recovered %d puts from the snapshot and %d records behind it, incarnation %d",
+            "recovered %d puts from the snapshot and %d later records, incarnation %d",
             recovered.from_snapshot,
             recovered.frames,
             node.incarnation,
@@ -209,16 +230,16 @@ class Node:
         return node
 
     def attach(self, links: Links[AnyMessage]) -> None:
-        """The links exist."""
+        """Give the node its peer connections."""
         self.links = links
 
     def start(self) -> None:
-        """Begin to take part."""
+        """Start the store and the timer loop."""
         self.store.start()
         self._ticker = asyncio.create_task(self._tick_loop(), name="ticker")
 
     async def stop(self) -> None:
-        """Hand every partition over, flush, close. Within 3 s."""
+        """Hand over all partitions, then flush and close the store. This takes up to 3 seconds."""
         self.stopping = True
         self.router.refuse_waiting()
         self.wake()
@@ -238,20 +259,20 @@ class Node:
             leader.end(clean=False)
         await self.store.close()
 
-    # ── operations, of own clients and of peers' ────────────────────────────────────────────────
+    # --- Operations from local clients and from peers ---------------------------------------------
 
     def leader(self, partition: int) -> int | None:
-        """Its position, as known here."""
+        """Return the position of the partition's leader, or None if this node knows of none."""
         return self.position if partition in self.leaders else self.replicator.leader(partition)
 
     def serving(self, partition: int) -> PartitionLeader | None:
-        """The partition's leader, if it is here and may act now."""
+        """Return the partition's `PartitionLeader` if this node leads it and may serve it now."""
         if self.stopping or not self.replicator.may_serve(partition, monotonic_ms()):
             return None
         return self.leaders.get(partition)
 
     def begin(self, partition: int, op: Operation, done: OnReply) -> Cancel | None:
-        """Do it here, or reply that this node is not the leader."""
+        """Start an operation locally. Call `done` with None if this node is not the leader."""
         leader = self.serving(partition)
         if leader is not None:
             return leader.begin(op, done)
@@ -264,32 +285,33 @@ class Node:
         return None
 
     def queues_here(self) -> Iterator[dict[str, Any]]:
-        """The figures of those that this node leads."""
+        """Yield the statistics of each queue that this node leads."""
         for leader in list(self.leaders.values()):
             yield from map(leader.figures, leader.names())
 
     async def list_queues(self) -> Answer:
+        """Return a response with the statistics of each queue that this node leads."""
         return Answer(200, await json_list(self.queues_here()))
 
     def refuses_all(self) -> str | None:
-        """Why nothing is done here any more, if so."""
+        """Return the reason why this node rejects all operations, or None if it accepts them."""
         if self.stopping:
             return "Node is stopping"
         return "Node has left the cluster" if self.membership.departed else None
 
     def missing(self) -> list[str]:
-        """The addresses of members to which there is no link."""
+        """Return the addresses of the members to which this node has no connection."""
         absent = self.addresses.keys() - self.links.connected - {self.position}
         return [self.addresses[position] for position in sorted(absent)]
 
-    # ── the core's effects ──────────────────────────────────────────────────────────────────────
+    # --- Effects of the core ----------------------------------------------------------------------
 
     def apply(self, fx: Effects) -> None:
-        """Do what a step asks, in the order that `Effects` prescribes."""
+        """Carry out the effects of a core step, in the order that `Effects` prescribes."""
         if fx.jumped_ms:
             for each in self.leaders.values():
                 each.machine.postpone(fx.jumped_ms)
-        if fx.send:  # in parallel with the log: their way is the longer one
+        if fx.send:  # Send before writing locally, because the remote copies take longer.
             self.links.send_all(fx.send, fx.spare)
         if fx.batch:
             self._stirred = True
@@ -301,7 +323,7 @@ class Node:
             for lost in fx.lost:
                 self._lost(lost)
             for gained in fx.gained:
-                if gained.partition != RING_PARTITION:  # no queue lives there
+                if gained.partition != RING_PARTITION:  # The ring's partition holds no queues.
                     self.spawn(self._gained(gained))
         for committed in fx.committed:
             if self.commentary.on:
@@ -331,7 +353,11 @@ class Node:
         self.wake()
 
     async def _gained(self, gained: Gained) -> None:
-        """Build the delivery machine. What the node's own disk does not have yet is on its way."""
+        """Rebuild the delivery machine of a partition that this node now leads, and start serving.
+
+        Some committed records may still be queued for the local disk, in which case this waits for
+        them.
+        """
         partition, epoch = gained.partition, gained.epoch
         state = self.replicator.state(partition)
         context = state.records.context
@@ -345,7 +371,7 @@ class Node:
             if key.startswith(SETTINGS_KEY)
         }
         unreadable = machine.restore_settings(settings, self.cluster_ms())
-        # In parts: a long pause of this loop would cost the very lease that was just won.
+        # Restore in chunks. Blocking the event loop for long would let the new leader lease expire.
         missing: list[tuple[int, int, int]] = []
         flushed = False
         for chunk in list(state.held.numbered()):
@@ -360,14 +386,18 @@ class Node:
             missing += runs_in(*unpack_lsn(part.base), part.missing)
             unreadable += machine.restore_part(part, self.cluster_ms())
         if missing:
-            log.error("partition %d: bodies are not on this disk: %s", partition, missing[:9])
+            log.error(
+                "partition %d: message bodies are missing from the local disk: %s",
+                partition,
+                missing[:9],
+            )
             self.report_damage(partition, joined(missing))
             return
         if state.sealed != epoch or not self.leads(partition):
-            return  # lost before it began, and nothing was there to look at on the way
+            return  # Leadership was lost. The check above does not run for an empty partition.
         machine.restore_leases(gained.leases, self.cluster_ms())
         for sentence in unreadable:
-            log.error("partition %d: unreadable %s", partition, sentence)
+            log.error("partition %d: cannot decode %s", partition, sentence)
         leader = PartitionLeader(machine, self.store, self, self.metrics)
         self.leaders[partition] = leader
         self.time_matters(leader)
@@ -377,7 +407,7 @@ class Node:
         self.wake()
 
     def leads(self, partition: int) -> bool:
-        """This node is the leader as far as it knows."""
+        """Return whether this node believes that it leads the partition."""
         return self.replicator.leader(partition) == self.config.position
 
     async def _read(self, read: Read) -> None:
@@ -385,21 +415,21 @@ class Node:
             found, lost = await read_page(self.store, read)
         except OSError as e:
             log.error("cannot read the log: %s", e)
-            return  # the peer asks again
+            return  # The peer will repeat its request.
         self.apply(self.replicator.bodies_read(read, found, lost, monotonic_ms()))
 
-    # ── what leaders ask (see partition_leader.LeadingNode) ───────────────────────────────────────
+    # --- Services for partition leaders (see `partition_leader.LeadingNode`) ----------------------
 
     def cluster_ms(self) -> int:
-        """Cluster time."""
+        """Return the current cluster time."""
         return self.replicator.cluster_ms(monotonic_ms())
 
     def may_serve(self, partition: int) -> bool:
-        """This node holds the partition's lease now."""
+        """Return whether this node currently holds the partition's leader lease."""
         return self.replicator.may_serve(partition, monotonic_ms())
 
     def flush_soon(self, leader: PartitionLeader) -> None:
-        """Propose at the end of a turn of the loop, unless enough batches are under way."""
+        """Schedule a proposal of the leader's next batch, unless too many are in flight."""
         if len(leader.batches) < BATCHES_UNDER_WAY and not leader.flushing:
             leader.flushing = True
             self._line_up(leader)
@@ -410,12 +440,13 @@ class Node:
         self._proposing.append(leader)
 
     def _flush(self) -> None:
-        self.turn.end()  # acks that streams have gathered
+        # Submit the acks that streams have collected, so that they join this batch.
+        self.turn.end()
         leaders, self._proposing = self._proposing, []
         if len(leaders) == 1:
             self._propose(leaders[0])
             return
-        # Batches of several partitions leave as one frame a peer.
+        # Combine the batches of all partitions into one frame per peer.
         with self.links.together():
             for leader in leaders:
                 self._propose(leader)
@@ -446,28 +477,31 @@ class Node:
         self.apply(accepted.effects)
 
     def time_matters(self, leader: PartitionLeader) -> None:
-        """Something waits for a moment there: tick it."""
+        """Tick `leader` regularly, because it has a pending timer."""
         self._timed.add(leader)
         self._time_matters.set()
 
     def report_damage(self, partition: int, lost: Spans) -> None:
-        """Records are unreadable here: fetch them again."""
+        """Report unreadable records to the core, which fetches them again from other replicas."""
         self.metrics.damaged_records += len(lost)
         self.events.publish("storage_damaged", partition=partition, records=len(lost))
         self.apply(self.replicator.damaged(partition, lost, monotonic_ms()))
 
     async def ask(self, operation: Operation) -> Answer:
-        """Have the leader of another partition do something."""
+        """Run an operation on the leader of its partition, and return the response."""
         return await self.router.ask(operation)
 
-    # ── links ───────────────────────────────────────────────────────────────────────────────────
+    # --- Peer connections -------------------------------------------------------------------------
 
     def send(self, position: int, message: NodeMessage) -> bool:
-        """Queue a message for a peer."""
+        """Queue a message for a peer.
+
+        Return False if the connection is down or its buffer is full.
+        """
         return self.links.send(position, message)
 
     def on_batch(self, position: int, incarnation: int, batch: Sequence[AnyMessage]) -> None:
-        """A frame came in."""
+        """Handle a frame of messages from a peer."""
         if self.config.classroom:
             self.commentary.heard(position, asyncio.get_running_loop().time())
         self.turn.step(self._take, position, incarnation, batch)
@@ -488,7 +522,7 @@ class Node:
             self.apply(self.replicator.receive_all(position, incarnation, for_core, now_ms))
 
     def on_up(self, hello: Hello) -> None:
-        """This node's link to a peer stands."""
+        """Handle an established connection to a peer."""
         self._stir()
         self.metrics.peers_connected += 1
         self.ids[hello.position] = hello.node_id
@@ -499,18 +533,23 @@ class Node:
         self.apply(self.replicator.peer_connected(hello.position, monotonic_ms()))
 
     def on_down(self, position: int) -> None:
-        """It broke: nobody there waits for answers any more, and what was asked is in doubt."""
+        """Handle a lost connection to a peer.
+
+        Operations forwarded to the peer now have an unknown outcome. Long polls forwarded by the
+        peer are canceled.
+        """
         self._stir()
         self.metrics.peers_connected -= 1
         self.events.publish("peer_down", position=position)
         log.info("link to %s is down", self.ids.get(position, position))
         self.router.forwards.peer_lost(position)
         self._serving.peer_lost(position)
-        if not self.config.classroom:  # there only time shows that a leader is gone
+        # In classroom mode, only a timeout reveals that a leader has failed.
+        if not self.config.classroom:
             self.apply(self.replicator.peer_disconnected(position, monotonic_ms()))
         self.wake()
 
-    # ── time ────────────────────────────────────────────────────────────────────────────────────
+    # --- Timers -----------------------------------------------------------------------------------
 
     async def _tick_loop(self) -> None:
         loop = asyncio.get_running_loop()
@@ -523,7 +562,8 @@ class Node:
                 calm = not self.leaderless_since and now_ms > self._restless_until_ms
                 every_ms = BUSY_TICK_MS if self._timed else IDLE_TICK_MS
                 self._core_due_ms = now_ms + (every_ms if calm else CORE_TICK_MS)
-                # First: a tick may hand a partition over, with the leases that were told last.
+                # Share consumer leases first, because the tick may hand a partition over with the
+                # leases that were shared last.
                 self._pass_leases_on(now_ms)
                 if self._stirred:
                     self._stirred = False
@@ -544,8 +584,8 @@ class Node:
                 else:
                     pause_s = min(pause_s, due_s)
             self._serving.tick(loop_s)
-            # Until something is due, or somebody says that time matters; at most 100 times a
-            # second, however often it is said.
+            # Sleep until the next deadline or until a leader adds a timer. The second sleep limits
+            # the loop to 100 iterations per second, however many timers are added.
             self._time_matters.clear()
             if pause_s > TICK_S:
                 with suppress(TimeoutError):
@@ -564,7 +604,7 @@ class Node:
             self.commentary.count_down(now_s)
 
     def _stir(self) -> None:
-        """Something may have to be done before long: an election, a hand-over."""
+        """Tick the core more often for a while, because an election or a handover may follow."""
         now_ms = monotonic_ms()
         self._restless_until_ms = now_ms + RESTLESS_MS
         if self._core_due_ms > now_ms + CORE_TICK_MS:
@@ -572,8 +612,11 @@ class Node:
             self._time_matters.set()
 
     def _pause(self, partition: int) -> None:
-        """A partition is about to be handed over and hands nothing out any more: its leases as they
-        stand now go along, so that the successor delivers nothing twice."""
+        """Pass the current consumer leases of a paused partition to the core.
+
+        The partition is about to be handed over and delivers no more messages. Its successor
+        receives the leases, so that it does not deliver a leased message again.
+        """
         leader = self.leaders.get(partition)
         leases = leader.machine.leases() if leader is not None else None
         self.apply(self.replicator.paused(partition, leases, monotonic_ms()))
@@ -584,14 +627,17 @@ class Node:
                 continue
             leases = leader.machine.leases()
             if leases is not None:
-                # Many are told less often: about 1 MB/s a partition at most.
+                # Share large lease tables less often, to stay below about 1 MB/s per partition.
                 self._leases_due[partition] = now_ms + len(leases) // 1000
                 self.apply(self.replicator.share_leases(partition, leases))
 
-    # ── the process ─────────────────────────────────────────────────────────────────────────────
+    # --- Background tasks and failures ------------------------------------------------------------
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run in the background; a failure halts the node rather than going unseen."""
+        """Run a coroutine in the background.
+
+        If it raises, the node halts, so no failure goes unnoticed.
+        """
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finished)
@@ -603,13 +649,13 @@ class Node:
             self._halt(f"a background task failed: {failure}")
 
     async def changes(self, timeout_s: float) -> None:
-        """Until a leader or the ring changes, or the time is over."""
+        """Wait until a leader or the ring changes, or until the timeout expires."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self.changed.wait()
 
     def wake(self) -> None:
-        """Something changed that others may wait for."""
+        """Wake the tasks that are waiting in `wait_for_change`."""
         self.changed.set()
         self.changed = asyncio.Event()
 
@@ -620,7 +666,7 @@ class Node:
 
     def _trouble(self, trouble: Trouble | None) -> None:
         if trouble is None:
-            log.warning("the disk takes messages again")
+            log.warning("the disk accepts new messages again")
         else:
-            log.error("%s: new messages are refused, acks are still taken", trouble.value)
+            log.error("%s: rejecting new messages, still accepting acks", trouble.value)
         self.events.publish("disk", trouble=trouble.value if trouble else None)

@@ -1,4 +1,4 @@
-"""One partition that this node leads: its `PartitionMachine` with clients, disk and clock."""
+"""The leader of one partition, which connects its `PartitionMachine` to clients, disk and timers."""
 
 from __future__ import annotations
 
@@ -51,13 +51,18 @@ from message_queue.storage.store import Store
 log = logging.getLogger(__name__)
 
 ANSWER_WITHIN_S = 1.6
-"""A stored answer takes milliseconds; later than this the quorum is gone."""
+"""A commit normally takes milliseconds.
+
+After this long, the leader assumes that the quorum is lost.
+"""
 QUEUED_BYTES = 64 << 20
-"""Bytes on their way to the disks, beyond which new messages are put off (429)."""
+"""New messages are rejected with 429 while more than this many bytes are waiting to be written."""
 WAITERS = 10_000
-"""Long polls of one partition at a time."""
+"""Maximum number of concurrent long polls per partition."""
 CLEARING_MS = 1_500
-"""So long any consumer waits for what may lie behind messages that are being purged or expire."""
+"""While a queue is being purged or its messages are expiring, a consumer waits at least this long
+for the messages behind them.
+"""
 HELD = {
     "in_flight": frozenset({State.LEASED, State.SETTLING}),
     "delayed": frozenset({State.DELAYED}),
@@ -69,13 +74,16 @@ _json = msgspec.json.Encoder()
 
 
 def _resolve(answered: asyncio.Future[Answer | None], answer: Answer | None) -> None:
-    if not answered.done():  # else its client hung up
+    if not answered.done():  # The future is canceled if the client has disconnected.
         answered.set_result(answer)
 
 
 async def reply_when_done(work: Callable[[], Awaitable[Answer | None]], done: OnReply) -> None:
-    """For operations that have to wait for something else than a commit. One that fails is its
-    client's trouble, not the node's."""
+    """Run `work` and pass its result to `done`.
+
+    This serves operations that wait for something other than a commit. An exception becomes a 500
+    response instead of halting the node.
+    """
     try:
         answer = await work()
     except asyncio.CancelledError:
@@ -88,32 +96,46 @@ async def reply_when_done(work: Callable[[], Awaitable[Answer | None]], done: On
 
 
 class Poll(msgspec.Struct, eq=False):
-    """A consume at its leader."""
+    """A consume request that the leader is processing."""
 
     token: int
     op: Consume
     done: OnReply | None
-    """None: it was answered, or its client is gone."""
+    """The response callback, or None after the response was sent or the client disconnected."""
     timer: asyncio.TimerHandle | None = None
-    """While it stands in line."""
+    """The long-poll timeout. Set only while the request is waiting for a message."""
     leased: Spanned = ()
-    """With the receipts as they were given: another delivery may have come since."""
+    """The leased messages with their original receipts, so that a cancellation cannot release a
+    later delivery.
+    """
 
 
 class LeadingNode(MovingNode, Protocol):
-    """What a leader asks of `Node`."""
+    """The part of `QueueNode` that `PartitionLeader` uses."""
 
     memory: MessageMemory
 
-    def wall_ms(self) -> int: ...
-    def may_serve(self, partition: int) -> bool: ...
-    def flush_soon(self, leader: PartitionLeader) -> None: ...
-    def time_matters(self, leader: PartitionLeader) -> None: ...
-    def report_damage(self, partition: int, lost: Spans) -> None: ...
+    def wall_ms(self) -> int:
+        """Return the wall-clock time."""
+
+    def may_serve(self, partition: int) -> bool:
+        """Return whether the node currently holds the partition's leader lease."""
+
+    def flush_soon(self, leader: PartitionLeader) -> None:
+        """Schedule a proposal of the leader's next batch."""
+
+    def time_matters(self, leader: PartitionLeader) -> None:
+        """Tick `leader` regularly, because it has a pending timer."""
+
+    def report_damage(self, partition: int, lost: Spans) -> None:
+        """Report unreadable records, so that they are fetched again."""
 
 
 class PartitionLeader:
-    """Lives as long as the leadership. Everything runs on the event loop."""
+    """The server of one partition for the duration of one leadership.
+
+    All methods run on the event loop.
+    """
 
     def __init__(
         self, machine: PartitionMachine, store: Store, node: LeadingNode, metrics: Metrics
@@ -121,9 +143,9 @@ class PartitionLeader:
         self.machine = machine
         self.partition = machine.partition
         self.batches: deque[int] = deque()
-        """The last seq of each batch that is proposed and not yet committed."""
+        """The last sequence number of each batch that is proposed but not yet committed."""
         self.flushing = False
-        """Stands in the node's list of those who propose next."""
+        """Whether a proposal of the next batch is scheduled."""
         self.batching = Batching()
         self.ended = False
         self.store = store
@@ -135,18 +157,25 @@ class PartitionLeader:
         self._loop = asyncio.get_running_loop()
         self._token = 0
         self._due_ms: int | None = None
-        """The first moment that the node's ticker was told of; None: it does not come here. Where
-        it does, it comes several times a second, which is enough for overdue answers."""
-        self._asked: dict[int, tuple[OnReply, float]] = {}
-        """Who waits for something to be stored, and since when (loop time), the oldest first."""
-        self._polls: dict[int, Poll] = {}
-        """Those that stand in line."""
+        """The earliest deadline reported to the node's timer loop, or None if this leader is not
+        being ticked.
 
-    # ── operations ──────────────────────────────────────────────────────────────────────────────
+        Ticks come several times per second, which is often enough for commit timeouts.
+        """
+        self._asked: dict[int, tuple[OnReply, float]] = {}
+        """The callback and start time of each operation that waits for a commit, oldest first."""
+        self._polls: dict[int, Poll] = {}
+        """Long polls that are waiting for a message, by token."""
+
+    # --- Operations -------------------------------------------------------------------------------
 
     def begin(self, op: Operation, done: OnReply) -> Cancel | None:
-        """Do it and call `done` once, maybe at once. What is stored first is answered when it is,
-        or after `ANSWER_WITHIN_S`. A consume can be cancelled."""
+        """Start an operation, and call `done` exactly once with its response.
+
+        `done` may be called before this method returns. An operation that writes is completed when
+        it commits, or fails after `COMMIT_TIMEOUT_S`. For a consume, return a function that cancels
+        it.
+        """
         node, machine = self.node, self.machine
         answer: Answer | None
         token = self._token = self._token + 1
@@ -195,7 +224,7 @@ class PartitionLeader:
             self.node.time_matters(self)
 
     async def keep_note(self, key: str, value: bytes) -> bool:
-        """Store something for the next leader. False: perhaps not stored."""
+        """Store a note for the next leader. Return False if it may not have been stored."""
         answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
         token = self._next_token()
         self.machine.keep_note(token, key, value)
@@ -203,7 +232,7 @@ class PartitionLeader:
         answer = await answered
         return answer is not None and answer.status == 200
 
-    # ── consumers ───────────────────────────────────────────────────────────────────────────────
+    # --- Consumers --------------------------------------------------------------------------------
 
     def _consume(self, poll: Poll) -> Cancel:
         if poll.op.most > 1 and not self.machine.queues.at_hand(poll.op.queue):
@@ -220,7 +249,7 @@ class PartitionLeader:
             self._take(poll)
 
     def _take(self, poll: Poll) -> None:
-        """Lease what is ready, or stand in line."""
+        """Lease the messages that are ready, or register the request as a long poll."""
         queues, op = self.machine.queues, poll.op
         taken = queues.take(
             op.queue, op.most, op.visibility_ms, self.node.cluster_ms(), op.prefetch
@@ -271,8 +300,11 @@ class PartitionLeader:
             self.machine.queues.cancel(poll.token)
 
     def consume_now(self, op: Consume) -> Delivered | None:
-        """What can be leased without waiting for anything; None: nothing was done. Not tried while
-        bodies come from disk: there it would be in vain."""
+        """Lease messages without waiting, or return None and leave the queue unchanged.
+
+        While the queue's bodies are being read from disk, this returns None without trying, because
+        the lease would only have to be undone.
+        """
         if not (self.reader.at_hand and self.machine.queues.at_hand(op.queue)):
             return None
         taken = self.machine.queues.take(
@@ -304,17 +336,19 @@ class PartitionLeader:
             if op.batch
             else message(self.partition, slices[0], True)
         )
-        if op.prefetch and op.visibility_ms is None:  # its client must know when to extend
+        # The client needs the lease duration to know when to extend.
+        if op.prefetch and op.visibility_ms is None:
             lease_ms = self.machine.queues.settings(op.queue).visibility_ms
             body = b'{"visibility_ms":%d,%b' % (max(lease_ms, MIN_PREFETCH_LEASE_MS), body[1:])
         return Answer(200, body, 0, count, receipt)
 
     def _release(self, spans: Spanned) -> None:
-        """What this leader leased reached nobody."""
+        """Undo leases whose delivery never reached a client."""
         self.machine.queues.release_all(spans, self.node.cluster_ms())
         self.after()
 
     def _cannot_store(self) -> Answer | None:
+        """Return an error response if the node cannot accept new messages, or None if it can."""
         trouble = self.store.log.trouble
         if trouble is not None:
             if trouble is Trouble.FULL:
@@ -330,10 +364,14 @@ class PartitionLeader:
         self._token += 1
         return self._token
 
-    # ── what the leader decided ──────────────────────────────────────────────────────────────────
+    # --- Output of the delivery machine -----------------------------------------------------------
 
     def after(self) -> None:
-        """Pass on what the leader decided since the last call."""
+        """Act on the delivery machine's output since the last call.
+
+        Send responses, deliver to long polls, start dead-letter moves, and schedule the next batch
+        and the next timer.
+        """
         machine = self.machine
         self.metrics.changes += 1
         if machine.queues.grants or machine.queues.endings:
@@ -352,8 +390,9 @@ class PartitionLeader:
                     done(answer)
         if machine.grants:
             grants, machine.grants = machine.grants, []
-            # A commit may come in late (this process was stopped): without the lease a successor
-            # may have delivered the message, and its consumer acked it, in the meantime.
+            # A commit can arrive late, for example after this process was suspended. If the leader
+            # lease has expired, a successor may already have delivered the message and received its
+            # ack, so it must not be delivered here.
             serving = self.node.may_serve(self.partition)
             for grant in grants:
                 poll = self._polls.get(grant.token)
@@ -374,29 +413,36 @@ class PartitionLeader:
             self.node.time_matters(self)
 
     def committed(self, upto: int, now_ms: int) -> None:
-        """Records up to this seq are stored on a majority: answer, and deliver if that is ours."""
+        """Complete the operations up to sequence number `upto`, which are now on a majority.
+
+        New messages are delivered only while this node holds the leader lease.
+        """
         machine = self.machine
         machine.keep_bodies = self.node.memory.keep_bodies
         if not self.node.may_serve(self.partition):
-            # Stored, but handed over meanwhile (or about to be): the successor delivers it.
+            # The partition has been or is being handed over, so the successor delivers.
             machine.queues.paused = True
             self.node.time_matters(self)
         while self.batches and self.batches[0] <= upto:
             self.batches.popleft()
         machine.committed(upto, now_ms)
-        for token in machine.half_done:  # a purge that gets on is not overdue
+        for token in machine.half_done:  # Restart the timeout of a purge that is making progress.
             if token in self._asked:
                 self._asked[token] = self._asked.pop(token)[0], self._loop.time()
         self.after()
 
     def tick(self, loop_s: float, now_ms: int) -> float | None:
-        """Let time pass: leases, delays, lifetimes, and answers that are overdue. In how many
-        seconds something is due again; None when nothing waits for a moment."""
+        """Expire leases, delays, TTLs and commit timeouts.
+
+        Returns:
+            The number of seconds until the next deadline, or None if no timer is pending.
+        """
         while (overdue := self._overdue(loop_s)) is not None:
             self.metrics.stored_ms.observe(ANSWER_WITHIN_S * 1000)
             overdue(unknown_outcome("No quorum"))
         queues = self.machine.queues
-        # Without the lease another node may deliver already: time must not hand out anything.
+        # Without the leader lease, another node may already be delivering, so timers must not cause
+        # deliveries here.
         if (queues.paused or self.machine.due(now_ms)) and self.node.may_serve(self.partition):
             if queues.paused:
                 queues.resume(now_ms)
@@ -421,14 +467,14 @@ class PartitionLeader:
         return None
 
     def end(self, clean: bool) -> None:
-        """The leadership ended."""
+        """End the leadership, and complete all pending operations and long polls."""
         self.ended = True
         self.machine.lost(clean)
         self.after()
         for poll in list(self._polls.values()):
             self._reply(poll, None)
 
-    # ── figures ─────────────────────────────────────────────────────────────────────────────────
+    # --- Statistics -------------------------------------------------------------------------------
 
     def _show(self, queue: str) -> Answer:
         if not self.machine.queues.exists(queue):
@@ -437,11 +483,11 @@ class PartitionLeader:
         return Answer(200, _json.encode(self.figures(queue)))
 
     def names(self) -> list[str]:
-        """The queues that are known here."""
+        """Return the names of the queues in this partition."""
         return self.machine.queues.queue_names()
 
     def figures(self, queue: str) -> dict[str, object]:
-        """A queue as `GET /queues` shows it."""
+        """Return a queue's statistics in the format of `GET /queues`."""
         counts = self.machine.queues.counts(queue)
         now_ms = self.node.cluster_ms()
         age_ms = max(0, now_ms - counts.oldest_ms) if counts.oldest_ms is not None else None
@@ -474,42 +520,50 @@ class PartitionLeader:
         slices = await self.reader.slices(found)
         if slices is None:
             return _UNREADABLE
-        for number, one in enumerate(slices):  # the last may go beyond
+        for number, one in enumerate(slices):  # The last slice may exceed the limit.
             slices[number] = replace(one, bodies=one.bodies[:most])
             most -= len(one.bodies)
         return Answer(200, messages(self.partition, slices, receipt=False))
 
 
-# --- batching -------------------------------------------------------------------------------------
+# --- Batching -------------------------------------------------------------------------------------
 
 
 TURNS = 6
 ENOUGH_BYTES = 256 * 1024
-"""A batch with so much in it waits for nobody: what a wait could save is little beside it, and the
-disks could work on it meanwhile."""
+"""A batch of this size is proposed immediately.
+
+Waiting would save little, and the disks could already be writing it.
+"""
 
 
 class Batching:
-    """Under load, the next batch of a partition waits while each turn of the event loop brings
-    more.
+    """The rule that delays a partition's next batch while more operations keep arriving.
 
-    When a batch is answered, its clients come back within a millisecond. Without that wait those
-    who came meanwhile make a batch of their own, and the clients fall into two halves that take
-    turns: twice the messages and syncs. No time is waited for: a turn that brings nothing, or the
-    last of TURNS, lets the batch go; after a batch of one nothing is waited for at all.
+    After a batch commits, its clients send their next requests within a millisecond. Without a
+    delay, the requests that arrived during the commit would form a batch of their own. The clients
+    would then split into two alternating groups, which doubles the number of peer messages and
+    syncs.
+
+    The delay is counted in event loop iterations, not in time. A batch is proposed after an
+    iteration that adds nothing, or after `MAX_BATCH_WAIT_ITERATIONS`. If the previous batch held a
+    single operation, there is no delay.
     """
 
     __slots__ = ("_last", "_seen", "_turns")
 
     def __init__(self) -> None:
         self._last = 0
-        """How many were in the last batch."""
+        """Number of operations in the previous batch."""
         self._seen = 0
         self._turns = 0
 
     def goes_on(self, waiting: int, batched_bytes: int) -> bool:
-        """Asked once a turn: whether the batch waits for the next one. `waiting` operations are in
-        it, with bodies of `batched_bytes`."""
+        """Return whether the batch should wait for another event loop iteration.
+
+        Call this once per iteration, with the batch's number of operations and the size of their
+        bodies.
+        """
         if (
             self._last > 1
             and waiting > self._seen

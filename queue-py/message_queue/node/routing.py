@@ -1,23 +1,23 @@
-"""The one way from any node to a partition's leader. `await` is a future around its callback.
+"""Routing of operations from any node to the leader of their partition.
 
-```
-_start ──▶ here (`Node.begin`), or one hop (`Forwards`, `Serving`) ──▶ answered
-  ▲            │ nothing was done: no leader, or it has lost its lease for a moment
-  │            ▼
-  └────── the partition's retry queue: oldest first; 503 when their time is over
-```
+`Router._start` runs an operation locally or forwards it to the leader. If there is no leader, or
+the leader has briefly lost its lease, the operation has had no effect and enters the partition's
+retry queue. Retries run oldest first, and fail with 503 when their time is up. The router is
+callback-based, and its coroutines wrap the callback in a future.
 
-A client is answered within two seconds beyond what it asked to wait; only a purge may take longer.
+A client receives a response within two seconds, plus the `wait_ms` that it requested. Only a purge
+may take longer.
 
-A producer that does not wait for answers still gets its messages stored in its order (guarantee 5):
-while one of the *ordered* operations waits for a retry, later ones stand behind it. Nor does
-anybody pass at another node. That one, once it has refused one of them, refuses those that are on
-the way behind it, until it meets one sent `ANEW`; and that one leaves only when all before it have
-come back.
+A producer that pipelines its requests still has its messages stored in order (guarantee 5). While
+an *ordered* operation waits for a retry, later ordered operations queue behind it. Order also holds
+across forwarding. Once the receiving node has rejected an ordered operation, it rejects the
+following ones until one arrives with a marker that restarts the sequence. The sender sets that
+marker only after it has received responses to all earlier operations.
 
-One hop: who is asked does it or says that it is not the leader, and never asks a third. The links
-may lose messages: an operation whose link broke, or that is not answered in time, has an unknown
-outcome; one that never left has none.
+An operation is forwarded at most once. The receiving node either runs it or responds that it is not
+the leader. Peer connections can lose messages, so a forwarded operation has an unknown outcome if
+the connection breaks or the response times out. An operation that was never sent has definitely had
+no effect.
 """
 
 from __future__ import annotations
@@ -61,79 +61,100 @@ from message_queue.metrics import Metrics
 log = logging.getLogger(__name__)
 
 NO_LEADER_S = 1.7
-"""How long an operation waits for a leader before 503."""
+"""How long an operation waits for a leader before it fails with 503."""
 ANSWER_S = 1.85
-"""How long its answer may take in all, beyond what the client asked to wait."""
+"""Total time allowed for a response, in addition to the client's `wait_ms`."""
 IN_CLASS_S = 8.0
-"""And so much longer in slow motion, where a forward and a commit alone take 1.6 s."""
+"""Added to the timeout in classroom mode, where a forward and a commit alone take 1.6 seconds."""
 PURGE_S = 60.0
-"""So long a purge is waited for while its leader is heard of, who says so if it gets stuck."""
+"""How long to wait for a purge while its leader is unchanged.
+
+The leader itself reports a stalled purge.
+"""
 RETRY_S = 0.05
 ORDERED_RETRY_S = 0.01
-"""A lease may be back at any moment, without anybody's telling, and others stand behind these."""
+"""Ordered operations are retried more often, because they block later ones and the leader can
+regain its lease without any notification.
+"""
 MAX_WAITING = 20_000
-"""In all retry queues of a node; beyond it operations are refused at once."""
+"""Maximum number of operations in all retry queues of a node.
+
+Further ones are rejected immediately.
+"""
 MAX_BYTES = 64 << 20
-"""Of the bodies among them; likewise."""
+"""Maximum total size of the message bodies in those queues."""
 MAX_TOLD = 1024
 
 _TOO_LATE = unknown_outcome("No answer in time")
 MAX_FORWARDS = 20_000
-"""Operations under way to other nodes; beyond it new ones are refused."""
+"""Maximum number of forwarded operations in flight."""
 
 
 UNDO_WITHIN_S = 5.0
-"""How long the leases of an answer can still be given back by the asker."""
+"""How long the forwarding node can still undo the leases of a delivery."""
 
 
 NO_ANSWER = unknown_outcome("No answer from the owner")
 
 Send = Callable[[int, NodeMessage], bool]
-"""Queues a message for a peer; False: its link is down or full."""
+"""Queues a message for a peer. Returns False if the connection is down or its buffer is full."""
 
 
 class RoutingNode(Protocol):
-    """What the router asks of `Node`."""
+    """The part of `QueueNode` that `Router` uses."""
 
     position: int
     addresses: dict[int, str]
     metrics: Metrics
 
-    def leader(self, partition: int) -> int | None: ...
-    def begin(self, partition: int, op: Operation, done: OnReply) -> Cancel | None: ...
-    def send(self, position: int, message: NodeMessage) -> bool: ...
-    def refuses_all(self) -> str | None: ...
-    def missing(self) -> list[str]: ...
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None: ...
-    async def changes(self, timeout_s: float) -> None: ...
+    def leader(self, partition: int) -> int | None:
+        """Return the position of the partition's leader, if one is known."""
+
+    def begin(self, partition: int, op: Operation, done: OnReply) -> Cancel | None:
+        """Start an operation locally."""
+
+    def send(self, position: int, message: NodeMessage) -> bool:
+        """Queue a message for a peer."""
+
+    def refuses_all(self) -> str | None:
+        """Return the reason why the node rejects all operations, if it does."""
+
+    def missing(self) -> list[str]:
+        """Return the addresses of the disconnected members."""
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine in the background."""
+
+    async def changes(self, timeout_s: float) -> None:
+        """Wait until a leader or the ring changes, or until the timeout expires."""
 
 
 class PendingOperation(Struct, eq=False):
-    """An operation on its way. Times are the loop's."""
+    """An operation that is being routed. All times are event loop times."""
 
     router: Router
     number: int
     op: Operation
     partition: int
     done: Callable[[Answer], None] | None
-    """None: it was answered, or its client is gone."""
+    """The response callback, or None after the response was sent or the client disconnected."""
     forward: bool
     ordered: bool
     began_s: float
     wait_s: float = 0.0
-    """Of a long poll."""
+    """The duration of a long poll."""
     tried_s: float = 0.0
     give_up_s: float = 0.0
-    """Until when it waits for a leader, once it had to."""
+    """When to stop waiting for a leader. Zero until the first retry."""
     leader: int | None = None
-    """Who was asked last."""
+    """The leader at the time of the last attempt."""
     away: int | None = None
-    """The node that an ordered one was sent to."""
+    """For an ordered operation in flight, the node to which it was forwarded."""
     undo: Cancel | None = None
     timer: asyncio.TimerHandle | None = None
 
     def reply(self, answer: Answer | None) -> None:
-        """What became of an attempt; None: nothing was done."""
+        """Handle the result of an attempt. None means that it had no effect and must be retried."""
         if self.away is not None:
             self.router.came_back(self, self.away, refused=answer is None)
         done = self.done
@@ -148,7 +169,7 @@ class PendingOperation(Struct, eq=False):
         done(answer)
 
     def cancel(self) -> None:
-        """Its client is gone, or has never seen the answer."""
+        """Cancel the operation and undo its leases, because the client will not see the response."""
         undo, self.undo, self.done = self.undo, None, None
         if self.timer is not None:
             self.timer.cancel()
@@ -160,7 +181,10 @@ class PendingOperation(Struct, eq=False):
 
 
 class Router:
-    """One per node. `begin`, `ask` and `consume` are those of `api.service.Service`."""
+    """The component that takes each operation to its leader, with retries and timeouts.
+
+    `begin`, `execute` and `consume` implement the methods of `api.service.Service`.
+    """
 
     def __init__(self, node: RoutingNode, *, slow_motion: bool = False) -> None:
         self._node = node
@@ -168,24 +192,31 @@ class Router:
         self._slack_s = IN_CLASS_S if slow_motion else 0.0
         self.forwards = Forwards(node.send)
         self.retries: dict[tuple[int, bool], list[PendingOperation]] = {}
-        """(partition, ordered) -> who waits for a leader, as a heap."""
+        """For each (partition, ordered), a heap of the operations that wait for a leader."""
         self._asked = self._waiting = self._bytes = 0
         self._away: dict[int, list[int]] = {}
-        """Partition -> [node, how many ordered operations it was sent and has not answered]."""
+        """For each partition, the target node and the number of ordered operations in flight to it.
+        """
         self._anew: set[tuple[int, int]] = set()
-        """(node, partition) that refused something: the next one there is a new beginning."""
+        """Each (node, partition) that has rejected an ordered operation.
+
+        The next one restarts the sequence.
+        """
         self._told: dict[str, int] = {}
-        """Queue -> the leader that the log named last."""
+        """For each queue, the leader that was last logged."""
 
     def begin(
         self, operation: Direct, done: Callable[[Answer], None], forward: bool = True
     ) -> None:
+        """Start an operation, and call `done` with its response. Operations keep their order."""
         self._submit(operation, done, forward, forward)
 
     async def ask(self, operation: Operation, forward: bool = True) -> Answer:
+        """Run an operation and return its response."""
         return (await self.consume(operation, forward)).answer
 
     async def consume(self, operation: Operation, forward: bool = True) -> Delivered:
+        """Run an operation, and return its response with a function that undoes its leases."""
         answered: asyncio.Future[Answer] = self._loop.create_future()
         pending = self._submit(operation, partial(_resolve, answered), forward, False)
         try:
@@ -195,7 +226,7 @@ class Router:
             raise
 
     async def ask_node(self, position: int, operation: Operation) -> Answer:
-        """That very peer, whatever it leads; once."""
+        """Run an operation on a specific peer, regardless of leadership and without retries."""
         answered: asyncio.Future[Answer] = self._loop.create_future()
         cancel = self.forwards.begin(position, operation, partial(_resolve, answered))
         try:
@@ -225,12 +256,13 @@ class Router:
         return pending
 
     def _start(self, pending: PendingOperation) -> None:
-        """One attempt, at the leader as known now."""
+        """Make one attempt at the currently known leader."""
         node, op, partition = self._node, pending.op, pending.partition
         position = pending.leader = node.leader(partition)
         away = self._away.get(partition) if pending.ordered else None
         if position is None or (away is not None and away[0] != position):
-            self.retry(pending)  # else it might pass what another node was sent before
+            # Sending now could overtake operations in flight to the previous leader.
+            self.retry(pending)
             return
         if type(op) is Produce and self._told.get(op.queue) != position:
             self._tell(op.queue, partition, position)
@@ -256,7 +288,10 @@ class Router:
         pending.undo = self.forwards.begin(position, pending.op, pending.reply, order)
 
     def _set_deadline(self, pending: PendingOperation) -> None:
-        """A first attempt here needs none: a leader answers in time by itself."""
+        """Start the response timeout.
+
+        A first local attempt does not need one, because the leader enforces its own timeout.
+        """
         deadline_s = pending.began_s + pending.wait_s + ANSWER_S + self._slack_s
         pending.timer = pending.timer or self._loop.call_at(deadline_s, self._expire, pending)
 
@@ -272,7 +307,7 @@ class Router:
         pending.cancel()
 
     def came_back(self, pending: PendingOperation, position: int, refused: bool) -> None:
-        """That node answered, or never will."""
+        """Record that an ordered operation is no longer in flight to the node at `position`."""
         pending.away = None
         if refused:
             self._anew.add((position, pending.partition))
@@ -281,10 +316,13 @@ class Router:
         if not away[1]:
             del self._away[pending.partition]
 
-    # ── retry queues ────────────────────────────────────────────────────────────────────────────
+    # --- Retry queues -----------------------------------------------------------------------------
 
     def retry(self, pending: PendingOperation) -> None:
-        """Nothing was done: it waits its turn, and its refusal would be a certain one."""
+        """Queue an operation that has had no effect so far.
+
+        If it is rejected, the error is definite.
+        """
         if pending.timer is not None:
             pending.timer.cancel()
             pending.timer = None
@@ -294,7 +332,8 @@ class Router:
             return
         now_s = self._loop.time()
         if pending.wait_s and now_s - (pending.tried_s or pending.began_s) > NO_LEADER_S / 2:
-            pending.give_up_s = now_s + NO_LEADER_S  # it was served until its leader went
+            # The long poll had a leader until now, so it gets a new deadline.
+            pending.give_up_s = now_s + NO_LEADER_S
         elif not pending.give_up_s:
             pending.give_up_s = pending.began_s + NO_LEADER_S
         self._waiting += 1
@@ -306,7 +345,7 @@ class Router:
         heapq.heappush(self.retries[key], pending)
 
     def refuse_waiting(self) -> None:
-        """The node stops."""
+        """Reject all queued operations, because the node is stopping."""
         for waiting in list(self.retries.values()):
             self._give_up(waiting)
 
@@ -329,7 +368,7 @@ class Router:
             pending.reply(certain_refusal(why or no_leader, detail))
 
     def _try_again(self, waiting: list[PendingOperation]) -> None:
-        """All of them, in order, until one comes back."""
+        """Retry the queued operations in order, and stop as soon as one is queued again."""
         left = len(waiting)
         while waiting and len(waiting) <= left:
             pending = self._take(waiting)
@@ -337,7 +376,7 @@ class Router:
             if pending.done is None:
                 continue
             pending.tried_s = self._loop.time()
-            if pending.wait_s:  # a long poll goes on with what is left of its time
+            if pending.wait_s:  # A long poll continues with its remaining time.
                 left_s = max(0.0, pending.began_s + pending.wait_s - pending.tried_s)
                 pending.op = replace(pending.op, wait_ms=int(left_s * 1000))
             self._set_deadline(pending)
@@ -349,10 +388,13 @@ class Router:
         self._bytes -= _body_bytes(pending.op)
         return pending
 
-    # ── for people ──────────────────────────────────────────────────────────────────────────────
+    # --- Logging ----------------------------------------------------------------------------------
 
     def _tell(self, queue: str, partition: int, position: int) -> None:
-        """Name a queue's leader in the log, once and whenever it changes."""
+        """Log a queue's leader.
+
+        This is called on the first produce and after each leader change.
+        """
         if len(self._told) >= MAX_TOLD:
             self._told.clear()
         self._told[queue] = position
@@ -361,12 +403,12 @@ class Router:
         log.info("queue %s: partition %d, owner %s (%s)", queue, partition, address, how)
 
     def passed(self, partition: int) -> list[str]:
-        """Queues of a partition whose messages came by lately."""
+        """Return the partition's queues for which this node has recently routed a produce."""
         return [queue for queue in self._told if partition_of(queue) == partition]
 
 
 def _resolve(answered: asyncio.Future[Answer], answer: Answer | None) -> None:
-    if not answered.done():  # else its client hung up
+    if not answered.done():  # The future is canceled if the client has disconnected.
         answered.set_result(NO_ANSWER if answer is None else answer)
 
 
@@ -374,22 +416,27 @@ def _body_bytes(op: Operation) -> int:
     return sum([len(new.body) for new in op.messages]) if isinstance(op, Produce) else 0
 
 
-# --- the hop --------------------------------------------------------------------------------------
+# --- Forwarding -----------------------------------------------------------------------------------
 
 
 class Forwards:
-    """The asking side."""
+    """The sending side of forwarding, which matches responses to the operations in flight."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
         self._number = 0
         self._waiting: dict[tuple[int, int], tuple[OnReply, bool]] = {}
-        """(node, number) -> who waits, and whether for a consume."""
+        """For each (node, forward number), the callback and whether the operation is a consume."""
 
     def begin(
         self, position: int, operation: Operation, done: OnReply, order: int = 0
     ) -> Cancel | None:
-        """Ask the node at `position`; `order`: see `Forward`. Who waits no longer must cancel."""
+        """Forward an operation to the node at `position`. See `Forward` for `order`.
+
+        Returns:
+            A function that the caller must call if it stops waiting, or None if the operation could
+            not be sent. In that case, `done` has been called with None.
+        """
         self._number += 1
         forward = Forward(self._number, operation, order)
         if len(self._waiting) >= MAX_FORWARDS or not self._send(position, forward):
@@ -405,21 +452,24 @@ class Forwards:
             self._send(position, ForwardEnded(number))
 
     def answered(self, position: int, number: int, answer: Answer | None) -> None:
-        """A `Forwarded` came in. One that nobody waits for is dropped."""
+        """Handle the response to a forwarded operation. A response without a waiter is dropped."""
         waiting = self._waiting.pop((position, number), None)
         if waiting is not None:
             waiting[0](answer)
 
     def peer_lost(self, position: int) -> None:
-        """The link to a peer broke: what it was asked is in doubt. But a consume has delivered
-        nothing, and may ask again."""
+        """Fail the operations in flight to a peer whose connection broke.
+
+        Their outcome is unknown. A consume is retried instead, because its client has received
+        nothing.
+        """
         lost = [self._waiting.pop(key) for key in list(self._waiting) if key[0] == position]
         for done, consumes in lost:
             done(None if consumes else NO_ANSWER)
 
 
 class Serving:
-    """The asked side. `begin`: `Node.begin`."""
+    """The receiving side of forwarding, which runs operations for peers with `QueueNode.begin`."""
 
     def __init__(
         self, send: Send, begin: Callable[[int, Operation, OnReply], Cancel | None]
@@ -428,15 +478,15 @@ class Serving:
         self._begin = begin
         self._loop = asyncio.get_running_loop()
         self._refused: set[tuple[int, int]] = set()
-        """(asker, partition) of which something that wants its order was refused."""
+        """Each (sender, partition) for which an ordered operation was rejected."""
         self._polling: set[tuple[int, int]] = set()
-        """(asker, number) of consumes without an answer."""
+        """The (sender, forward number) of each consume that has no response yet."""
         self._cancels: dict[tuple[int, int], Cancel | None] = {}
-        """Of those, and of the answered ones in `_until`."""
+        """Cancel functions of those consumes, and of the completed ones in `_undo_deadlines`."""
         self._until: deque[tuple[float, tuple[int, int]]] = deque()
 
     def serve(self, position: int, forward: Forward) -> None:
-        """Do what a peer asks, and answer it."""
+        """Run an operation that a peer has forwarded, and send the response."""
         op, partition = forward.operation, target_of(forward.operation)
         if type(op) is Consume:
             key = position, forward.number
@@ -463,23 +513,24 @@ class Serving:
         self._polling.discard(key)
         self._until.append((self._loop.time() + UNDO_WITHIN_S, key))
         if not self._send(key[0], Forwarded(key[1], answer)):
-            self._loop.call_soon(self.ended, *key)  # when `serve` has the means
+            # Deferred, because `serve` may not have stored the cancel function yet.
+            self._loop.call_soon(self.ended, *key)
 
     def ended(self, position: int, number: int) -> None:
-        """The asker's client is gone: stop, and take back what was leased for it."""
+        """Cancel a forwarded consume whose client has disconnected, and undo its leases."""
         self._polling.discard((position, number))
         cancel = self._cancels.pop((position, number), None)
         if cancel is not None:
             cancel()
 
     def peer_lost(self, position: int) -> None:
-        """Nobody there waits any more."""
+        """Cancel the long polls of a peer whose connection broke."""
         for key in [key for key in self._polling if key[0] == position]:
             self.ended(*key)
 
     def tick(self, loop_s: float) -> None:
-        """Forget leases that can no longer be given back."""
+        """Drop the cancel functions of deliveries whose undo window has passed."""
         while self._until and self._until[0][0] <= loop_s:
             key = self._until.popleft()[1]
-            if key not in self._polling:  # an asker that has restarted counts anew
+            if key not in self._polling:  # A restarted peer reuses forward numbers.
                 self._cancels.pop(key, None)

@@ -1,5 +1,8 @@
-"""The node as the api knows it (`api.service.Service`, where the methods are described): what takes
-several operations, and what a node says of itself. Single operations are the router's."""
+"""The implementation of `api.service.Service`.
+
+Single operations go straight to the router. This module adds the requests that combine several
+operations, and the node's reports about itself.
+"""
 
 from __future__ import annotations
 
@@ -30,17 +33,20 @@ from message_queue.node.node import Node
 from message_queue.node.step_scheduler import in_turns
 
 HANDOVER_S = 1.5
-"""Longer than a partition needs to get a new leader, planned or not."""
+"""A partition without a leader makes the node unready only after this long.
+
+A handover or failover takes less.
+"""
 MAX_CHAIN = 16
 MEASURED_QUEUES = 100
-"""Of those that a node leads, the deepest so many have series of their own."""
+"""A node exports per-queue metrics only for this many of its deepest queues."""
 _listed = msgspec.json.Decoder(list[msgspec.Raw])
 _peeked = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]]])
-"""Bodies stay text: not every number in them fits a float."""
+"""Bodies are left undecoded, because they can contain numbers that do not fit in a float."""
 
 
 class NodeService:
-    """One per node."""
+    """The interface through which the HTTP and SQS APIs use a node."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -50,12 +56,14 @@ class NodeService:
         self.queues_here = node.queues_here
 
     def consume_now(self, operation: Consume) -> Delivered | None:
+        """Lease messages without waiting, if this node leads the queue."""
         leader = self._node.serving(partition_of(operation.queue))
         return leader.consume_now(operation) if leader is not None else None
 
-    # ── operations on several partitions ────────────────────────────────────────────────────────
+    # --- Requests that involve several partitions -------------------------------------------------
 
     async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Answer:
+        """Change a queue's settings, unless the change would create a dead-letter cycle."""
         wanted = msgspec.json.decode(changes, type=dict[str, Any])
         target = wanted.get("dead_letter")
         path = [queue]
@@ -71,6 +79,7 @@ class NodeService:
         return await self.ask(Configure(queue, changes), forward)
 
     async def redrive(self, queue: str, most: int | None, forward: bool = True) -> Answer:
+        """Move a queue's dead letters back, or empty it if it is itself a dead-letter queue."""
         shown = await self.ask(Show(queue))
         if shown.status not in (200, 404):
             return shown
@@ -79,7 +88,7 @@ class NodeService:
             return await self.ask(Redrive(queue, None, most), forward)
         answer = await self.ask(Redrive(target, queue, most), forward)
         if answer.status == 200 and not msgspec.json.decode(answer.body)["messages"]:
-            # Nothing of its own died: perhaps it is where others bury theirs.
+            # The queue has no dead letters, but it may be the dead-letter queue of other queues.
             peeked = await self.ask(Peek(queue, 1))
             if peeked.status == 200 and any(
                 "source_id" in message for message in _peeked.decode(peeked.body)["messages"]
@@ -88,12 +97,14 @@ class NodeService:
         return answer
 
     def settings_here(self, queue: str) -> Settings | None:
+        """Return a queue's settings if it exists and this node leads it."""
         leader = self._node.leaders.get(partition_of(queue))
         if leader is None or not leader.machine.queues.exists(queue):
             return None
         return leader.machine.queues.settings(queue)
 
     async def show(self, queue: str) -> Answer:
+        """Return a queue's statistics, placement and number of dead letters."""
         shown = await self.ask(Show(queue))
         if shown.status != 200:
             return shown
@@ -108,6 +119,7 @@ class NodeService:
         return Answer(200, msgspec.json.encode(figures))
 
     async def queues(self, after: str = "", most: int | None = None) -> dict[str, Any]:
+        """Collect the queues from all nodes, and return one page of them, sorted by name."""
         node = self._node
         others = [
             node.router.ask_node(p, ListQueues()) for p in node.addresses if p != node.position
@@ -130,7 +142,7 @@ class NodeService:
         more = {"next": page[-1]["queue"]} if len(page) < len(names) else {}
         return {"queues": page, "complete": complete, **more}
 
-    # ── about the node ──────────────────────────────────────────────────────────────────────────
+    # --- Node status ------------------------------------------------------------------------------
 
     def _where(self, partition: int) -> dict[str, object]:
         node = self._node
@@ -144,6 +156,7 @@ class NodeService:
         }
 
     def ring(self, queue: str | None) -> dict[str, object]:
+        """Describe the ring and its partitions, or only the partition of `queue`."""
         node = self._node
         ring = node.replicator.ring
         owners = (node.replicator.leader(p) for p in range(PARTITIONS))
@@ -162,6 +175,7 @@ class NodeService:
         return found
 
     def status(self) -> dict[str, object]:
+        """Return the body of `GET /status`."""
         node = self._node
         return {
             "id": node.config.node_id,
@@ -182,9 +196,11 @@ class NodeService:
         }
 
     def metrics_json(self) -> object:
+        """Return the metrics as a JSON-serializable object."""
         return self._measured().as_json()
 
     def metrics_prometheus(self) -> bytes:
+        """Return the metrics in the Prometheus text format, with series for the deepest queues."""
         leaders = self._node.leaders
         led = [
             q
@@ -201,6 +217,7 @@ class NodeService:
         return self._node.metrics
 
     def not_ready_because(self) -> str | None:
+        """Return the reason why this node is not ready, or None if it is ready."""
         if self._node.stopping:
             return "stopping"
         if self._node.membership.departed:
@@ -216,13 +233,14 @@ class NodeService:
         return reason
 
     def _is_new(self) -> bool:
-        """This node knows nothing of a cluster: all founders have to come."""
+        """Return whether the cluster is still waiting for all its initial members to bootstrap."""
         node = self._node
         return node.replicator.ring.version == 1 and not any(
             node.store.states[partition].current_epoch for partition in node.leaderless_since
         )
 
     async def change_ring(self, join: bool, addr: str) -> Answer:
+        """Start a join or a leave, and wait briefly until this node's `/ring` shows it."""
         answer = await self.ask(ChangeRing(join, addr))
         if answer.status in (200, 202):
             await self._node.membership.heard_of(answer)

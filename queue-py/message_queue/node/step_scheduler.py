@@ -1,9 +1,11 @@
-"""The end of a step: when what one frame, or one batch on the disk, led to is done.
+"""Deferral of output until the end of the current step.
 
-What a step has to tell clients and peers is batched while it runs, so that it leaves as one frame
-each; it leaves when the step is over, not a turn of the event loop later. That turn would cost
-little on a busy loop. But one message alone passes through four processes that all have slept, and
-each turn in each of them is paid for in full.
+A step is the processing of one incoming frame, or of one batch that has become durable. Output for
+clients and peers is buffered during the step, so that each recipient gets a single frame.
+
+The buffers are flushed as soon as the step ends, instead of in the next event loop iteration. On a
+busy loop, that iteration would cost little. But a single message passes through four idle
+processes, and an extra iteration in each of them adds directly to its latency.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ AT_ONCE = 100
 
 
 class Turn:
-    """Of one node. Outside of steps the end is that of the present turn of the loop."""
+    """A list of callbacks to run when the current step ends.
+
+    Callbacks that are added outside a step run in the next event loop iteration.
+    """
 
     __slots__ = ("_calls", "_in_step", "_loop")
 
@@ -29,7 +34,7 @@ class Turn:
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def at_end(self, call: Callable[[], None]) -> None:
-        """Call this once, when the step that is being taken is over."""
+        """Run `callback` once, when the current step ends."""
         if not self._in_step and not self._calls:
             if self._loop is None:
                 self._loop = asyncio.get_running_loop()
@@ -37,7 +42,7 @@ class Turn:
         self._calls.append(call)
 
     def step(self, do: Callable[[*Ts], None], *args: *Ts) -> None:
-        """Take one. What was asked for in it (and before it) is called, even if it fails."""
+        """Call `function` as a step, then run all pending callbacks, even if it raises."""
         if self._in_step:
             do(*args)
             return
@@ -50,7 +55,7 @@ class Turn:
                 self.end()
 
     def end(self) -> None:
-        """Call now what was asked for."""
+        """Run the pending callbacks now."""
         while self._calls:
             calls, self._calls = self._calls, []
             for call in calls:
@@ -58,7 +63,7 @@ class Turn:
 
 
 async def in_turns(items: Iterable[T]) -> AsyncIterator[list[T]]:
-    """Some in each turn of the loop: however many they are, nobody else waits for all of them."""
+    """Yield `items` in chunks, one per event loop iteration, so that other tasks can run."""
     rest = iter(items)
     while some := list(islice(rest, AT_ONCE)):
         yield some
