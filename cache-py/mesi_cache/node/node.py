@@ -317,7 +317,7 @@ class Node:
 
     def status(self) -> dict[str, object]:
         connected = self._peers.connected if self._peers is not None else frozenset[str]()
-        return self._inspection.status(connected, ready=self.not_ready_because() is None)
+        return self._inspection.status(connected, ready=self.not_ready_reason() is None)
 
     def not_ready_because(self) -> str | None:
         if self._stopping:

@@ -125,7 +125,7 @@ def test_a_copy_of_a_members_data_is_not_that_member(workers: Workers, tmp_path:
         copy = await workers.start(node(tmp_path / "copy", "b", 9, 1), "copy")
         twin = copy.cache._member.node
         assert twin is not None
-        await until(lambda: "a copy of its data" in str(twin.not_ready_because()), "it is told")
+        await until(lambda: "a copy of its data" in str(twin.not_ready_reason()), "it is told")
         mine = next(key for key in KEYS if _home(copy, key) == b.cache.url)
         with pytest.raises(CacheUnavailable, match="a copy of its data"):
             await copy.do(copy.cache.get(mine))
@@ -209,7 +209,7 @@ async def no_version_comes_again(by: Worker) -> None:
 
 def _not_ready(of: Worker) -> str:
     assert of.cache._member.node is not None
-    return of.cache._member.node.not_ready_because() or ""
+    return of.cache._member.node.not_ready_reason() or ""
 
 
 @pytest.mark.parametrize("emptied", ["b", "bc"])

@@ -183,7 +183,7 @@ class NodeService:
             "position": node.config.position,
             "ring_version": node.replicator.ring.version,
             "left": node.membership.departed,
-            "ready": self.not_ready_because() is None,
+            "ready": self.not_ready_reason() is None,
             "incarnation": node.incarnation,
             "cluster_ms": node.cluster_ms(),
             "owned_partitions": len(node.leaders),

@@ -49,7 +49,7 @@ def healthz(asked: Asked) -> Answer:
 
 
 def readyz(asked: Asked) -> Answer:
-    reason = asked.service.not_ready_because()
+    reason = asked.service.not_ready_reason()
     if reason is not None:
         raise health.not_ready(reason)
     return as_json({"status": "ready"}, asked.reading())

@@ -504,7 +504,7 @@ class Node:
     def not_ready_because(self) -> str | None:
         if self.cannot_follow():  # its primary waits for as long as this is said
             return DISK_FULL
-        reason = report.not_ready_because(self.engine.state, self.audit.unavailable())
+        reason = report.not_ready_reason(self.engine.state, self.audit.unavailable())
         return reason or (DISK_FULL if self._is_full() else None)
 
     def is_degraded(self) -> bool:

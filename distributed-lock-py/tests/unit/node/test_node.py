@@ -85,7 +85,7 @@ class Alone:
         self.node.start(NoLinks())  # type: ignore[arg-type]
 
     async def leads(self) -> None:
-        await until(lambda: self.node.not_ready_because() is None)
+        await until(lambda: self.node.not_ready_reason() is None)
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -250,7 +250,7 @@ async def test_a_large_snapshot_is_read_while_the_loop_goes_on_and_shows_only_wh
     alone.start()
     turns = 0
     while alone.node.status()["applied_index"] == 0:
-        assert alone.node.not_ready_because() is not None
+        assert alone.node.not_ready_reason() is not None
         assert not alone.node.view()[0].table.locks
         turns += 1
         await asyncio.sleep(0)
