@@ -60,4 +60,4 @@ class EventHub(events.Streams[Subscriber]):
 
     def naming(self, kind: str) -> list[Subscriber]:
         """Those who have asked for this kind."""
-        return [subscriber for subscriber in self.subscribers if subscriber.names(kind)]
+        return [subscriber for subscriber in self.subscribers if subscriber.has_requested(kind)]
