@@ -1,17 +1,17 @@
-"""What a node is told when it starts: one table, from which flags, environment variables, --help
-and the manual are made.
+"""Declarative node configuration.
 
-The table is a dataclass; each field says how its text is read and what it is for:
+A dataclass defines the flags, the environment variables, the `--help` text and the table in the
+manual. Each field has a parser and a help text:
 
     @dataclass(frozen=True, kw_only=True)
-    class Config(Node):
-        capacity: int = setting(positive, "lines in the cache", default=1024)
+    class Config(NodeConfig):
+        capacity: int = setting(positive_int, "Maximum number of lines.", default=1024)
 
-    config = load(Config, argv, os.environ, "MESI_CACHE", "One node of the coherent cache.")
+    config = load(Config, argv, os.environ, "MESI_CACHE", "Run one cache node.")
 
-`--capacity 10`, `--Capacity=10`, `–capacity=10` (a word processor's dash) and the variable
-MESI_CACHE_CAPACITY all set it; a flag wins over a variable. Whatever is wrong is a ConfigError: one
-line on stderr and exit code 2, before anything was written.
+This field can be set with `--capacity 10`, `--Capacity=10`, `–capacity=10` (with a word processor's
+dash) or the variable `MESI_CACHE_CAPACITY`. A flag takes precedence over a variable. Invalid input
+raises `ConfigError`, and the node exits with code 2 before it has written anything.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ C = TypeVar("C")
 
 HELP = "help"
 MAX_NAME_BYTES = 256
-# Two hyphens, or what editors, chats and PDFs make of them.
+# A flag starts with two hyphens, or with the dashes that editors and PDF viewers substitute.
 _FLAG = re.compile(r"(?:--|[-\u2010-\u2015\u2212]{1,2})([A-Za-z][\w-]*)(?:=(.*))?", re.DOTALL)
 
 
 class ConfigError(Exception):
-    """A flag, file, port or directory that the node cannot start with (exit code 2)."""
+    """The node cannot start with a given flag, file, port or directory. The exit code is 2."""
 
 
 class HelpAsked(Exception):
-    """--help was among the flags; its text is the answer."""
+    """The arguments contain `--help`. The message is the help text."""
 
 
 def setting(
@@ -58,19 +58,27 @@ def setting(
     many: bool = False,
     secret_variable: str = "",
 ) -> Any:
-    """One field of the table. `read` makes the value of a text, or raises ValueError with what was
-    expected. Without a `default` it is required; `in_class` is another one under --classroom;
-    `shown` is how --help words the default, `flag` the name if it is not the field's. `many`: may
-    be repeated, the value is a tuple. What is in `secret_variable` is the value itself, and nothing
-    shows it."""
+    """Declare a field of a configuration dataclass.
+
+    Args:
+        parse: Converts the text to a value, or raises `ValueError` with the expected format.
+        help: The description for `--help` and the manual.
+        default: The default value. A setting without a default is required.
+        classroom_default: The default value with `--classroom`.
+        default_text: Replaces the default value in `--help` and the manual.
+        flag: The name of the flag, if it differs from the name of the field.
+        many: Whether the flag may be repeated. If so, the value is a tuple.
+        secret_variable: An environment variable that may hold the secret value itself. The field is
+            then omitted from `repr()`.
+    """
     metadata = {
-        "read": read,
+        "parse": read,
         "help": help,
-        "shown": shown,
+        "default_text": shown,
         "flag": flag,
         "many": many,
         "secret_variable": secret_variable,
-        "in_class": in_class,
+        "classroom_default": in_class,
     }
     if many and default is MISSING:
         default = ()
@@ -80,8 +88,12 @@ def setting(
 def load(
     table: type[C], argv: Sequence[str], environ: Mapping[str, str], prefix: str, description: str
 ) -> C:
-    """The table filled from `argv`, then from the variables `PREFIX_NAME`, then from defaults.
-    Raises ConfigError, or HelpAsked with all that there is to set."""
+    """Build a configuration from flags, `<prefix>_<NAME>` variables and defaults, in that order.
+
+    Raises:
+        ConfigError: A setting is unknown, missing or invalid.
+        HelpRequested: The arguments contain `--help`.
+    """
     fields = {squashed(_flag(f)): f for f in dataclasses.fields(table) if f.metadata}  # type: ignore[arg-type]
     given = _given(fields, argv)
     if HELP in given:
@@ -101,13 +113,13 @@ def load(
     if missing:
         raise ConfigError(f"the following arguments are required: {', '.join(missing)}")
     if values.get("classroom"):
-        slow = {f.name: f.metadata["in_class"] for f in fields.values()}
+        slow = {f.name: f.metadata["classroom_default"] for f in fields.values()}
         values = {name: value for name, value in slow.items() if value is not MISSING} | values
     return table(**values)
 
 
 def _given(fields: Mapping[str, Field], argv: Sequence[str]) -> dict[str, list[str]]:
-    """The texts that `argv` has for each field."""
+    """Return the raw values in `argv`, indexed by normalized flag name."""
     given: dict[str, list[str]] = {}
     words = iter(argv)
     for word in words:
@@ -123,7 +135,7 @@ def _given(fields: Mapping[str, Field], argv: Sequence[str]) -> dict[str, list[s
             hint = f" (did you mean --{_flag(fields[near[0]])}?)" if near else " (see --help)"
             raise ConfigError(f"unrecognized arguments: {word}{hint}")
         if value is None:
-            value = "yes" if fields[key].metadata["read"] is yes_or_no else next(words, None)
+            value = "yes" if fields[key].metadata["parse"] is yes_or_no else next(words, None)
             if value is None or _FLAG.fullmatch(value):
                 raise ConfigError(f"--{_flag(fields[key])}: expected a value")
         given.setdefault(key, []).append(value)
@@ -132,7 +144,7 @@ def _given(fields: Mapping[str, Field], argv: Sequence[str]) -> dict[str, list[s
 
 def _value(f: Field, source: str, texts: Sequence[str]) -> object:
     try:
-        values = tuple(f.metadata["read"](encoding.strip(each)) for each in texts)
+        values = tuple(f.metadata["parse"](encoding.strip(each)) for each in texts)
     except ValueError as e:
         raise ConfigError(f"{source}: {e}") from None
     return values if f.metadata["many"] else values[-1]
@@ -142,7 +154,7 @@ def _usage(table: type, description: str, prefix: str) -> str:
     lines = [
         description,
         "",
-        f"Each flag can also be a variable: {prefix}_DATA_DIR for the data directory.",
+        f"Each flag can also be set with an environment variable, such as {prefix}_DATA_DIR.",
     ]
     for name, default, explained in _rows(table):
         told = f"{explained} ({default})" if default else explained
@@ -155,9 +167,9 @@ def _usage(table: type, description: str, prefix: str) -> str:
 
 
 def manual(table: type) -> str:
-    """The same as a Markdown table, for docs/operating.md (a test compares)."""
+    """Format the settings as a Markdown table. A test compares it with `docs/operating.md`."""
     rows = [f"| `--{n}` | {d} | {h} |" for n, d, h in _rows(table)]
-    return "\n".join(["| flag | default | |", "| --- | --- | --- |", *rows])
+    return "\n".join(["| Flag | Default | Description |", "| --- | --- | --- |", *rows])
 
 
 def _rows(table: type) -> list[tuple[str, str, str]]:
@@ -167,7 +179,7 @@ def _rows(table: type) -> list[tuple[str, str, str]]:
             default = "required" if f.default is MISSING else str(f.default)
             default = "" if f.default in (None, False, (), "") else default
             if f.metadata["in_class"] is not MISSING:
-                default += f"; in class {f.metadata['in_class']}"
+                default += f", or {f.metadata['classroom_default']} with --classroom"
             rows.append((_flag(f), f.metadata["shown"] or default, f.metadata["help"]))
     return rows
 
@@ -177,24 +189,24 @@ def _flag(f: Field) -> str:
 
 
 def _spread(name: str) -> str:
-    """dataDir as data_Dir."""
+    """Insert underscores between words: `dataDir` becomes `data_Dir`."""
     return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name)
 
 
 def squashed(name: str) -> str:
-    """Hyphens, underscores and case make no difference: dataDir is data_dir is data-dir."""
+    """Normalize a flag name, so that `dataDir`, `data_dir` and `data-dir` compare equal."""
     return name.replace("-", "").replace("_", "").lower()
 
 
-# --- readers -------------------------------------------------------------------------------------
+# --- Value parsers ---
 
 
 def whole(least: int = 0, most: int = 1 << 62) -> Callable[[str], int]:
-    """A whole number within these bounds."""
+    """Return a parser for integers from `minimum` to `maximum`, inclusive."""
     if most < 1 << 62:
         expected = f"{least} to {most}"
     else:
-        expected = "a positive whole number" if least == 1 else "a whole number"
+        expected = "a positive integer" if least == 1 else "a non-negative integer"
 
     def read(given: str) -> int:
         if not (given.isascii() and given.isdigit() and least <= int(given) <= most):
@@ -208,7 +220,7 @@ positive = whole(1)
 
 
 def one_of(*choices: str) -> Callable[[str], str]:
-    """One of these words, in any case."""
+    """Return a case-insensitive parser that accepts only the given choices."""
 
     def read(given: str) -> str:
         if given.lower() not in choices:
@@ -220,7 +232,7 @@ def one_of(*choices: str) -> Callable[[str], str]:
 
 
 def yes_or_no(given: str) -> bool:
-    """A switch: the flag alone means yes."""
+    """Parse a Boolean value. A flag with this parser means yes if it has no value."""
     if given.lower() in ("1", "yes", "true", "on"):
         return True
     if given.lower() in ("0", "no", "false", "off"):
@@ -229,15 +241,15 @@ def yes_or_no(given: str) -> bool:
 
 
 def path(given: str) -> Path:
-    """A file or folder; `~` is the home directory, also where no shell has replaced it."""
+    """Parse a path and expand `~`, because the shell does not always do so."""
     try:
         return Path(given).expanduser()
     except RuntimeError:
-        raise ValueError(f"no home directory for {given}") from None
+        raise ValueError(f"cannot determine the home directory for {given}") from None
 
 
 def readable(given: str) -> Path:
-    """A file that can be read now."""
+    """Parse a path and check that the file can be read."""
     found = path(given)
     try:
         with found.open("rb"):
@@ -247,7 +259,7 @@ def readable(given: str) -> Path:
 
 
 def secret_in(given: str) -> bytes:
-    """The secret that a file holds, however an editor has saved it."""
+    """Read a secret from a file in any Unicode encoding, without surrounding whitespace."""
     try:
         secret = encoding.read_word(path(given))
     except OSError as e:
@@ -258,8 +270,10 @@ def secret_in(given: str) -> bytes:
 
 
 def node_name(given: str) -> str:
-    """1-256 letters, digits, `.`, `_`, `-`, not starting with a dot: it becomes a folder's name and
-    stands in log lines."""
+    """Validate a node ID, which is used as a directory name and in log lines.
+
+    An ID has 1 to 256 letters, digits, `.`, `_` or `-`, and does not start with a dot.
+    """
     if not re.fullmatch(r"[A-Za-z0-9_-][A-Za-z0-9._-]*", given) or len(given) > MAX_NAME_BYTES:
         raise ValueError(
             f"expected 1-{MAX_NAME_BYTES} letters, digits, '.', '_' or '-', got {given!r}"
@@ -267,18 +281,21 @@ def node_name(given: str) -> str:
     return given
 
 
-# --- what every node has -------------------------------------------------------------------------
+# --- Settings shared by all services ---
 
 LOG_LEVEL = one_of("debug", "lecture", "info", "warning", "error")
 LOG_LEVEL_HELP = (
-    "least severe line to print; `lecture` tells each step of the algorithm, in its paper's words"
+    "Minimum level to log: debug, lecture, info, warning or error. `lecture` explains each step "
+    "of the algorithm in the terms of its paper."
 )
-CLASSROOM_HELP = "slow motion: heartbeats, time-outs and messages that can be followed by eye"
+CLASSROOM_HELP = (
+    "Slow down heartbeats, timeouts and messages, so that people can follow the algorithm."
+)
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """PEM files: a certificate with its key, and whom to trust in peers."""
+    """Paths of the PEM files: the node's certificate, its key and the trusted CA certificates."""
 
     cert: Path
     key: Path
@@ -287,69 +304,86 @@ class TlsFiles:
 
 @dataclass(frozen=True, kw_only=True)
 class Node:
-    """The settings that all services share, word for word. Services derive their table from it."""
+    """The settings that all services share. Each service extends this class."""
 
-    node_id: str = setting(node_name, "name of this node, unique in the cluster", flag="id")
+    node_id: str = setting(
+        node_name, "ID of this node. It must be unique within the cluster.", flag="id"
+    )
     data_dir: Path = setting(
-        path, "where this node keeps its data", default=None, shown="data/<id>"
+        path, "Directory in which this node stores its data.", default=None, shown="data/<id>"
     )
     cluster_secret: bytes | None = setting(
         secret_in,
-        "file with the secret that peers present to each other (or the secret itself in "
-        "the variable CLUSTER_SECRET)",
+        "File with the secret that nodes use to authenticate each other. Alternatively, put the "
+        "secret in the CLUSTER_SECRET environment variable.",
         flag="cluster_secret_file",
         default=None,
-        secret_variable="CLUSTER_SECRET",  # noqa: S106 - its name
+        secret_variable="CLUSTER_SECRET",  # noqa: S106 - the variable's name, not a secret
     )
     tokens_file: Path | None = setting(
-        readable, "JSON list of clients' tokens and what each may do", default=None
+        readable, "JSON file with the client tokens and their permissions.", default=None
     )
     tls_cert: Path | None = setting(
-        readable, "PEM certificate: serve and dial by TLS", default=None
+        readable,
+        "PEM certificate. Enables TLS for incoming and outgoing connections.",
+        default=None,
     )
-    tls_key: Path | None = setting(readable, "PEM private key of --tls_cert", default=None)
+    tls_key: Path | None = setting(readable, "PEM private key for --tls_cert.", default=None)
     tls_ca: Path | None = setting(
-        readable, "PEM file of the authorities (or certificates) to trust in peers", default=None
+        readable, "PEM file with the CA certificates, or peer certificates, to trust.", default=None
     )
     insecure: bool = setting(
-        yes_or_no, "listen beyond loopback without a cluster secret or tokens", default=False
+        yes_or_no,
+        "Allow listening on a non-loopback address without a cluster secret or tokens.",
+        default=False,
     )
-    max_body_bytes: int = setting(positive, "largest request body", default=1 << 20)
-    log_format: str = setting(one_of("text", "json"), "lines on stderr", default="text")
+    max_body_bytes: int = setting(
+        positive, "Maximum size of a request body, in bytes.", default=1 << 20
+    )
+    log_format: str = setting(
+        one_of("text", "json"), "Format of the log on stderr: text or json.", default="text"
+    )
     log_level: str = setting(LOG_LEVEL, LOG_LEVEL_HELP, default="info", in_class="lecture")
 
     def __post_init__(self) -> None:
         if vars(self)["data_dir"] is None:
             vars(self)["data_dir"] = Path("data") / self.node_id
         if (self.tls_cert is None) != (self.tls_key is None) or (self.tls_ca and not self.tls_cert):
-            raise ConfigError("--tls_cert and --tls_key go together")
+            raise ConfigError(
+                "--tls_cert and --tls_key must be given together, and --tls_ca requires both"
+            )
 
     @property
     def tls(self) -> TlsFiles | None:
+        """The TLS files, or None if TLS is disabled."""
         if self.tls_cert is None or self.tls_key is None:
             return None
         return TlsFiles(self.tls_cert, self.tls_key, self.tls_ca)
 
     @property
     def scheme(self) -> str:
+        """The URL scheme of this node."""
         return "https" if self.tls_cert else "http"
 
     def check_exposed(self, flag: str, listening: Address) -> None:
-        """Beyond loopback peers need a secret. Raises ConfigError."""
+        """Raise `ConfigError` if a non-loopback peer address is not protected by a cluster secret."""
         if not (listening.is_loopback or self.insecure or self.cluster_secret):
             raise ConfigError(
-                f"{flag}: {listening} is beyond loopback: set CLUSTER_SECRET or "
+                f"{flag}: {listening} is a non-loopback address: set CLUSTER_SECRET or "
                 "--cluster_secret_file (or --insecure)"
             )
 
     def lacks_tokens(self, listening: Address) -> bool:
-        """Whoever reaches this address from elsewhere may do everything, and nobody said so."""
+        """Return whether a non-loopback address would be open to all clients without `--insecure`."""
         return not (listening.is_loopback or self.insecure or self.tokens_file)
 
     def check_tokens(self, flag: str, listening: Address) -> None:
-        """Beyond loopback clients need tokens. Raises ConfigError. A node that has run before is
-        only warned by its service: an upgrade must not keep a cluster down."""
+        """Raise `ConfigError` if a new node would serve a non-loopback address without tokens.
+
+        A node with an existing data directory is exempt, so that an upgrade cannot keep a cluster
+        from starting. The service logs a warning in that case.
+        """
         if self.lacks_tokens(listening) and not os.path.exists(self.data_dir / "identity.json"):
             raise ConfigError(
-                f"{flag}: {listening} is beyond loopback: give --tokens_file (or --insecure)"
+                f"{flag}: {listening} is a non-loopback address: set --tokens_file (or --insecure)"
             )
