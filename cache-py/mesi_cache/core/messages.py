@@ -175,25 +175,25 @@ class Recalled(msgspec.Struct, frozen=True, array_like=True, tag=True):
     epoch: int
 
 
-class ListIs(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class ListIs(msgspec.Struct, frozen=True, array_like=True, tag="ListIs"):
     """Anybody to anybody: the newest list of members that I know."""
 
     members: Members
 
 
-class HandedOver(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class HandedOver(msgspec.Struct, frozen=True, array_like=True, tag="HandedOver"):
     """Member to the list's keeper: all that is mine under list `version` is here."""
 
     version: int
 
 
-class TakeHead(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class TakeHead(msgspec.Struct, frozen=True, array_like=True, tag="TakeHead"):
     """New home to old: what became of the changes that you were asked for?"""
 
     version: int  # of the list, here and below
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Head(msgspec.Struct, frozen=True, array_like=True, tag="Head"):
     """Old home to new: these outcomes. What I was home of changes here no more."""
 
     version: int
@@ -201,14 +201,14 @@ class Head(msgspec.Struct, frozen=True, array_like=True, tag=True):
     retries: tuple[tuple[str, str, int, Outcome], ...]
 
 
-class TakeOne(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class TakeOne(msgspec.Struct, frozen=True, array_like=True, tag="TakeOne"):
     """New home to old: somebody asks for this key now."""
 
     version: int
     key: str
 
 
-class One(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class One(msgspec.Struct, frozen=True, array_like=True, tag="One"):
     """Old home to new: its record."""
 
     version: int
@@ -216,14 +216,14 @@ class One(msgspec.Struct, frozen=True, array_like=True, tag=True):
     record: Record | None
 
 
-class TakePage(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class TakePage(msgspec.Struct, frozen=True, array_like=True, tag="TakePage"):
     """New home to old: what comes after this, of what is mine now?"""
 
     version: int
     after: str
 
 
-class Page(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Page(msgspec.Struct, frozen=True, array_like=True, tag="Page"):
     """Old home to new: `rows`, as main memory writes them; then ask for what is after `next`."""
 
     version: int

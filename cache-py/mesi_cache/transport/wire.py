@@ -9,27 +9,27 @@ import msgspec
 from mesi_cache.core.messages import Message
 
 
-class AskEntry(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class AskEntry(msgspec.Struct, frozen=True, array_like=True, tag="AskEntry"):
     """GET /directory, passed on to the key's home."""
 
     key: str
     request: int
 
 
-class TellEntry(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class TellEntry(msgspec.Struct, frozen=True, array_like=True, tag="TellEntry"):
     """The home's entry as JSON."""
 
     request: int
     entry: bytes
 
 
-class Anew(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Anew(msgspec.Struct, frozen=True, array_like=True, tag="Anew"):
     """What follows on this link is of the sender's next life, which began without a restart."""
 
     incarnation: int
 
 
-class AskChange(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class AskChange(msgspec.Struct, frozen=True, array_like=True, tag="AskChange"):
     """POST /admin/join or /admin/leave, passed on to the member that decides."""
 
     kind: Literal["join", "leave"]
@@ -38,7 +38,7 @@ class AskChange(msgspec.Struct, frozen=True, array_like=True, tag=True):
     request: int
 
 
-class TellChange(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class TellChange(msgspec.Struct, frozen=True, array_like=True, tag="TellChange"):
     """Its answer: a status and a body."""
 
     request: int
@@ -46,7 +46,7 @@ class TellChange(msgspec.Struct, frozen=True, array_like=True, tag=True):
     body: bytes
 
 
-class Watch(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Watch(msgspec.Struct, frozen=True, array_like=True, tag="Watch"):
     """Somebody looks at the sender's page: tell him what happens here, for the next seconds."""
 
 
@@ -84,7 +84,7 @@ class Figures(msgspec.Struct, frozen=True):
     write_ms: Spans | None
 
 
-class Seen(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Seen(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):
     """What has happened at the sender. `more`: lines that have changed and are not told."""
 
     changes: tuple[Changed, ...]
@@ -92,7 +92,7 @@ class Seen(msgspec.Struct, frozen=True, array_like=True, tag=True):
     figures: Figures | None
 
 
-class AskLines(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class AskLines(msgspec.Struct, frozen=True, array_like=True, tag="AskLines"):
     """GET /copies, passed on to every member."""
 
     search: str
@@ -100,7 +100,7 @@ class AskLines(msgspec.Struct, frozen=True, array_like=True, tag=True):
     request: int
 
 
-class TellLines(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class TellLines(msgspec.Struct, frozen=True, array_like=True, tag="TellLines"):
     """The sender's first lines of those, and how many such keys of which it is home have copies."""
 
     request: int
