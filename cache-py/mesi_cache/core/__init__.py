@@ -1,1 +1,1 @@
-"""Decides. Pure: time comes in as an argument, everything that must happen goes out in a `Step`."""
+"""The pure protocol logic. Time is passed in, and all effects are returned in a `Step`."""

@@ -1,7 +1,9 @@
-"""What the machine has done so far, as plain integers; metrics.py gives them their public names."""
+"""Event counters of the core. `metrics.py` maps them to their public metric names."""
 
 
 class Counts:
+    """Plain integers that the cache controller and the directory increment."""
+
     __slots__ = (
         "evictions",
         "hits",
@@ -24,11 +26,12 @@ class Counts:
         self.hits = 0
         self.misses = 0
         self.evictions = 0
-        self.upgrades = 0  # changes of a line held in S
-        self.writebacks = 0  # modified lines given back to their home
+        self.upgrades = 0  # Writes to a line in state S.
+        self.writebacks = 0  # Modified lines that were evicted or downgraded.
         self.invalidations_sent = 0
         self.invalidations_received = 0
-        self.use_once = 0  # data that was dead on arrival and served to those who may have it
-        self.refetches = 0  # owner's changes asked for anew because the grant had ended
-        self.lease_waits = 0  # copies of unreachable nodes whose lease the home waited out
-        self.ignored = 0  # messages that the tables do not allow
+        self.use_once = 0  # Dead grants that were served to waiting readers but not cached.
+        self.refetches = 0  # Pending writes that were resubmitted because the line was lost.
+        # Times that the home waited for an unresponsive node's lease to expire.
+        self.lease_waits = 0
+        self.ignored = 0  # Events that have no entry in the transition tables.

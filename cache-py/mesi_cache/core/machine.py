@@ -1,17 +1,18 @@
-"""One node's whole decision: a requester for its clients, a directory for the keys it is home of.
+"""The state machine of one node: a cache for its clients and a directory for its keys.
 
-How to drive it (node.py and the simulation do exactly this):
+Both `node/node.py` and the simulation drive it like this:
 
     step = Step(now_ms, wall_ms)
-    machine.receive(step, source, incarnation, message)   # any number of inputs
-    carry out `step` in the order that its docstring gives
+    machine.receive(step, source, incarnation, message)  # Any number of inputs.
+    # Execute the effects in `step`, in the order given in its docstring.
 
-Whatever the machine sends to its own member must come back through `receive`, like any other
-message, after the log has been written: home and requester on one node follow the same rules.
+A message that the machine sends to its own member must be passed back to `receive` after the log
+has been written, like any other message. A local home thus follows the same rules as a remote one.
 
-A change of the members is, to everybody else, a restart of this node: a new durable epoch, no copy
-of before is left, nothing is granted until nobody else can hold one (`adopt`). All that is proven
-of restarts holds for it, and what was one node's to decide becomes another's while nobody decides.
+To the other members, a membership change looks like a restart of this node (see `adopt`). The node
+starts a new durable epoch, drops all copies, and grants nothing until the copies that it granted
+earlier are invalid. The correctness argument for restarts therefore applies, and a key moves to its
+new home while neither home is serving it.
 """
 
 from collections.abc import Iterable
@@ -60,7 +61,7 @@ from mesi_cache.core.step import Logged, Step
 
 
 class Machine:
-    """Pure: no clock, no chance, no input or output of its own."""
+    """The deterministic core of a node. It performs no I/O and uses no clock or randomness."""
 
     def __init__(
         self,
@@ -73,8 +74,17 @@ class Machine:
         grants_from_ms: float = 0.0,
         taken: Iterable[str] = (),
     ) -> None:
-        """`epoch` is the durable start counter: it must be above every earlier one of this member.
-        `applied`, `retries`, `grants_from_ms` and `taken` restore a home (see the classes)."""
+        """Initialize the machine.
+
+        Args:
+            settings: The node's settings.
+            members: The current member list, or the names of the initial members.
+            epoch: The durable start counter. It must exceed every earlier epoch of this member.
+            applied: Restored outcomes by operation ID.
+            idempotency_rows: Restored outcomes by idempotency key.
+            grants_from_ms: When the last lease of an earlier epoch expires, or 0 if there was none.
+            received_from: Members that completed their handover to this node before a restart.
+        """
         self.settings, self._me = settings, settings.me
         self.epoch = epoch
         if isinstance(members, Members):
@@ -85,7 +95,8 @@ class Machine:
         self.membership = Membership(settings.me, agreed, settings.resend_ms, taken)
         self.counts = Counts()
         self.incarnations: dict[str, int] = {settings.me: epoch}
-        self.names: dict[str, str] = {}  # members' ids, for people; whoever drives it fills it
+        # Member name -> node ID, for display. Filled by the caller.
+        self.names: dict[str, str] = {}
         self.cache = Cache(settings, self.placement, epoch, self.counts, self.incarnations)
         restored = Applied()
         for row in applied:
@@ -103,19 +114,19 @@ class Machine:
         )
 
     def _others(self, members: Members) -> list[str]:
-        """Who may hold copies that we granted, or that somebody granted who is lost."""
+        """Return the members that may hold copies granted by this home or by a lost one."""
         return sorted({*members.names, *members.before} - {self.settings.me})
 
     def receive(self, step: Step, source: str, incarnation: int, message: Message) -> None:
-        """Take in what `source` (a member, in its life number `incarnation`) has sent."""
+        """Handle a message that member `source` sent in the given incarnation."""
         known = self.incarnations.get(source, 0)
         if incarnation < known:
-            return  # from before its restart
+            return  # The message predates the sender's latest restart.
         if incarnation > known:
             self.incarnations[source] = incarnation
             self.directory.member_restarted(step, source)
             self.cache.home_restarted(step, source, incarnation)
-        # In order of frequency: the first that fits is taken.
+        # The cases are tested in order, so the most frequent messages come first.
         match message:
             case Backup():
                 self.directory.on_backup(step, source, message)
@@ -145,7 +156,7 @@ class Machine:
                 self.cache.on_backup_refused(step, source, message)
             case NoData():
                 self.cache.on_no_data(step, source, message)
-            case Recall():  # what it granted before went when we heard of its new epoch
+            case Recall():  # `home_restarted` has already dropped the sender's old copies.
                 step.send.append((source, Recalled(incarnation)))
             case Recalled():
                 self.directory.on_recalled(step, source, message)
@@ -178,8 +189,11 @@ class Machine:
                     step.hand_over.append((source, message))
 
     def _sealed(self, step: Step, version: int) -> bool:
-        """Is it certain that what we were home of before list `version` changes here no more, and
-        that nobody holds a copy of it? Otherwise whoever wants it asks again."""
+        """Return whether the keys that moved away in member list `version` can be handed over.
+
+        That is the case once this node has adopted the list and all copies that it granted earlier
+        are invalid. Until then, handover requests are ignored and the new home retries them.
+        """
         return (
             version == self.membership.members.version
             and step.now_ms >= self.directory.grants_from_ms
@@ -188,7 +202,7 @@ class Machine:
     def _on_old_home(self, step: Step, source: str, message: Head | One | Page) -> None:
         match message:
             case Head() if self.membership.on_head(step, source, message):
-                # Logged, so that they are there as long as what they belong to.
+                # Log the outcomes, so that they are as durable as the records that they belong to.
                 for member, floor, operation_id, outcome in message.applied:
                     self.directory.applied.restore(member, floor, operation_id, outcome)
                     step.log.append(Logged("", None, member, operation_id, floor, outcome))
@@ -203,41 +217,44 @@ class Machine:
             case Page():
                 self.membership.on_page(step, source, message)
             case _:
-                pass  # it was asked for twice
+                pass  # A duplicate response.
 
     def _on_request(self, step: Step, source: str, incarnation: int, message: GetS | GetM) -> None:
         if isinstance(message, GetM) and message.epoch != self.epoch:
-            step.send.append((source, Hello()))  # it asks again, of this epoch
+            step.send.append((source, Hello()))  # The sender will retry with the current epoch.
         elif source in self.placement.member_set and self.placement.home(message.key) == self._me:
             self.directory.on_request(step, source, incarnation, message)
-        else:  # one of us knows an older list, and is told
+        else:  # One side has an outdated member list.
             self.membership.compare(step, source)
 
     def loaded(self, step: Step, key: str, record: Record | None) -> None:
-        """Main memory's answer to `Step.load`."""
+        """Deliver the record that `Step.load` requested from main memory."""
         self.directory.loaded(step, key, record)
 
     def load_failed(self, step: Step, key: str, reason: str) -> None:
-        """Main memory does not answer to `Step.load` now."""
+        """Report that main memory could not load a key requested by `Step.load`."""
         self.directory.load_failed(step, key, reason)
 
     def not_here(self, step: Step, key: str) -> None:
-        """Main memory has no record of `key`, which `Step.load` has asked for, and somebody else
-        may (`membership.source_of` names him)."""
+        """Request `key` from its former home, because local main memory has no record of it."""
         why = self.membership.fetch(step, key)
         if why:
             self.directory.load_failed(step, key, why)
 
     def page_stored(self, step: Step, source: str, page: Page) -> None:
-        """What `Step.take_over` has brought is durable."""
+        """Report that a page from `Step.take_over` has been stored durably."""
         self.membership.page_stored(step, source, page)
 
     def begins_again(self, members: Members) -> bool:
-        """Does this list change whose the keys are? Else it says that a change has ended."""
+        """Return whether `members` moves keys, as opposed to only completing a change."""
         return bool(members.before) or members.names != self.membership.members.names
 
     def adopt(self, step: Step, members: Members, epoch: int) -> None:
-        """`Step.adopt` is durable, and so is `epoch`, a new one if the machine `begins_again`."""
+        """Switch to the member list from `Step.adopt`.
+
+        The list and `epoch` must already be durable. `epoch` must be new if `needs_new_epoch` is
+        true.
+        """
         old, begins = self.membership.members, self.begins_again(members)
         self.membership.adopt(step, members)
         if not begins:
@@ -254,19 +271,19 @@ class Machine:
         self.cache.begin_again(step, self.placement)
 
     def tick(self, step: Step) -> None:
-        """Do what is due at `step.now_ms`."""
+        """Run the timers that are due at `step.now_ms`."""
         self.cache.tick(step)
         self.directory.tick(step)
         for key in self.membership.tick(step, self.settings.store_ms):
             source = self.membership.source_of(key)
-            self.directory.load_failed(step, key, f"{source} does not hand it over")
+            self.directory.load_failed(step, key, f"{source} has not handed over the key")
 
     def leave(self, step: Step, most: int) -> None:
-        """Give back up to `most` lines: their homes then need not wait for our lease."""
+        """Evict up to `limit` lines before a shutdown, so their homes need not wait for the lease."""
         self.cache.surrender(step, most)
 
     def next_tick_ms(self) -> float:
-        """When `tick` must be called next, at the latest (infinity: not before another input)."""
+        """Return the latest time for the next `tick`, or infinity if no timer is running."""
         return min(
             self.cache.next_tick_ms(), self.directory.next_tick_ms(), self.membership.next_tick_ms()
         )

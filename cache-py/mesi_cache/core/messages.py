@@ -1,11 +1,13 @@
-"""What nodes say to each other. Each is a frozen record; the union `Message` is closed.
+"""The messages of the coherence and membership protocols.
 
-The network may lose, repeat, delay and reorder any of them. Three things make that harmless:
-`number` (see sequence.py) orders everything that one home decided; `request` names one attempt of
-one node to get a line (increasing per node, over its restarts); `operation_id` names one change
-that a client asked for (increasing per node, over its restarts), which happens once however often
-it is asked for. Every message travels with its sender's incarnation (a durable start counter,
-which is also its epoch as a home).
+The network may lose, duplicate, delay and reorder any message. Three identifiers make that safe:
+
+* `number` is a sequence number that orders the decisions of one home (see `sequence.py`).
+* `request` identifies one attempt of a node to obtain a line.
+* `operation_id` identifies one client write, which is applied once however often it is sent.
+
+Request and operation IDs increase per node, even across restarts. Every message is delivered with
+its sender's incarnation, a durable start counter that is also the sender's epoch as a home.
 """
 
 from typing import Literal
@@ -17,34 +19,34 @@ from mesi_cache.core.records import Once, Operation, Outcome, Record
 
 
 class GetS(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Cache to home: I want to read this key."""
+    """Cache to home: request a copy for reading."""
 
     key: str
     request: int
 
 
 class GetM(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Cache to home: do this operation and make me the owner.
+    """Cache to home: apply an operation and grant ownership.
 
-    The home evaluates the operation inside the transaction, so the grantee's one operation is done
-    before the line can be taken away again, even if the grant never arrives.
+    The home evaluates the operation inside the transaction. The operation is therefore applied
+    before another node can take the line, even if the grant is lost.
 
-    `epoch` is the home's, as the sender knows it; a home of another epoch does nothing but say so.
-    Operations that changed nothing are remembered only in memory, so a copy of this message that
-    was delayed over a restart must not be taken for a new one.
+    `epoch` is the home's epoch as known to the sender. A home in a different epoch only replies
+    with `Hello`. Outcomes of operations without effect are kept only in memory, so a duplicate that
+    arrives after a restart would otherwise be mistaken for a new request.
     """
 
     key: str
     request: int
     epoch: int
     operation_id: int
-    floor: int  # the sender no longer waits for any of its operations below this
+    floor: int  # The sender is no longer waiting for any operation below this ID.
     operation: Operation
-    once: Once | None = None  # the client's own name for it
+    once: Once | None = None  # The client's idempotency key.
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Home to cache: the answer to `request`. State I grants no copy (absent, nothing changed)."""
+    """Home to cache: the response to a GetS or GetM. State I means that no copy is granted."""
 
     key: str
     request: int
@@ -52,14 +54,14 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True):
     state: Literal["S", "E", "M", "I"]
     value: bytes | None
     version: int
-    lease_ms: int  # counted by the cache from the first attempt of `request`
-    expires_ms: int = 0  # of the record, absolute, only to be handed back
-    ttl_left_ms: int = 0  # 0: no deadline
-    outcome: Outcome | None = None  # of the operation, if the request was a GetM
+    lease_ms: int  # The cache measures the lease from the first time it sent the request.
+    expires_ms: int = 0  # The record's absolute expiry time. The cache only passes it on.
+    ttl_left_ms: int = 0  # 0 if the value does not expire.
+    outcome: Outcome | None = None  # Set if the request was a GetM.
 
 
 class NoData(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Home to cache: main memory could not be asked, so `request` is forgotten here."""
+    """Home to cache: main memory failed, and the request was discarded."""
 
     key: str
     request: int
@@ -67,24 +69,24 @@ class NoData(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Inv(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Home to sharer: forget what you were granted below `number`."""
+    """Home to sharer: drop any copy that was granted before `number`."""
 
     key: str
     number: int
-    origin: str  # the name of the member whose write causes it, for people; "": its lease is over
+    origin: str  # The writer's node ID, for logging. Empty if the sharer's lease expired.
 
 
 class InvAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """I hold nothing granted below `number`, and shall never install such a grant."""
+    """Sharer to home: no copy granted before `number` is held or will be installed."""
 
     key: str
     number: int
 
 
 class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Home to owner: give up ownership. `keep`: a shared copy may stay.
+    """Home to owner: give up ownership. If `keep` is true, the owner may keep a shared copy.
 
-    It asks for no value: the home has every acknowledged one in its log.
+    The owner does not send the value back, because the home has logged every acknowledged write.
     """
 
     key: str
@@ -94,7 +96,7 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class FetchAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """I own nothing granted below `number`; `kept`: I hold a shared copy, now under `number`."""
+    """Owner to home: ownership is released. If `kept`, a shared copy remains under `number`."""
 
     key: str
     number: int
@@ -102,7 +104,7 @@ class FetchAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Put(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Cache to home: I forgot the line that I held in `state` (PutM, PutE, PutS) under `number`."""
+    """Cache to home: the copy granted under `number` was evicted (PutM, PutE or PutS)."""
 
     key: str
     number: int
@@ -110,27 +112,27 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class PutAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Home to cache: your Put of `number` is dealt with."""
+    """Home to cache: the `Put` for `number` has been processed."""
 
     key: str
     number: int
 
 
 class Backup(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Owner to home: log this change of the line that I own under `number`."""
+    """Owner to home: log this write to the line that was granted under `number`."""
 
     key: str
     number: int
     operation_id: int
     floor: int
-    value: bytes | None  # None: deleted
+    value: bytes | None  # None for a delete.
     version: int
     expires_ms: int
     outcome: Outcome
 
 
 class BackupAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Logged (now or earlier). The outcome is the one of the time when it happened."""
+    """Home to owner: the write has been logged. A duplicate gets the original outcome."""
 
     key: str
     number: int
@@ -139,7 +141,10 @@ class BackupAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class BackupRefused(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Not logged: the grant `number` is over, or the home has no room. Ask by a GetM."""
+    """Home to owner: the write was not logged and must be resubmitted as a GetM.
+
+    Either the grant `number` has been revoked, or the home cannot log writes at the moment.
+    """
 
     key: str
     number: int
@@ -147,13 +152,16 @@ class BackupRefused(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Cache to home: may all my copies live longer? One per pair of nodes, not per line."""
+    """Cache to home: extend the lease of all copies from this home."""
 
     request: int
 
 
 class RenewAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Yes, once you have applied `pending`; `complete` is False if there was more than fits."""
+    """Home to cache: the lease is extended once the cache has applied `pending`.
+
+    If `complete` is False, `pending` was truncated and the cache must renew again.
+    """
 
     request: int
     lease_ms: int
@@ -162,39 +170,42 @@ class RenewAck(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Says nothing but the sender's incarnation, which every message carries."""
+    """An empty message that only announces the sender's incarnation."""
 
 
 class Recall(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Home to cache: I have begun again, and what I granted before is void. Do you know?"""
+    """Home to cache: the home has restarted, so drop its earlier grants and confirm."""
 
 
 class Recalled(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Cache to home: I hold nothing from before your `epoch`, and shall not."""
+    """Cache to home: no copy from before `epoch` is held or will be installed."""
 
     epoch: int
 
 
 class ListIs(msgspec.Struct, frozen=True, array_like=True, tag="ListIs"):
-    """Anybody to anybody: the newest list of members that I know."""
+    """Any node to any node: the newest member list that the sender has."""
 
     members: Members
 
 
 class HandedOver(msgspec.Struct, frozen=True, array_like=True, tag="HandedOver"):
-    """Member to the list's keeper: all that is mine under list `version` is here."""
+    """Member to coordinator: the sender has received all of its keys under list `version`."""
 
     version: int
 
 
 class TakeHead(msgspec.Struct, frozen=True, array_like=True, tag="TakeHead"):
-    """New home to old: what became of the changes that you were asked for?"""
+    """New home to old home: request the recorded outcomes of operations."""
 
-    version: int  # of the list, here and below
+    version: int  # In all handover messages, this is the version of the member list.
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True, tag="Head"):
-    """Old home to new: these outcomes. What I was home of changes here no more."""
+    """Old home to new home: the outcomes by operation ID and by idempotency key.
+
+    This also confirms that the old home no longer modifies the keys that it is handing over.
+    """
 
     version: int
     applied: tuple[tuple[str, int, int, Outcome | None], ...]
@@ -202,14 +213,14 @@ class Head(msgspec.Struct, frozen=True, array_like=True, tag="Head"):
 
 
 class TakeOne(msgspec.Struct, frozen=True, array_like=True, tag="TakeOne"):
-    """New home to old: somebody asks for this key now."""
+    """New home to old home: request one record that a client is waiting for."""
 
     version: int
     key: str
 
 
 class One(msgspec.Struct, frozen=True, array_like=True, tag="One"):
-    """Old home to new: its record."""
+    """Old home to new home: the requested record, or None if the key does not exist."""
 
     version: int
     key: str
@@ -217,19 +228,19 @@ class One(msgspec.Struct, frozen=True, array_like=True, tag="One"):
 
 
 class TakePage(msgspec.Struct, frozen=True, array_like=True, tag="TakePage"):
-    """New home to old: what comes after this, of what is mine now?"""
+    """New home to old home: request the page of records that follows the cursor `after`."""
 
     version: int
     after: str
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True, tag="Page"):
-    """Old home to new: `rows`, as main memory writes them; then ask for what is after `next`."""
+    """Old home to new home: a page of rows in the store's own encoding."""
 
     version: int
     after: str
     rows: bytes
-    next: str | None  # None: this was all
+    next: str | None  # The cursor of the next page, or None after the last one.
 
 
 ToHome = GetS | GetM | InvAck | FetchAck | Put | Backup | Renew | Recalled

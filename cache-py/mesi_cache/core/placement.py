@@ -1,7 +1,7 @@
-"""Which member is a key's home: rendezvous hashing (Thaler & Ravishankar 1998) over the members.
+"""Assignment of keys to homes by rendezvous hashing (Thaler and Ravishankar, 1998).
 
-Every node computes the same answer from the same member list, with nothing to exchange; a member
-list with one member more or less moves only that member's keys.
+Every node computes the same home from the same member list, without communication. Adding or
+removing a member moves only that member's keys.
 """
 
 from hashlib import blake2b
@@ -11,7 +11,7 @@ _MASK = (1 << 64) - 1
 
 
 def _mix(x: int) -> int:
-    # splitmix64's finaliser: one strong hash of the key, then a cheap bijection per member.
+    # The splitmix64 finalizer. The key is hashed once, and this cheap bijection runs per member.
     x = (x ^ (x >> 30)) * 0xBF58476D1CE4E5B9 & _MASK
     x = (x ^ (x >> 27)) * 0x94D049BB133111EB & _MASK
     return x ^ (x >> 31)
@@ -22,16 +22,16 @@ def _digest(text: str) -> int:
 
 
 class Placement:
-    """The members of the cluster (base URLs), and the home of each key."""
+    """A mapping from keys to their homes for a fixed set of members."""
 
     def __init__(self, members: list[str]) -> None:
         self.members = sorted(set(members))
         self.member_set = frozenset(members)
         self._seeds = [(_digest(member), member) for member in self.members]
-        self._recent: dict[str, str] = {}  # a transaction asks for the same key several times
+        self._recent: dict[str, str] = {}  # A transaction looks up the same key several times.
 
     def home(self, key: str) -> str:
-        """The one member that holds `key`'s main-memory value and serialises its transactions."""
+        """Return the member that stores `key` and serializes its transactions."""
         home = self._recent.get(key)
         if home is None:
             digest = _digest(key)

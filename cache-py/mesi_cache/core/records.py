@@ -1,7 +1,7 @@
-"""What a key holds, and what one operation makes of it.
+"""Records, and the operations that modify them.
 
-`evaluate` is the only place where a value changes. The home calls it for an operation that came
-with a request, an owner calls it on its own line: both must get the same answer.
+`evaluate` is the only function that computes a new value. The home calls it for the operation in a
+GetM, and an owner calls it for writes to its own line. Both must get the same result.
 """
 
 import re
@@ -12,15 +12,16 @@ import msgspec
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """One key's state in main memory.
+    """The state of one key in main memory.
 
-    Invariant: `version` grows by exactly one with each change, a delete included, and a deleted
-    key keeps its version (a tombstone), so that no version ever means two values.
+    `version` increases by exactly one with each write, including a delete. A deleted key keeps its
+    version in a tombstone, so that a version never refers to two different values.
     """
 
-    value: bytes | None  # JSON text; None: absent or deleted
-    version: int  # 0: never written
-    # Wall clock of the node that wrote it; 0: never. With a deleted key: the deadline that did it.
+    value: bytes | None  # JSON text, or None if the key is absent or deleted.
+    version: int  # 0 if the key has never been written.
+    # Expiry time on the writer's wall clock, or 0 for none. In a tombstone, a nonzero value means
+    # that the key was deleted because it expired.
     expires_ms: int = 0
 
 
@@ -32,45 +33,50 @@ _MINUS_ZERO = re.compile(rb"-0(?<![^\s,:\[]-0)(?![^\s,\]}])")
 
 
 def compact(text: bytes | msgspec.Raw) -> bytes:
-    """JSON as a record holds it: numbers as they were written, strings in one spelling, no spaces.
-    Raises what msgspec's decoders do, also for an integer that is too long for Python."""
+    """Return JSON text in the form in which it is stored.
+
+    Whitespace is removed and string escapes are normalized. Numbers keep their original spelling.
+
+    Raises:
+        msgspec.DecodeError: The text is invalid, or an integer is too long for Python.
+    """
     value = _decode(text)
-    if _MINUS_ZERO.search(text):  # the one integer that a decoder changes
+    if _MINUS_ZERO.search(text):  # -0 is the only integer that decoding would change.
         return msgspec.json.format(bytes(text), indent=-1)
     return _encode(value)
 
 
 class Write(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Set the value whatever it was."""
+    """Set the value unconditionally."""
 
     value: bytes
-    ttl_ms: int = 0  # 0: for ever
+    ttl_ms: int = 0  # 0 means no expiry.
 
 
-KEEP_TTL = -1  # the deadline stays what it is
+KEEP_TTL = -1  # Keep the current expiry time.
 
 
 class Cas(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Set the value if the version is still `expected_version` (0: if the key is absent)."""
+    """Set the value if the current version is `expected_version`, where 0 means an absent key."""
 
     expected_version: int
     value: bytes
-    ttl_ms: int = 0  # 0: for ever; or KEEP_TTL
+    ttl_ms: int = 0  # 0 means no expiry. KEEP_TTL is also allowed.
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Forget the value."""
+    """Delete the value."""
 
 
 class Incr(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Add to an integer; an absent key counts as 0."""
+    """Add to an integer value. An absent key counts as 0."""
 
     by: int
-    ttl_ms: int = 0  # of a key that this brings into being; 0: for ever
+    ttl_ms: int = 0  # Applies only if the key is created. 0 means no expiry.
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Set the value if there is none, and tell in any case what it is now. It leaves no copy."""
+    """Set the value if the key is absent, and return the current value. No copy is granted."""
 
     value: bytes
     ttl_ms: int
@@ -80,15 +86,17 @@ Operation = Write | Cas | Delete | Incr | Claim
 
 
 class Once(msgspec.Struct, frozen=True, array_like=True):
-    """A client's own name for one change, which it may ask for again, of any node."""
+    """A client's identifier for one write, which makes the write safe to retry through any node."""
 
     name: str
-    print: str  # of the key and the operation: the same name must mean the same change
+    print: str  # Hash of the key and the operation, used to detect reuse.
 
     @classmethod
     def of(cls, name: str, key: str, operation: Operation) -> "Once":
+        """Create the idempotency key `name` for `operation` on `key`."""
         asked: object = operation
-        # What the first release could ask for has the print that it gave: names are remembered.
+        # Fingerprints are stored, so operations that existed in the first release must keep the
+        # encoding that they had then.
         match operation:
             case Incr(by, ttl_ms=0):
                 asked = ("Incr", by)
@@ -98,24 +106,24 @@ class Once(msgspec.Struct, frozen=True, array_like=True):
         return cls(name, digest.hexdigest())
 
 
-# "taken" answers a claim; "reused" and "full" say why a change was not done.
+# "taken" is the result of a Claim on an existing key. "reused" and "full" are rejections.
 Status = Literal["done", "mismatch", "absent", "not_integer", "taken", "reused", "full"]
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
-    """What one operation did; kept with its operation id so that a retry gets the same answer."""
+    """The result of one operation. The home stores it so that a retry gets the same response."""
 
     status: Status
-    version: int  # after the operation; of a deleted or absent key: 0
-    value: bytes | None = None  # only where the client cannot know it (incr, claim, why full)
+    version: int  # The version after the operation, or 0 if the key is absent.
+    value: bytes | None = None  # The result of an Incr or Claim, or the reason for "full".
 
 
-# JSON readers that keep integers in doubles lose them beyond this; refusing beats rounding.
+# Larger sums are rejected, because many JSON parsers would silently round them.
 MAX_INTEGER = 2**63 - 1
 
 
 def evaluate(operation: Operation, record: Record, wall_ms: float) -> tuple[Outcome, Record | None]:
-    """Apply `operation` to `record`; the second part is None when nothing changes."""
+    """Apply `operation` to `record`. Return the outcome and the new record (None if unchanged)."""
     version = record.version + 1
     match operation:
         case Write(value, ttl_ms):
@@ -160,5 +168,8 @@ def _integer(value: bytes | None) -> int | None:
 
 
 def expired(record: Record, wall_ms: float) -> bool:
-    """Has this value's time run out? (Only the home may act on it: it logs a delete first.)"""
+    """Return whether the value's TTL has expired.
+
+    Only the home may act on the result, and it must log a delete first.
+    """
     return record.value is not None and 0 < record.expires_ms <= wall_ms

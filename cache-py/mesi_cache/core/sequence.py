@@ -1,27 +1,28 @@
-"""The order that every protocol message carries.
+"""Sequence numbers, which order the decisions of a home.
 
-A *number* packs (home epoch, transaction counter) into one integer, so that `<` is the order of the
-home's decisions, also across its restarts. Numbers of different homes are never compared: a key has
-one home at a time, and who hears of a new one begins a new request.
+A sequence number packs the home's epoch and a transaction counter into one integer, so `<` orders
+decisions even across restarts. Numbers from different homes are never compared: a key has one home
+at a time, and a cache starts a new request when the home changes.
 
-An epoch is at least the tenths of a second since 2020, and the counter has room for 500 million
-transactions in each of them: so a member whose disk was emptied begins above all that it ever was.
-If its clock is behind it does not, and its peers refuse it (transport/peers.py).
+An epoch is at least the number of tenths of a second since 2020, and the counter allows 500 million
+transactions per epoch. A member that has lost its disk therefore still starts above all of its
+earlier numbers. This fails if its clock is behind, in which case its peers reject it (see
+`transport/peers.py`).
 """
 
 EPOCH_SHIFT = 29
 
 
 def first_number(epoch: int) -> int:
-    """The number below every transaction of `epoch`."""
+    """Return the sequence number that precedes every transaction of `epoch`."""
     return epoch << EPOCH_SHIFT
 
 
 def epoch_of(number: int) -> int:
-    """The home's epoch (its durable start counter) in which `number` was given out."""
+    """Return the epoch in which `number` was assigned."""
     return number >> EPOCH_SHIFT
 
 
 def counter_of(number: int) -> int:
-    """The transaction's place within its epoch."""
+    """Return the position of `number` within its epoch."""
     return number & ((1 << EPOCH_SHIFT) - 1)

@@ -1,4 +1,4 @@
-"""The core's own constants of one run; config.py fills them from the flags."""
+"""Settings of the core, which the node derives from its flags."""
 
 import msgspec
 
@@ -6,15 +6,16 @@ from mesi_cache.core.cache.slots import Policy
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """Durations in milliseconds."""
+    """The immutable parameters of one `Machine`. Durations are in milliseconds."""
 
-    me: str  # this member's base URL
-    capacity: int  # slots, at least 1
-    lease_ms: int = 2_000  # how long a copy lives without a word from its home
-    resend_ms: int = 200  # after which an unanswered message is sent again
-    call_ms: int = 4_000  # after which a client is told that there is no answer
-    store_ms: int = 800  # for how long a client waits for main memory that fails again and again
+    me: str  # This member's name.
+    capacity: int  # Number of slots, at least 1.
+    lease_ms: int = 2_000  # How long a copy stays valid without a renewal.
+    resend_ms: int = 200  # Interval between retries of an unacknowledged message.
+    call_ms: int = 4_000  # Time after which a client call fails as unavailable.
+    store_ms: int = 800  # How long a call is retried while main memory is failing.
     policy: Policy = "lru"
-    capacity_bytes: int = 1 << 62  # of values in slots; one that is larger has them for itself
-    max_pending: int = 1_000  # invalidations that one RenewAck carries
-    max_held: int = 100_000  # requests that a restarted home keeps until it may grant again
+    # Limit on the total size of values. A larger value is cached alone.
+    capacity_bytes: int = 1 << 62
+    max_pending: int = 1_000  # Maximum number of revocations in one RenewAck.
+    max_held: int = 100_000  # Maximum number of requests that a restarted home defers.

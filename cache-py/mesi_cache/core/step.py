@@ -1,4 +1,4 @@
-"""One turn of the machine: when it happens, and everything that must happen because of it."""
+"""The output of the core: log entries, messages, responses and other effects."""
 
 import msgspec
 
@@ -8,44 +8,47 @@ from mesi_cache.core.records import Once, Outcome, Record
 
 
 class Logged(msgspec.Struct, frozen=True, array_like=True):
-    """One line of the home's write log: a change, and the operation that caused it.
+    """One entry of the home's write log: a new record and the operation that produced it.
 
-    `record` is None where nothing changed and yet the outcome has to survive a restart, because a
-    client has given the operation a name by which it may be asked for again.
+    `record` is None if the operation had no effect but its outcome must survive a restart, because
+    the client may retry it with the same idempotency key.
     """
 
     key: str
     record: Record | None
-    source: str = ""  # whose operation; "": the home's own decision (a deadline ran out)
+    source: str = ""  # The member that sent the operation. Empty for an expiry.
     operation_id: int = 0
     floor: int = 0
     outcome: Outcome | None = None
-    once: Once | None = None  # the client's own name for it
-    once_until_ms: int = 0  # wall clock: how long that name is remembered
+    once: Once | None = None  # The client's idempotency key.
+    once_until_ms: int = 0  # Wall-clock time at which the idempotency key expires.
 
 
 class Found(msgspec.Struct, frozen=True):
-    """A read's answer. `hit`: no message was needed."""
+    """The response to a read of an existing key. `hit` is true if no message was needed."""
 
     value: bytes
     version: int
     state: str
     hit: bool
-    expires_ms: int = 0  # of the record: 0 never
+    expires_ms: int = 0  # 0 if the value does not expire.
 
 
 class Missing(msgspec.Struct, frozen=True):
-    """A read's answer: the key holds no value."""
+    """The response to a read of an absent key."""
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """The answer to an operation, whether or not it changed anything: see its outcome."""
+    """The response to a write. `outcome` indicates whether the write had an effect."""
 
     outcome: Outcome
 
 
 class Unavailable(msgspec.Struct, frozen=True):
-    """No answer in time. `definite`: nothing happened and nothing will."""
+    """The response to a call that could not be served.
+
+    If `definite` is true, the call had no effect and will not take effect later.
+    """
 
     definite: bool
     reason: str
@@ -55,7 +58,10 @@ Answer = Found | Missing | Changed | Unavailable
 
 
 class Transition(msgspec.Struct, frozen=True):
-    """A line's state changed, for the log. `origin`: the name of who caused it; "": this node."""
+    """A change of a line's state, for logging.
+
+    `origin` is the ID of the node whose request caused the change, or empty if it was local.
+    """
 
     key: str
     before: str
@@ -65,17 +71,18 @@ class Transition(msgspec.Struct, frozen=True):
 
 
 class Step:
-    """The effects of one or several inputs, in the order in which they must be carried out.
+    """The effects of one or more inputs. The caller must execute them in this order.
 
-    1. `log`: append to the home's log. Until the log holds it as durably as the flags say, nothing
-       below may leave this node: a sent grant or an answer proves that the change exists.
-    2. `send`: to members; a message to this member itself comes back in as an input, after 1.
-    3. `answers`: to waiting clients.
-    4. `load`: keys to read from main memory; the record comes back in through `loaded`.
-    5. `hand_over`: members who ask for records that were ours, read from main memory and sent.
-    6. `take_over`: pages of records that are ours now, to be stored; then `page_stored`.
-    7. `adopt`: the next list of members, to be made durable with a new epoch; then `adopt`.
-    8. `notes`: for people.
+    1. `log`: Append these entries to the write log. None of the effects below may leave the node
+       until the entries are as durable as the flags require, because a grant or a response reveals
+       the write.
+    2. `send`: Send these messages. Pass those addressed to this member to `Machine.receive`.
+    3. `responses`: Deliver these to the waiting clients.
+    4. `load`: Read these keys from main memory, and call `Machine.loaded` for each.
+    5. `hand_over`: Read the requested records from main memory and send them to their new home.
+    6. `take_over`: Store these pages, and call `Machine.page_stored` for each.
+    7. `adopt`: Store this member list and a new epoch durably, and call `Machine.adopt`.
+    8. `transitions`: Log these state changes.
     """
 
     __slots__ = (
@@ -92,8 +99,8 @@ class Step:
     )
 
     def __init__(self, now_ms: float, wall_ms: float) -> None:
-        self.now_ms = now_ms  # monotonic, counts suspended time
-        self.wall_ms = wall_ms  # only for deadlines that clients set
+        self.now_ms = now_ms  # A monotonic clock that includes time spent suspended.
+        self.wall_ms = wall_ms  # Used only for expiry times.
         self.log: list[Logged] = []
         self.send: list[tuple[str, Message]] = []
         self.answers: list[tuple[int, Answer]] = []

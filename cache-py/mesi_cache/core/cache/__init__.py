@@ -1,1 +1,1 @@
-"""The requester's side: this node's lines, and what it asks the homes for."""
+"""The requester's side of the protocol: this node's cache lines and their requests to homes."""

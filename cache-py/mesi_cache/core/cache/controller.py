@@ -1,9 +1,11 @@
-"""The requester: answers clients from its lines, asks the homes for what it lacks.
+"""The cache controller, which serves clients from local lines and sends misses to the home.
 
-Theory of operation. Every client call joins the queue of its line; `_pump` answers what the line's
-state allows and starts at most one request for the rest. Every message that arrives is classified
-by its number (is it older than what we hold? is its data dead?) into an event, and the TABLE says
-what the event does. Nothing here waits: what must come later comes in as a message or a tick.
+Every client call joins the queue of its line. `_process_waiting` responds to the calls that the
+line's state allows, and starts at most one request to the home for the rest. Each incoming message
+is classified into an event, mainly by comparing its sequence number with the line's. The transition
+table then determines the new state and the actions.
+
+Nothing in this module blocks. Anything that happens later arrives as a message or a tick.
 """
 
 from itertools import islice
@@ -31,14 +33,18 @@ from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Cas, Claim, Incr, Once, Operation, Write, evaluate
 from mesi_cache.core.step import Found, Step, Unavailable
 
-NO_ANSWER = "The key's home does not answer"
+NO_ANSWER = "The key's home is not responding"
 
 
 class Cache(Requester):
-    """One node's cache: client calls and messages in, a `Step` of effects out."""
+    """One node's cache. It takes client calls and messages, and records its effects in a `Step`."""
 
     def lookup(self, key: str, now_ms: float) -> Line | None:
-        """The line of `key` if it can be shown now: the whole of a hit. Touches the LRU order."""
+        """Return the line for `key` if it can be served now, or None.
+
+        This is the complete path of a cache hit: it also updates the eviction order and the
+        counters.
+        """
         line = self.lines.get(key)
         if line is None or not line.alive(now_ms):
             return None
@@ -51,8 +57,14 @@ class Cache(Requester):
     def submit(
         self, step: Step, key: str, operation: Operation | None, once: Once | None = None
     ) -> int:
-        """Begin a read (`operation` None) or change; its answer comes under the token returned.
-        A change with a name of the client's own (`once`) is always the home's to do."""
+        """Start a read (if `operation` is None) or a write.
+
+        A write with an idempotency key (`once`) is always sent to the home, even by the line's
+        owner.
+
+        Returns:
+            The token that identifies the call's response in `Step.responses`.
+        """
         token = self._next_token
         self._next_token += 1
         operation_id = 0
@@ -88,31 +100,33 @@ class Cache(Requester):
         return token
 
     def _shows(self, step: Step, line: Line | None, call: Call) -> bool:
-        """Can this call be answered from `line`, without its home?"""
+        """Return whether `call` is a read that `line` can serve without contacting its home."""
         reads = line is not None and line.state in READABLE and line.alive(step.now_ms)
         return reads and call.operation is None
 
     def home_out_of_reach(self, step: Step, home: str, why: str) -> None:
-        """No connection can be had to `home`: nobody needs to wait for it, until it is back."""
+        """Fail all calls that need `home` immediately, until `mark_home_reachable` is called."""
         self._out_of_reach[home] = f"{NO_ANSWER}: {why}"
         for line in [line for line in self.table.values() if line.home == home]:
             for call in line.unanswered():
                 self._expire(step, call, self._out_of_reach[home])
 
     def out_of_reach(self, home: str) -> str | None:
-        """Why nobody needs to wait for `home`; None: it may answer."""
+        """Return the reason why `home` is unreachable, or None if it may respond."""
         return self._out_of_reach.get(home)
 
     def home_in_reach(self, home: str) -> None:
+        """Resume sending requests to `home`."""
         self._out_of_reach.pop(home, None)
 
     def on_grant(self, step: Step, home: str, grant: Grant) -> None:
+        """Handle the home's response to a GetS or GetM."""
         line = self.table.get(grant.key)
         if line is None or line.home != home or line.request is None:
-            return  # nobody waits for it
+            return  # No request is pending for this key.
         request = line.request
         if request.id != grant.request:
-            return  # the answer to an older attempt
+            return  # This grant belongs to an earlier request.
         if request.call is not None and grant.outcome is not None:
             self._resolve(step, request.call, grant.outcome)
         self._event(step, line, self._data_event(step, line, request, grant), grant)
@@ -120,7 +134,7 @@ class Cache(Requester):
 
     def _data_event(self, step: Step, line: Line, request: Request, grant: Grant) -> Event:
         if grant.state == "I":
-            # A change that took effect without leaving us a copy has ended any copy we had.
+            # A write that took effect without granting a copy makes any copy that we hold stale.
             done = grant.outcome is not None and grant.outcome.status == "done"
             return Event.DATA_DEAD if done else Event.DATA_NONE
         if grant.value is None or grant.number <= request.killed:
@@ -139,7 +153,11 @@ class Cache(Requester):
                 return Event.DATA_M
 
     def on_no_data(self, step: Step, home: str, answer: NoData) -> None:
-        """Main memory fails. Who has waited long enough is told so; the rest asks again."""
+        """Handle a failure of the home's main memory.
+
+        Calls that have waited longer than `store_timeout_ms` fail with the home's reason. The
+        resend timer retries the request for the others.
+        """
         line = self.table.get(answer.key)
         if line is None or line.home != home or line.request is None:
             return
@@ -152,32 +170,37 @@ class Cache(Requester):
                 self._expire(step, call, answer.reason)
 
     def on_inv(self, step: Step, home: str, inv: Inv) -> None:
+        """Handle an invalidation."""
         line = self._line_of(inv.key, home)
         if line.state in READABLE and line.number > inv.number:
-            step.send.append((home, InvAck(inv.key, inv.number)))  # late: we hold newer data
+            step.send.append((home, InvAck(inv.key, inv.number)))  # Our copy is newer.
             return
         self._event(step, line, Event.INV, inv)
 
     def on_fetch(self, step: Step, home: str, fetch: Fetch) -> None:
+        """Handle the home's request to give up ownership."""
         line = self._line_of(fetch.key, home)
         kept = line.number == fetch.number and fetch.keep
         if line.state in READABLE and (line.number > fetch.number or kept):
-            # Late or repeated. It left a copy exactly if that copy is still the one we hold.
+            # The fetch is late or a duplicate. Report a kept copy only if it is the one that this
+            # fetch left behind.
             step.send.append((home, FetchAck(fetch.key, fetch.number, kept)))
             return
-        # A change on its way may yet be logged, which would make the copy left here an old one.
+        # A pending write may still be logged, which would make a shared copy stale.
         keep = fetch.keep and not line.changes
         self._event(step, line, Event.FETCH_KEEP if keep else Event.FETCH_DROP, fetch)
 
     def on_put_ack(self, step: Step, home: str, ack: PutAck) -> None:
+        """Handle the acknowledgment of an eviction."""
         line = self.table.get(ack.key)
         if line is not None and line.state in PUTTING and line.number == ack.number:
             self._event(step, line, Event.PUT_ACK, ack)
 
     def on_backup_ack(self, step: Step, home: str, ack: BackupAck) -> None:
+        """Commit the pending writes that the home has logged."""
         line = self.table.get(ack.key)
         if line is not None and line.state in OWNING and line.number == ack.number:
-            # The home logs in order, so an acknowledgement covers all changes before it.
+            # The home logs writes in order, so an acknowledgment also covers all earlier ones.
             while any(c.call.operation_id == ack.operation_id for c in line.changes):
                 self._commit(step, line)
         call = self._unresolved.get(ack.operation_id)
@@ -185,8 +208,8 @@ class Cache(Requester):
             self._resolve(step, call, ack.outcome)
         if line is not None:
             if line.request is not None and line.request.call is call is not None:
-                # Asked for anew while its first way succeeded after all: a grant is still possible,
-                # but nobody needs it.
+                # The write was resubmitted as a GetM, but the original Backup succeeded after all.
+                # The home may still send a grant, which is no longer needed.
                 self._fire(step, line, Event.GIVE_UP, None)
             self._pump(step, line)
 
@@ -202,6 +225,7 @@ class Cache(Requester):
         self._trim(step)
 
     def on_backup_refused(self, step: Step, home: str, refused: BackupRefused) -> None:
+        """Drop the line and resubmit its pending writes, which the home did not log."""
         line = self.table.get(refused.key)
         if line is None or line.state not in OWNING or line.number != refused.number:
             return
@@ -209,19 +233,21 @@ class Cache(Requester):
             self._event(step, line, Event.REFUSED, refused)
 
     def on_renew_ack(self, step: Step, home: str, epoch: int, ack: RenewAck) -> None:
+        """Apply the invalidations that the response lists, and then extend the lease."""
         session = self._session(home)
         sent_ms = session.renewing.pop(ack.request, None)
         if sent_ms is None or session.epoch != epoch:
             return
-        # Before anything lives longer, everything that was lost on the way must have been applied:
-        # else a cut of the one direction home -> here would keep an old copy alive for ever.
+        # Apply lost invalidations before extending the lease. Otherwise a partition that drops only
+        # messages from the home could keep a stale copy alive indefinitely.
         for message in ack.pending:
             match message:
                 case Inv():
                     self.on_inv(step, home, message)
                 case Fetch(key, number):
-                    # The home may be done waiting for it, so the copy that it would have left is
-                    # not among those whose lease this message prolongs.
+                    # The home may have stopped waiting for this fetch, in which case it does not
+                    # track a remaining shared copy. Drop the line, so that this renewal cannot
+                    # extend it.
                     self.on_fetch(step, home, Fetch(key, number, False, ""))
         if not ack.complete:
             self._renew(step, home, session)
@@ -234,7 +260,7 @@ class Cache(Requester):
                 self._pump(step, line)
 
     def home_restarted(self, step: Step, home: str, epoch: int) -> None:
-        """`home` begins another epoch: what it granted before is void."""
+        """Drop all copies that `home` granted before it started `epoch`."""
         old = self._session(home)
         if old.epoch == epoch:
             return
@@ -246,8 +272,10 @@ class Cache(Requester):
             self._pump(step, line)
 
     def begin_again(self, step: Step, placement: Placement) -> None:
-        """Forget every copy, as a restart does, but not who waits for an answer: their calls are
-        asked for anew, changes under the same operation ids."""
+        """Drop every copy, as a restart would, and resubmit the waiting calls to their new homes.
+
+        Writes keep their operation IDs, so they are still applied only once.
+        """
         self._placement = placement
         lines = list(self.table.values())
         for line in list(self.lines.in_order()):
@@ -269,11 +297,12 @@ class Cache(Requester):
                 self._pump(step, again)
 
     def surrender(self, step: Step, most: int) -> None:
-        """Put back the `most` least recently used lines."""
+        """Evict up to `limit` lines, in eviction order."""
         for line in list(islice(self.lines.in_order(), most)):
             self._fire(step, line, Event.EVICT, None)
 
     def tick(self, step: Step) -> None:
+        """Expire overdue calls, resend unacknowledged messages and renew leases."""
         now_ms = step.now_ms
         while self._deadlines and (
             self._deadlines[0].done or self._deadlines[0].deadline_ms <= now_ms
@@ -289,7 +318,7 @@ class Cache(Requester):
                 self._renew(step, home, session)
 
     def next_tick_ms(self) -> float:
-        """When `tick` has something to do next, at the latest."""
+        """Return the latest time at which `tick` must be called next."""
         deadlines, at_ms = self._deadlines, NEVER
         while deadlines and deadlines[0].done:
             deadlines.popleft()
@@ -325,14 +354,14 @@ class Cache(Requester):
         self._pump(step, line)
 
     def _resend(self, step: Step, line: Line, event: Event, ref: int) -> None:
-        """Send again what `ref` names, if it is still unanswered."""
+        """Resend the message identified by `message_id` if it is still unacknowledged."""
         match event:
             case Event.LOAD if line.request is not None and line.request.id == ref:
                 self._send_request(step, line)
                 self._arm(step, line, Event.LOAD, ref)
             case Event.EVICT if line.state in PUTTING and line.number == ref:
                 if step.now_ms >= line.put_until_ms:
-                    self._event(step, line, Event.GIVE_UP, None)  # the home will not wait for it
+                    self._event(step, line, Event.GIVE_UP, None)  # The lease has expired.
                 else:
                     self._send_put_again(step, line)
             case Event.COMMIT if line.changes and line.changes[0].call.operation_id == ref:
@@ -340,7 +369,7 @@ class Cache(Requester):
                     self._send_backup(step, line, change)
                 self._arm(step, line, Event.COMMIT, ref)
             case Event.COMMIT if line.changes:
-                # The one that was watched is logged; watch the oldest that is not.
+                # The timer's write has been logged. Restart the timer for the oldest pending write.
                 self._arm(step, line, Event.COMMIT, line.changes[0].call.operation_id)
             case _:
                 pass
@@ -359,7 +388,7 @@ class Cache(Requester):
         self._next_request += 1
 
     def _pump(self, step: Step, line: Line) -> None:
-        """Answer whom the line's state allows; start what the first of the others needs."""
+        """Serve the waiting calls that the line's state allows, and start a request for the rest."""
         waiting = line.waiting
         while waiting:
             call = waiting[0]
@@ -372,11 +401,11 @@ class Cache(Requester):
                 break
             elif step.now_ms >= line.stop_ms and (line.state in OWNING or line.state is State.S):
                 if line.changes:
-                    break  # they end first
+                    break  # Wait for the pending writes first.
                 self._fire(step, line, Event.PASSED, None)
             elif call.once is not None and line.state in OWNING:
                 if line.changes:
-                    break  # they end first
+                    break  # Wait for the pending writes first.
                 self._fire(step, line, Event.ASK_HOME, None)
             elif line.state is State.SM_D:
                 if not line.alive(step.now_ms):
@@ -392,7 +421,7 @@ class Cache(Requester):
                 waiting.pop(0)
                 self._found(step, call, line)
             elif line.changes and self._ended(step, line.changes[-1]):
-                break  # a change that ends the line is on its way; it comes back here afterwards
+                break  # A pending write will drop the line. Resume after it commits.
             else:
                 self._change(step, line, waiting.pop(0))
         if line.state is State.I and not waiting:
@@ -415,8 +444,12 @@ class Cache(Requester):
         return change.record.value is None or step.now_ms >= change.stop_ms
 
     def _change(self, step: Step, line: Line, call: Call) -> None:
-        """An owner's change: worked out here, answered and readable once the home has logged it."""
-        assert call.operation is not None  # noqa: S101 - for the type checker; _pump saw to it
+        """Evaluate a write locally and send it to the home's log.
+
+        The write is acknowledged, and becomes visible to readers, only after the home has logged
+        it.
+        """
+        assert call.operation is not None  # noqa: S101 - checked by the caller
         last = line.changes[-1] if line.changes else None
         base = last.record if last else line.record
         outcome, record = evaluate(call.operation, base, step.wall_ms)
@@ -443,7 +476,7 @@ class Cache(Requester):
 
     def _found(self, step: Step, call: Call, line: Line) -> None:
         record, letter = line.record, LETTER[line.state]
-        assert record.value is not None  # noqa: S101 - a slot never holds an absent value
+        assert record.value is not None  # noqa: S101 - a cached line always has a value
         self._answer_read(
             step,
             call,
@@ -461,8 +494,11 @@ class Cache(Requester):
         self._pump(step, line)
 
     def _line_of(self, key: str, home: str) -> Line:
-        """The line of `key`, or a passing one in I: what its home asks of it is answered all the
-        same, and so is what another member asks, who was its home under an older list."""
+        """Return the line for `key`, or a temporary line in state I.
+
+        The placeholder lets the cache acknowledge an Inv or Fetch for a key that it does not hold,
+        or one sent by a member that was the key's home under an earlier member list.
+        """
         line = self.table.get(key)
         if line is None or line.home != home:
             return Line(key, home, self._session(home))

@@ -1,4 +1,4 @@
-"""What one node remembers of one key, of one client call, and of one home."""
+"""Per-key, per-call and per-home state of the cache controller."""
 
 from mesi_cache.core.cache.table import State
 from mesi_cache.core.records import ABSENT, Once, Operation, Outcome, Record
@@ -7,7 +7,7 @@ NEVER = float("inf")
 
 
 class Call:
-    """One client's read (`operation` None) or change, from submission to its single answer."""
+    """A client's read (`operation` is None) or write, from its submission until its response."""
 
     __slots__ = (
         "deadline_ms",
@@ -38,30 +38,31 @@ class Call:
         self.operation_id = operation_id
         self.joined_ms = joined_ms
         self.deadline_ms = deadline_ms
-        self.once = once  # only the home knows whether that has happened
-        self.missed = False  # it waited for a message, so it is no hit
-        self.sent = False  # a home may know of it, so giving up leaves the outcome open
+        self.once = once  # Only the home can tell whether this write is a retry.
+        self.missed = False  # The call had to wait for a message, so it counts as a miss.
+        self.sent = False  # The home may have received the write, so a timeout is not definite.
         self.done = False
 
 
 class Request:
-    """One GetS or GetM on its way. Invariant: a line has at most one."""
+    """A GetS or GetM that is in flight. A line has at most one."""
 
     __slots__ = ("call", "cutoff_token", "first_ms", "first_token", "id", "killed")
 
     def __init__(self, id: int, call: Call | None, first_ms: float, first_token: int) -> None:
         self.id = id
-        self.call = call  # the change that a GetM carries
-        self.first_ms = first_ms  # leases count from here, however often it is sent again
-        self.first_token = first_token  # calls below it waited before it was sent
-        self.killed = 0  # grants at or below this number are dead
-        self.cutoff_token: float = NEVER  # calls from here on joined after the data was dead
+        self.call = call  # The write that a GetM carries.
+        self.first_ms = first_ms  # The lease starts here, even if the request is resent.
+        self.first_token = first_token  # Calls with lower tokens predate the request.
+        self.killed = 0  # Grants at or below this sequence number are dead.
+        self.cutoff_token: float = NEVER  # Calls from this token on arrived after an Inv.
 
 
 class Change:
-    """An owner's change that its home has not yet acknowledged.
+    """An owner's write that the home has not acknowledged yet.
 
-    Invariant: in `Line.changes` the versions are consecutive, from the line's own version + 1.
+    The writes in `Line.pending_writes` have consecutive versions, starting at the line's version
+    plus one.
     """
 
     __slots__ = ("call", "followers", "outcome", "record", "stop_ms")
@@ -70,28 +71,31 @@ class Change:
         self.call = call
         self.outcome = outcome
         self.record = record
-        self.stop_ms = stop_ms  # as Line.stop_ms, once it is the line's value
-        # Calls that changed nothing because of `record` (a failed CAS): they have seen it, so their
-        # answers wait until it is safe.
+        self.stop_ms = stop_ms  # Copied to the line on commit.
+        # Calls that had no effect because of `record`, such as a failed compare-and-set. Their
+        # responses reveal this write, so they are delayed until it has been logged.
         self.followers: list[tuple[Call, Outcome]] = []
 
 
 class Session:
-    """The lease that all copies from one home share, renewed by one message."""
+    """The lease shared by all copies from one home. A single `Renew` message extends it."""
 
     __slots__ = ("epoch", "lines", "renew_sent", "renewing", "until_ms", "waiting")
 
     def __init__(self, epoch: int) -> None:
-        self.epoch = epoch  # of the home; a restarted home begins another session
+        self.epoch = epoch  # The home's epoch. A restart of the home starts a new session.
         self.until_ms = 0.0
-        self.lines = 0  # how many slots it keeps alive
-        self.renewing: dict[int, float] = {}  # request -> when it was sent
+        self.lines = 0  # Number of cached lines that share this lease.
+        self.renewing: dict[int, float] = {}  # Renewals in flight: request ID -> send time.
         self.renew_sent = -NEVER
-        self.waiting: dict[str, None] = {}  # keys with calls that wait for the renewal
+        self.waiting: dict[str, None] = {}  # Keys whose calls are waiting for a renewal.
 
 
 class Line:
-    """One key on one node. It holds a slot exactly in the states of `table.READABLE`."""
+    """The state of one key on one node.
+
+    A line occupies a cache slot if and only if its state is in `table.READABLE`.
+    """
 
     __slots__ = (
         "changes",
@@ -115,20 +119,21 @@ class Line:
         self.home = home
         self.session = session
         self.state = State.I
-        self.record = ABSENT  # acknowledged by the home: safe to show
-        self.number = 0  # of the grant (or of the fetch that left a shared copy)
-        self.until_ms = 0.0  # the grant's own lease; the session may reach further
-        self.stop_ms = NEVER  # the value's own deadline, early
+        self.record = ABSENT  # Logged by the home, and therefore safe to serve.
+        self.number = 0  # Sequence number of the grant, or of the fetch that downgraded the line.
+        self.until_ms = 0.0  # End of the grant's lease. The session may extend it.
+        self.stop_ms = NEVER  # Slightly before the value expires.
         self.put_until_ms = 0.0
-        self.used = 0  # `slots.next_use` when it came, or was last touched
-        self.uses = 0  # S3-FIFO's count
-        # Lists: an empty deque would take 760 bytes, more than all the rest of a line.
-        self.changes: list[Change] = []  # logged in this order, or not at all
+        self.used = 0  # Value of `slots.next_use()` at the last access.
+        self.uses = 0  # Access count for S3-FIFO.
+        # These queues are lists because an empty deque takes 760 bytes, which is more than the rest
+        # of the line.
+        self.changes: list[Change] = []  # The home logs these in order.
         self.request: Request | None = None
         self.waiting: list[Call] = []
 
     def unanswered(self) -> list[Call]:
-        """Every call that this line has, in the order in which they came."""
+        """Return all calls that are attached to this line, oldest first."""
         asked = [self.request.call] if self.request is not None and self.request.call else []
         changing = [
             call
@@ -138,10 +143,10 @@ class Line:
         return [*asked, *changing, *self.waiting]
 
     def alive(self, now_ms: float) -> bool:
-        """May the copy be shown at `now_ms`? (The state must be a readable one.)"""
+        """Return whether the lease and the TTL still hold. The line must be in a readable state."""
         return now_ms < self.stop_ms and (now_ms < self.until_ms or now_ms < self.session.until_ms)
 
     def lease_left_ms(self, now_ms: float) -> float:
-        """How long the copy may be shown without a word from its home; 0: it may not."""
+        """Return how long the copy can be served without a renewal, or 0 if it has expired."""
         until = min(self.stop_ms, max(self.until_ms, self.session.until_ms))
         return max(0.0, until - now_ms)

@@ -1,6 +1,6 @@
-"""What a transition does: the actions that the TABLE names, and what they work on.
+"""The actions of the cache's transition table, and the state that they modify.
 
-`controller.py` decides which event happened; everything that an event changes is here.
+`controller.py` decides which event has occurred. This module applies the event.
 """
 
 from collections import OrderedDict, deque
@@ -30,14 +30,20 @@ from mesi_cache.core.step import Changed, Found, Missing, Step, Transition, Unav
 
 
 def usable_ms(duration_ms: float) -> float:
-    """How much of a duration granted elsewhere to count on: clocks may drift by up to 1 %, and what
-    is taken off besides covers the time between looking at the clock and answering."""
+    """Return the part of a duration granted by another node that is safe to rely on.
+
+    The factor allows for 1% of clock drift. The fixed margin covers the time between reading the
+    clock and sending the response.
+    """
     return 0.99 * duration_ms - 20.0
 
 
 class Requester:
-    """One node's lines. Invariant: `lines` holds at most `capacity` of them, least recent first,
-    and at most `capacity_bytes` of values (or one value)."""
+    """The lines of one node, and the actions that change them.
+
+    `lines` holds at most `capacity` lines. Their values take at most `capacity_bytes`, unless there
+    is only one line.
+    """
 
     def __init__(
         self,
@@ -47,25 +53,25 @@ class Requester:
         counts: Counts,
         incarnations: dict[str, int],
     ) -> None:
-        """`incarnations` is the machine's own record of its peers."""
+        """Initialize an empty cache. `incarnations` is shared with `Machine`, which updates it."""
         self._incarnations = incarnations
         self._settings = settings
         self._placement = placement
         self._counts = counts
-        self.lines: Slots = slots(settings.policy, settings.capacity)  # those that hold a slot
-        self.bytes = 0  # of their values
-        self.owned = {"M": 0, "E": 0}  # how many of them are in these states
-        self.table: dict[str, Line] = {}  # every line that is not simply I
+        self.lines: Slots = slots(settings.policy, settings.capacity)  # Lines that occupy a slot.
+        self.bytes = 0  # Total size of the values in `lines`.
+        self.owned = {"M": 0, "E": 0}  # Number of lines in each owning state.
+        self.table: dict[str, Line] = {}  # All lines that are not in state I.
         self.sessions: dict[str, Session] = {}
-        self._out_of_reach: dict[str, str] = {}  # homes that cannot be connected to, and why
-        # Changes without an answer, oldest first. (A plain dict's first key is slow to find once
-        # many before it have gone.)
+        self._out_of_reach: dict[str, str] = {}  # Unreachable home -> reason.
+        # Writes without a response, oldest first. This is an OrderedDict because finding the first
+        # key of a plain dict is slow after many deletions.
         self._unresolved: OrderedDict[int, Call] = OrderedDict()
         self._next_token = 1
-        # Both increase over restarts: they begin with the durable start counter.
+        # Both counters start from the durable epoch, so they keep increasing across restarts.
         self._next_request = first_number(epoch) + 1
         self._next_operation = first_number(epoch) + 1
-        # Intervals are the same for all, so these are in order of time.
+        # All entries use the same interval, so appending keeps these queues sorted by time.
         self._deadlines: deque[Call] = deque()
         self._resends: deque[tuple[float, str, Event, int]] = deque()
 
@@ -81,11 +87,11 @@ class Requester:
         step.answers.append((call.token, answer))
 
     def _resolve(self, step: Step, call: Call, outcome: Outcome) -> None:
-        """The one answer to a change, wherever the news came from first."""
+        """Respond to a write exactly once, whichever message reports its outcome first."""
         self._unresolved.pop(call.operation_id, None)
         if not call.done:
             call.done = True
-            call.operation = None  # its value may be large, and the deadline queue keeps the call
+            call.operation = None  # Free the value, since `_deadlines` still references the call.
             if outcome.status == "full" and outcome.value:
                 step.answers.append((call.token, Unavailable(True, outcome.value.decode())))
             else:
@@ -130,7 +136,7 @@ class Requester:
             message = GetS(line.key, request.id)
         else:
             call = request.call
-            assert call.operation is not None  # noqa: S101 - an answered call ends its request
+            assert call.operation is not None  # noqa: S101 - a resolved call has no request
             message = GetM(
                 line.key,
                 request.id,
@@ -143,7 +149,7 @@ class Requester:
         step.send.append((line.home, message))
 
     def _do_resend(self, step: Step, line: Line, before: State, message: Message | None) -> None:
-        self._send_request(step, line)  # the timer that watches the request goes on by itself
+        self._send_request(step, line)  # The existing resend timer keeps running.
 
     def _send_backup(self, step: Step, line: Line, change: Change) -> None:
         record = change.record
@@ -173,7 +179,7 @@ class Requester:
 
     def _send_put_again(self, step: Step, line: Line) -> None:
         kind = {State.MI_A: "M", State.EI_A: "E"}.get(line.state, "S")
-        step.send.append((line.home, Put(line.key, line.number, kind)))  # type: ignore[arg-type]  # one of the three
+        step.send.append((line.home, Put(line.key, line.number, kind)))  # type: ignore[arg-type]  # M, E or S
         self._arm(step, line, Event.EVICT, line.number)
 
     def _do_kill(self, step: Step, line: Line, before: State, message: Message | None) -> None:
@@ -182,8 +188,11 @@ class Requester:
             line.request.cutoff_token = min(line.request.cutoff_token, self._next_token)
 
     def _do_drop(self, step: Step, line: Line, before: State, message: Message | None) -> None:
-        """The copy goes, and its slot. Changes under way go back to the head of the queue: asked
-        for again under the same operation ids, they happen once whichever way they get through."""
+        """Drop the copy and free its slot.
+
+        Pending writes return to the front of the queue. They are resubmitted under the same
+        operation IDs, so each is applied once even if its Backup also reaches the home.
+        """
         if isinstance(message, Inv | Fetch):
             self._counts.invalidations_received += 1
         self.lines.remove(line)
@@ -217,8 +226,8 @@ class Requester:
             step.send.append((line.home, FetchAck(line.key, message.number, True)))
 
     def _do_install(self, step: Step, line: Line, before: State, message: Message | None) -> None:
-        # The check against killed numbers stands in _data_event, in this same turn: nothing can
-        # come between it and these lines.
+        # `_classify_grant` checked the grant against earlier invalidations in this same step, so no
+        # invalidation can have arrived since.
         request = line.request
         if request is None or not isinstance(message, Grant):
             return
@@ -228,7 +237,7 @@ class Requester:
                 self._evict_one(step)
             self.lines.add(line)
             if not line.session.lines:
-                # The first of them brings its own lease, so there is nothing to renew yet.
+                # The first line comes with a fresh lease, so no renewal is due yet.
                 line.session.renew_sent = max(line.session.renew_sent, request.first_ms)
             line.session.lines += 1
         self._keep(line, Record(message.value, message.version, message.expires_ms))
@@ -241,8 +250,12 @@ class Requester:
     def _do_serve_once(
         self, step: Step, line: Line, before: State, message: Message | None
     ) -> None:
-        """Data that was true while these readers waited, but may not be kept. Whoever joined after
-        it was known to be dead gets a new fetch: for him it may be an old value."""
+        """Serve a dead grant's value to the readers for which it is still correct.
+
+        The value was current while these readers were waiting, but it must not be cached. A reader
+        that arrived after the grant was known to be dead could see a stale value, so it waits for a
+        new request.
+        """
         request = line.request
         if request is None or not isinstance(message, Grant) or message.value is None:
             return
@@ -264,8 +277,11 @@ class Requester:
     def _do_serve_none(
         self, step: Step, line: Line, before: State, message: Message | None
     ) -> None:
-        """No copy was granted, so the home tells nobody when the key comes into being: the answer
-        is good only for those who waited before the question was sent."""
+        """Report a missing key to the readers that were waiting before the request was sent.
+
+        No copy was granted, so the home sends no invalidation when the key is created. The result
+        may therefore be stale for later readers.
+        """
         request = line.request
         if request is None:
             return
@@ -286,7 +302,7 @@ class Requester:
         line.record = record
 
     def _trim(self, step: Step) -> None:
-        """A line that was here already has a larger value now."""
+        """Evict lines until the values fit in `capacity_bytes` again, after a value has grown."""
         while self.bytes > self._settings.capacity_bytes and len(self.lines) > 1:
             self._evict_one(step)
 

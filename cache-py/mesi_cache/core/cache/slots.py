@@ -1,10 +1,11 @@
-"""The lines that hold a slot, and which of them goes when one more is needed.
+"""Eviction policies: containers for the cached lines that choose which line to evict.
 
-Both are dicts from key to line, so that a hit is one look-up; both cost O(1) an operation (S3-FIFO
-amortised: a line that is passed over pays with a use that it had). Only `touch`, which a client's
-call makes, changes what a line is worth: messages never do. Who touches a line also sets
-its `used`, by which `ranked` finds the order of use in steps: an OrderedDict gives it only in one,
-of 70 ms for 100,000 lines.
+Both policies are dicts from key to line, so a hit is a single lookup. Every operation takes O(1)
+time. For S3-FIFO this is amortized, because skipping a line during eviction consumes one of its
+recorded accesses. Only `touch` raises a line's priority, and only client calls use it.
+
+Callers of `touch` also set `Line.last_used`, which lets `ranked` sort the lines incrementally.
+Copying the order from an OrderedDict takes one uninterruptible pass of 70 ms for 100,000 lines.
 """
 
 from __future__ import annotations
@@ -23,28 +24,33 @@ next_use = count().__next__
 
 
 class Lru(OrderedDict[str, Line]):
-    """The least recently used goes: the order of the dict is the order of use."""
+    """Exact least-recently-used eviction. The dict's order is the order of use."""
 
-    touch = OrderedDict.move_to_end  # no Python in between: this is part of every hit
+    touch = OrderedDict.move_to_end  # Every hit calls this, so avoid a Python-level wrapper.
 
     def add(self, line: Line) -> None:
+        """Insert `line` as the most recently used one."""
         line.used = next_use()
         self[line.key] = line
 
     def remove(self, line: Line) -> None:
+        """Remove `line`."""
         del self[line.key]
 
     def victim(self) -> Line:
-        """The line that goes next. It must be removed before anything else happens."""
+        """Return the next line to evict. The caller must remove it before any other operation."""
         return next(iter(self.values()))
 
     def in_order(self) -> Iterable[Line]:
-        """Those that go first, first."""
+        """Return the lines in eviction order."""
         return self.values()
 
     def ranked(self) -> Iterator[Line | None]:
-        """`in_order` for who lets the lines change meanwhile: each that is here now, once. Every
-        item is quickly had; None is a step of the sorting."""
+        """Yield a snapshot of the lines in eviction order, in small increments of work.
+
+        Unlike with `in_order`, the cache may change during the iteration. None is yielded after
+        each chunk has been sorted, so that the caller can return to the event loop.
+        """
         lines = list(dict.values(self))
         by_use: dict[int, Line] = {}
         runs: list[list[int]] = []
@@ -58,17 +64,19 @@ class Lru(OrderedDict[str, Line]):
 
 
 class S3Fifo(dict[str, Line]):
-    """S3-FIFO (Yang, Zhang, Qiu, Yue, Rashmi: "FIFO queues are all you need for cache eviction",
-    SOSP 2023): new lines pass through a small queue, a tenth of the slots; what is not used twice
-    there goes soon, and scans never reach the main queue. A ghost queue remembers the keys that
-    went from the small one (no values): who comes back from there had only been looked at too
-    seldom, and goes to the main queue at once. There, a line goes when its turn comes and it was
-    not used since its last turn.
+    """S3-FIFO eviction.
 
-    One addition: a line that another node's write takes away from the main queue leaves its
-    key in the ghost queue. It has lost its data, not its worth.
+    See Yang, Zhang, Qiu, Yue and Rashmi, "FIFO queues are all you need for cache eviction", SOSP
+    2023. New lines enter a small queue that has a tenth of the slots. A line that is not accessed
+    twice while it is there is evicted, so scans never reach the main queue. A ghost queue remembers
+    the keys, but not the values, evicted from the small queue. A key that is found in the ghost
+    queue is inserted directly into the main queue. A line at the head of the main queue is
+    reinserted if it still has recorded accesses, and evicted otherwise.
 
-    Invariants: each line is in exactly one of `small` and `main`; `ghost` names no line.
+    This implementation has one addition. When another node's write invalidates a line in the main
+    queue, its key is added to the ghost queue, because the key is still popular.
+
+    Each line is in exactly one of `small` and `main`. No key in `ghost` is cached.
     """
 
     MOST_USES = 3
@@ -82,11 +90,13 @@ class S3Fifo(dict[str, Line]):
         self.ghost: OrderedDict[str, None] = OrderedDict()
 
     def touch(self, key: str) -> None:
+        """Record an access to `key`."""
         line = self[key]
         if line.uses < self.MOST_USES:
             line.uses += 1
 
     def add(self, line: Line) -> None:
+        """Insert `line` into the main queue if its key is a ghost, or else into the small queue."""
         line.uses = 0
         self[line.key] = line
         if line.key in self.ghost:
@@ -96,12 +106,13 @@ class S3Fifo(dict[str, Line]):
             self.small[line.key] = line
 
     def remove(self, line: Line) -> None:
+        """Remove `line`. If it was in the main queue, keep its key as a ghost."""
         del self[line.key]
         if self.small.pop(line.key, None) is None and self.main.pop(line.key, None) is not None:
             self._remember(line.key)
 
     def victim(self) -> Line:
-        """The line that goes next; it is in no queue any more, and must be removed at once."""
+        """Dequeue and return the next line to evict. The caller must remove it immediately."""
         while True:
             if len(self.small) >= self.small_share or not self.main:
                 key, line = self.small.popitem(last=False)
@@ -118,12 +129,13 @@ class S3Fifo(dict[str, Line]):
                 line.uses -= 1
 
     def in_order(self) -> Iterable[Line]:
-        """The small queue's, then the main one's, each oldest first."""
-        # Nothing is moved within them, so a plain dict's order is theirs, and quicker to go by.
+        """Return the lines of the small queue and then those of the main queue, oldest first."""
+        # Lines are never moved within a queue, so the underlying dict has the same order, and it is
+        # faster to iterate.
         return chain(dict.values(self.small), dict.values(self.main))
 
     def ranked(self) -> Iterator[Line | None]:
-        """As `Lru.ranked`."""
+        """Iterate over a snapshot of the lines in eviction order. See `Lru.ranked`."""
         return iter(list(self.in_order()))
 
     def _remember(self, key: str) -> None:
@@ -136,5 +148,8 @@ Slots = Lru | S3Fifo
 
 
 def slots(policy: Policy, capacity: int) -> Slots:
-    """Empty slots under `policy`; `capacity` is at least 1 and kept by the caller."""
+    """Create an empty container for `policy`.
+
+    The caller enforces `capacity`, which is at least 1.
+    """
     return Lru() if policy == "lru" else S3Fifo(capacity)

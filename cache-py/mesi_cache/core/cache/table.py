@@ -1,24 +1,26 @@
-"""A line's life on one node, as a table. Everything the requester does to a line stands here.
+"""The transition table of a cache line.
 
-State of the line (the names are those of gem5's directory protocols):
+The state names follow gem5's directory protocols:
 
-    I S E M   stable: absent, shared copy, exclusive clean, modified
-    IS_D      asked to read, waiting for data
-    IS_D_I    the same, but an invalidation came first: data granted below it may be used once only
-    IM_D      asked to change, waiting for data
-    SM_D      the same with a shared copy that can still be read
-    MI_A EI_A SI_A   gave the line up (it holds no slot), waiting for the home's acknowledgement
-    II_A      the same, and the home has asked for it meanwhile
+    I S E M          Stable states: invalid, shared, exclusive (clean) and modified.
+    IS_D             Sent GetS and is waiting for data.
+    IS_D_I           Like IS_D, but an invalidation arrived first. An older grant is dead.
+    IM_D             Sent GetM and is waiting for data.
+    SM_D             Like IM_D, but still holds a shared copy that can serve reads.
+    MI_A EI_A SI_A   Evicted (holds no slot) and is waiting for the home's PutAck.
+    II_A             Like the above, but an Inv or Fetch has arrived in the meantime.
 
-A pair that is not in the table cannot happen between correct nodes; it is ignored and counted, so
-that a faulty peer cannot bring a node down.
+A (state, event) pair that is missing from the table cannot occur between correct nodes. It is
+counted and ignored, so that a faulty peer cannot crash a node.
 """
 
 from enum import StrEnum
 
 
 class State(StrEnum):
-    I = "I"  # noqa: E741 - the protocol's own name
+    """The state of a cache line. The module docstring describes each one."""
+
+    I = "I"  # noqa: E741 - the state's name in MESI
     S = "S"
     E = "E"
     M = "M"
@@ -33,42 +35,46 @@ class State(StrEnum):
 
 
 class Event(StrEnum):
-    LOAD = "load"  # a client reads and there is no copy
-    STORE = "store"  # a client changes and this node is not the owner
-    EVICT = "evict"  # the slot is needed
-    ERASED = "erased"  # the owner's own delete is logged
-    COMMIT = "commit"  # the owner's own change is logged
-    REFUSED = "refused"  # a change was not logged: the grant had ended
+    """An input to the transition table."""
+
+    LOAD = "load"  # A client reads, and there is no copy.
+    STORE = "store"  # A client writes, and this node is not the owner.
+    EVICT = "evict"  # The slot is needed for another line.
+    ERASED = "erased"  # The home has logged the owner's delete.
+    COMMIT = "commit"  # The home has logged the owner's write.
+    REFUSED = "refused"  # The home rejected a Backup.
     INV = "inv"
-    FETCH_KEEP = "fetch_keep"  # a shared copy may stay
+    FETCH_KEEP = "fetch_keep"  # The owner may keep a shared copy.
     FETCH_DROP = "fetch_drop"
     DATA_S = "data_s"
     DATA_E = "data_e"
     DATA_M = "data_m"
-    DATA_DEAD = "data_dead"  # granted below an invalidation seen, or after the lease ran out
-    DATA_NONE = "data_none"  # answered without a copy: absent, or nothing changed
+    DATA_DEAD = "data_dead"  # The grant is already invalidated or expired.
+    DATA_NONE = "data_none"  # No copy was granted: absent key, or a write without effect.
     PUT_ACK = "put_ack"
-    ASK_HOME = "ask_home"  # a change that has a name: only the home knows whether it has happened
-    PASSED = "passed"  # the value's own deadline is near: only the home may still tell
-    LOST = "lost"  # the home restarted
-    GIVE_UP = "give_up"  # nobody waits any longer, or the lease of a line put back is over
+    ASK_HOME = "ask_home"  # A write has an idempotency key, which only the home can check.
+    PASSED = "passed"  # The value is about to expire, so only the home may serve it.
+    LOST = "lost"  # The home restarted.
+    GIVE_UP = "give_up"  # No call is waiting any longer, or an evicted line's lease has expired.
 
 
 class Do(StrEnum):
+    """A side effect of a transition. `Requester` implements each one."""
+
     SEND_GETS = "send_gets"
     SEND_GETM = "send_getm"
     SEND_PUT = "send_put"
     RESEND = "resend"
-    KILL = "kill"  # remember the number: data granted below it is dead
-    DROP = "drop"  # the copy and its slot go; changes under way are asked for anew
+    KILL = "kill"  # Record the sequence number, so that older grants are treated as dead.
+    DROP = "drop"  # Drop the copy, free its slot and resubmit pending writes.
     ACK_INV = "ack_inv"
-    ACK_GONE = "ack_gone"  # to a fetch: nothing here
-    ACK_KEPT = "ack_kept"  # to a fetch: owner no more, a shared copy stays
+    ACK_GONE = "ack_gone"  # Acknowledge a Fetch without keeping a copy.
+    ACK_KEPT = "ack_kept"  # Acknowledge a Fetch and keep a shared copy.
     INSTALL = "install"
-    SERVE_ONCE = "serve_once"  # readers who waited before the data died
-    SERVE_NONE = "serve_none"  # readers who waited before the request was sent
-    SETTLE = "settle"  # the request is over
-    WRITE = "write"  # the line takes the logged value
+    SERVE_ONCE = "serve_once"  # Serve a dead grant to readers that predate the invalidation.
+    SERVE_NONE = "serve_none"  # Report a missing key to readers that predate the request.
+    SETTLE = "settle"  # Clear the line's request.
+    WRITE = "write"  # Store the logged value in the line.
 
 
 S, E, D = State, Event, Do
@@ -144,7 +150,7 @@ _ROWS: dict[State, dict[Event, Row]] = {
         E.DATA_NONE: (S.S, (D.SETTLE,)),
         E.PASSED: (S.IM_D, (D.DROP,)),
         E.LOST: (S.IM_D, (D.DROP, D.RESEND)),
-        # The home may have made us owner of a newer value, so the old copy must go as well.
+        # The home may already have applied the write, so the shared copy must be dropped too.
         E.GIVE_UP: (S.I, (D.DROP, D.SETTLE)),
     },
     S.MI_A: dict(_GIVEN_UP),
@@ -158,7 +164,7 @@ TABLE: dict[tuple[State, Event], Row] = {
 }
 
 READABLE = frozenset({S.S, S.E, S.M, S.SM_D})
-LETTER = {S.S: "S", S.E: "E", S.M: "M", S.SM_D: "S"}  # of a line that holds a slot, for people
+LETTER = {S.S: "S", S.E: "E", S.M: "M", S.SM_D: "S"}  # The state that clients see.
 OWNING = frozenset({S.E, S.M})
 ASKING = frozenset({S.IS_D, S.IS_D_I, S.IM_D, S.SM_D})
 PUTTING = frozenset({S.MI_A, S.EI_A, S.SI_A, S.II_A})

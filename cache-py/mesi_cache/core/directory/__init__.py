@@ -1,1 +1,1 @@
-"""The home's side: main memory's truth about each key, one transaction at a time."""
+"""The home's side of the protocol: a directory that runs one transaction per key at a time."""

@@ -1,7 +1,8 @@
-"""Which operations have happened, so that one asked for again happens once.
+"""Outcomes of applied operations, used to deduplicate retries between nodes.
 
-As in RIFL (Lee et al., SOSP 2015): every message with an operation id tells the *floor* below which
-its sender no longer waits, so the memory is bounded by what is under way, without a clock.
+This follows RIFL (Lee et al., SOSP 2015). Every message with an operation ID also carries a
+*floor*: the sender is no longer waiting for any operation below it. Outcomes below the floor are
+discarded, so memory use is bounded by the operations in flight, without relying on a clock.
 """
 
 from collections.abc import Iterator
@@ -10,31 +11,37 @@ from mesi_cache.core.records import Outcome
 
 
 class Applied:
-    """Per member: its floor, and the outcomes of its operations from there on."""
+    """Each member's floor, and the outcomes of its operations at or above that floor."""
 
     def __init__(self) -> None:
         self._floors: dict[str, int] = {}
         self._outcomes: dict[str, dict[int, Outcome]] = {}
-        self._kept: dict[str, int] = {}  # how many outcomes the last sweep left
+        self._kept: dict[str, int] = {}
 
     def outcome(self, source: str, operation_id: int) -> Outcome | None:
-        """What this operation did, if it has happened."""
+        """Return the outcome of an operation, or None if none is recorded."""
         outcomes = self._outcomes.get(source)
         return outcomes.get(operation_id) if outcomes else None
 
     def forgotten(self, source: str, operation_id: int) -> bool:
-        """Its sender no longer waits for it, and whether it happened is no longer known: it must
-        not be done now."""
+        """Return whether the operation's outcome may already have been discarded.
+
+        Such an operation must not be applied, because it may be a duplicate. Its sender is no
+        longer waiting for it.
+        """
         return operation_id < self._floors.get(source, 0)
 
     def note_floor(self, source: str, floor: int) -> None:
+        """Raise the floor of `source` to `floor`, if that is higher."""
         if floor > self._floors.get(source, 0):
             self._floors[source] = floor
 
     def add(self, source: str, operation_id: int, outcome: Outcome) -> None:
+        """Record the outcome of an operation."""
         outcomes = self._outcomes.setdefault(source, {})
         outcomes[operation_id] = outcome
-        # A sweep costs what it looks at; doing it when the number has doubled makes it O(1) each.
+        # A sweep takes linear time. Sweeping only when the size has doubled makes it amortized
+        # O(1).
         if len(outcomes) > 2 * self._kept.get(source, 0) + 64:
             floor = self._floors.get(source, 0)
             kept = {id: outcome for id, outcome in outcomes.items() if id >= floor}
@@ -42,7 +49,7 @@ class Applied:
             self._kept[source] = len(kept)
 
     def rows(self) -> Iterator[tuple[str, int, int, Outcome | None]]:
-        """(member, floor, operation id, outcome) of everything that must survive a restart."""
+        """Yield the state that must survive a restart, as (member, floor, operation ID, outcome)."""
         for source, floor in self._floors.items():
             yield source, floor, 0, None
         for source, outcomes in self._outcomes.items():
@@ -52,7 +59,7 @@ class Applied:
                     yield source, floor, operation_id, outcome
 
     def restore(self, source: str, floor: int, operation_id: int, outcome: Outcome | None) -> None:
-        """Take in one row of `rows`, or what a log line says."""
+        """Restore one row that was produced by `rows` or read from the write log."""
         self.note_floor(source, floor)
         if outcome is not None:
             self.add(source, operation_id, outcome)

@@ -1,10 +1,12 @@
-"""The home: keeps the truth about its keys and serialises what happens to each (a blocking
-directory). Only requests wait; acknowledgements, puts, backups and renewals are dealt with at once,
-or the home could wait for an owner whose news it does not take in.
+"""The directory controller, which serializes all transactions on the keys of one home.
 
-Theory of operation. `_start` takes the next request of an entry, classifies it against the entry
-into an event, and the TABLE says what happens. Whoever holds a copy that is in the way is told, and
-answers, or its lease is waited out; then the same request is looked at again.
+This is a blocking directory: while a key's transaction is in progress, further requests for that
+key are queued. Acknowledgments, puts, backups and renewals are never queued. Otherwise the home
+could deadlock by waiting for an owner whose messages are stuck in the queue.
+
+`_start` classifies an entry's next request into an event, and the transition table determines the
+new state and the actions. If other nodes hold conflicting copies, the home revokes them and waits
+until each holder has acknowledged or its lease has expired. It then classifies the request again.
 """
 
 import heapq
@@ -44,7 +46,7 @@ NEVER = float("inf")
 
 
 class Directory:
-    """The entries of the keys whose home this member is."""
+    """The directory entries of the keys that this member is the home of."""
 
     def __init__(
         self,
@@ -58,16 +60,28 @@ class Directory:
         grants_from_ms: float,
         may_hold: Iterable[str] = (),
     ) -> None:
-        """`incarnations` and `names` are the machine's own records of its peers. `grants_from_ms`:
-        when the last lease of an earlier epoch is over (0: there was none), or earlier, when all
-        who `may_hold` copies of that time say that they have none."""
+        """Initialize the directory.
+
+        Args:
+            settings: The node's settings.
+            epoch: The home's current epoch.
+            counts: The counters to increment.
+            incarnations: The latest known incarnation of each member. `Machine` updates it.
+            names: The node ID of each member, for log messages. `Machine` updates it.
+            applied: Outcomes by operation ID.
+            idempotency: Outcomes by idempotency key.
+            grants_from_ms: When the last lease of an earlier epoch expires, or 0 if there was none.
+                No copy is granted before then.
+            possible_holders: Members that may hold copies from an earlier epoch. The wait ends
+                early once all of them have acknowledged a `Recall`.
+        """
         self._settings = settings
         self._counts = counts
         self._incarnations = incarnations
         self._names = names
         self.applied = applied
         self.retries = retries
-        self.no_room = ""  # why no change can be logged now; whoever keeps the log sets it
+        self.no_room = ""  # Set by the node while it cannot log writes.
         self._begin(epoch, grants_from_ms, may_hold)
 
     def _begin(self, epoch: int, grants_from_ms: float, may_hold: Iterable[str]) -> None:
@@ -76,45 +90,46 @@ class Directory:
         self.grants_from_ms = grants_from_ms if self._may_hold else 0.0
         self._recall_at_ms = 0.0
         self.entries: dict[str, Entry] = {}
-        self._number = first_number(epoch)  # of the latest transaction
-        self._session_until: dict[str, float] = {}  # member -> until when a renewal may reach
-        # Invalidations and fetches that a member has not acknowledged, whether or not somebody
-        # still waits for it: they outlive their transaction, until the member has applied them.
+        self._number = first_number(epoch)  # The latest sequence number.
+        self._session_until: dict[str, float] = {}  # Member -> end of its renewed lease.
+        # Invalidations and fetches that each member has not acknowledged. They outlive their
+        # transaction, because a renewal must deliver them before it extends the member's lease.
         self.unacked: dict[str, dict[str, Inv | Fetch]] = {}
-        self._held: OrderedDict[tuple[str, str], Asked] = OrderedDict()  # until grants_from_ms
-        self._timers: list[tuple[float, int, str]] = []  # (when, entry number, key)
+        self._held: OrderedDict[tuple[str, str], Asked] = OrderedDict()  # Until grants_from_ms.
+        # A heap of (due time, sequence number, key).
+        self._timers: list[tuple[float, int, str]] = []
 
     def hold(self) -> None:
-        """Grant nothing until `release`."""
+        """Defer all requests until `resume_grants` is called."""
         self.grants_from_ms = NEVER
 
     def release(self, step: Step, not_before_ms: float) -> None:
-        """End `hold`, unless all members have ended it by saying that they hold nothing."""
+        """Grant again from `not_before_ms`, unless a completed recall already ended the pause."""
         if self.grants_from_ms == NEVER:
             self.grants_from_ms = max(step.now_ms, not_before_ms)
         self.tick(step)
 
     def anything_out(self) -> bool:
-        """May any other member still show a copy that was granted here?"""
+        """Return whether another member may still be serving a copy that this home granted."""
         me = self._settings.me
         held = any(source != me for entry in self.entries.values() for source in entry.copies)
         return held or any(self.unacked.values())
 
     def begin_again(self, epoch: int, grants_from_ms: float, may_hold: Iterable[str]) -> None:
-        """What a restart does, within one life: nothing is left but what main memory has, and what
-        became of operations."""
+        """Start a new epoch as a restart would. Only the outcomes of operations are kept."""
         self._begin(epoch, grants_from_ms, may_hold)
 
-    # --- requests -----------------------------------------------------------------------------
+    # --- Requests ---
 
     def on_request(self, step: Step, source: str, incarnation: int, message: GetS | GetM) -> None:
+        """Handle a GetS or GetM, or defer it while leases of an earlier epoch may be valid."""
         asked = Asked(source, incarnation, message)
         if step.now_ms < self.grants_from_ms:
             held = self._held.get((source, message.key))
             if held is not None and held.message.request > message.request:
-                return  # delayed: its sender has long asked anew
+                return  # A delayed message that a newer request has superseded.
             if len(self._held) < self._settings.max_held or held is not None:
-                self._held[source, message.key] = asked  # a newer request replaces the older
+                self._held[source, message.key] = asked  # Replaces any older request.
             return
         self._queue(step, asked)
 
@@ -130,7 +145,7 @@ class Directory:
         copy = entry.copies.get(source)
         if copy is not None and copy.incarnation == asked.incarnation:
             if message.request < copy.request:
-                return  # delayed: its sender has long had a newer answer
+                return  # A delayed message: a newer request has already been granted.
             if message.request == copy.request:
                 self._grant_again(step, entry, asked, copy)
                 return
@@ -142,7 +157,7 @@ class Directory:
         self._advance(step, entry)
 
     def _advance(self, step: Step, entry: Entry) -> None:
-        """Begin queued requests until one has to wait for something."""
+        """Start queued requests until one of them has to wait."""
         while entry.state not in BUSY:
             entry.current = None
             if not entry.queue:
@@ -153,7 +168,7 @@ class Directory:
         self._tidy(entry)
 
     def _start(self, step: Step, entry: Entry, asked: Asked) -> None:
-        """Classify `asked` against the entry, and fire."""
+        """Respond to a duplicate or rejected write, or else fire the event for `request`."""
         message = asked.message
         if isinstance(message, GetM):
             outcome = self.applied.outcome(asked.source, message.operation_id)
@@ -170,8 +185,9 @@ class Directory:
                     asked.result = (outcome, None)
                     self._answer(step, entry, asked)
                     return
-            # Remembered like any outcome, so no copy of the request does it later. Not before the
-            # record is loaded: until then a former home may yet tell that it has happened.
+            # Record the rejection as an outcome, so that a duplicate of the request cannot be
+            # applied later. Wait until the record is loaded, because until then a former home may
+            # still report that the operation has been applied.
             if self.no_room and entry.state is not State.N:
                 outcome = Outcome("full", 0, self.no_room.encode())
                 self.applied.add(asked.source, message.operation_id, outcome)
@@ -188,10 +204,10 @@ class Directory:
         if entry.state is State.EM and asked.source in entry.copies:
             return Event.RETURN
         if expired(entry.record, step.wall_ms):
-            asked.result = None  # what it was going to do, it was going to do to the old value
+            asked.result = None  # Any earlier evaluation was based on the expired value.
             return Event.OUTDATED
         if entry.state is State.EM:
-            # What the request will find or do is open until the owner has given up.
+            # The owner may still write, so the request cannot be evaluated until it is revoked.
             return Event.READ if isinstance(message, GetS) else Event.CHANGE
         if isinstance(message, GetS):
             return Event.READ if entry.record.value is not None else Event.READ_NONE
@@ -200,28 +216,31 @@ class Directory:
         if record is None:
             return Event.NO_CHANGE
         if record.value is None or isinstance(message.operation, Claim):
-            return Event.ERASE  # no copy is left of it
+            return Event.ERASE  # Neither operation grants a copy.
         alone = entry.state is State.S and set(entry.copies) == {asked.source}
         return Event.CHANGE_ALONE if alone else Event.CHANGE
 
-    # --- what else members say ----------------------------------------------------------------
+    # --- Messages that are never queued ---
 
     def on_inv_ack(self, step: Step, source: str, ack: InvAck) -> None:
+        """Handle a sharer's acknowledgment of an invalidation."""
         self._acknowledged(source, ack.key, ack.number)
         entry = self.entries.get(ack.key)
         if entry is not None and entry.state is State.BUSY_INV and ack.number == entry.number:
             self._cleared(step, entry, source, kept=False)
 
     def on_fetch_ack(self, step: Step, source: str, ack: FetchAck) -> None:
+        """Handle an owner's acknowledgment of a fetch."""
         self._acknowledged(source, ack.key, ack.number)
         entry = self.entries.get(ack.key)
         if entry is not None and entry.state is State.BUSY_FETCH and ack.number == entry.number:
             self._cleared(step, entry, source, kept=ack.kept)
 
     def on_put(self, step: Step, source: str, put: Put) -> None:
+        """Remove the copy that `source` has evicted."""
         entry = self.entries.get(put.key)
         copy = entry.copies.get(source) if entry is not None else None
-        # A put of an older copy than the member's current one was overtaken by its new request.
+        # Ignore a Put for an older copy: the member's next request has overtaken it.
         if entry is not None and copy is not None and put.number >= copy.number:
             if entry.state in BUSY and source in entry.waits:
                 self._acknowledged(source, put.key, entry.number)
@@ -232,6 +251,7 @@ class Directory:
         step.send.append((source, PutAck(put.key, put.number)))
 
     def on_backup(self, step: Step, source: str, backup: Backup) -> None:
+        """Log an owner's write if its grant is current and its version is the next one."""
         self.applied.note_floor(source, backup.floor)
         key, number, operation_id = backup.key, backup.number, backup.operation_id
         outcome = self.applied.outcome(source, operation_id)
@@ -253,7 +273,7 @@ class Directory:
             step.send.append((source, BackupRefused(key, number, operation_id)))
             return
         if backup.version != entry.record.version + 1:
-            return  # one before it is still on its way, or lost and will be sent again
+            return  # An earlier write is still in flight, or was lost and will be resent.
         entry.record = Record(backup.value, backup.version, backup.expires_ms)
         self.applied.add(source, operation_id, backup.outcome)
         step.log.append(
@@ -262,6 +282,7 @@ class Directory:
         step.send.append((source, BackupAck(key, number, operation_id, backup.outcome)))
 
     def on_renew(self, step: Step, source: str, renew: Renew) -> None:
+        """Extend the lease of `source`, and list the revocations that it must apply first."""
         pending = list(self.unacked.get(source, {}).values())
         lease_ms, most = self._settings.lease_ms, self._settings.max_pending
         self._session_until[source] = step.now_ms + lease_ms
@@ -269,14 +290,18 @@ class Directory:
         step.send.append((source, ack))
 
     def on_recalled(self, step: Step, source: str, recalled: Recalled) -> None:
+        """Record that `source` holds no copies from an earlier epoch."""
         if recalled.epoch == self._epoch and step.now_ms < self.grants_from_ms:
             self._may_hold.pop(source, None)
             if not self._may_hold:
                 self.grants_from_ms = step.now_ms
 
     def member_restarted(self, step: Step, source: str) -> None:
-        """`source` begins another incarnation: it holds nothing. Its copies are dropped where they
-        are met (`_purge`); only those that somebody waits for are looked for now."""
+        """Stop waiting for a restarted member, which no longer holds any copies.
+
+        Only entries that are waiting for the member are updated here. Its other copies are removed
+        lazily by `_purge`.
+        """
         self.unacked.pop(source, None)
         for _, number, key in list(self._timers):
             entry = self.entries.get(key)
@@ -284,7 +309,7 @@ class Directory:
                 self._cleared(step, entry, source, kept=False)
 
     def loaded(self, step: Step, key: str, record: Record | None) -> None:
-        """The store's answer to `Step.load` (None: it has no such key)."""
+        """Resume the transaction that was waiting for `record` (None if the key does not exist)."""
         entry = self.entries.get(key)
         if entry is not None and entry.state is State.BUSY_LOAD:
             entry.record = record or ABSENT
@@ -292,8 +317,11 @@ class Directory:
             self._advance(step, entry)
 
     def load_failed(self, step: Step, key: str, reason: str) -> None:
-        """The store does not answer. Whoever waits is told, and may ask again; nothing is kept
-        meanwhile, so a store that stays away costs no memory."""
+        """Send `NoData` to every requester of `key`, and discard the entry.
+
+        The requesters retry. No state is kept in the meantime, so a long outage of the store
+        consumes no memory.
+        """
         entry = self.entries.get(key)
         if entry is not None and entry.state is State.BUSY_LOAD:
             for asked in (entry.current, *entry.queue.values()):
@@ -304,9 +332,10 @@ class Directory:
             self._fire(step, entry, Event.LOAD_FAILED)
             self._tidy(entry)
 
-    # --- time ---------------------------------------------------------------------------------
+    # --- Timers ---
 
     def tick(self, step: Step) -> None:
+        """Resend recalls and revocations, expire leases, and start deferred requests."""
         if self._may_hold and step.now_ms >= self.grants_from_ms:
             self._may_hold.clear()
         elif self._may_hold and step.now_ms >= self._recall_at_ms:
@@ -323,6 +352,7 @@ class Directory:
                 self._overdue(step, entry)
 
     def next_tick_ms(self) -> float:
+        """Return the latest time at which `tick` must be called next."""
         if self._may_hold:
             return min(self._recall_at_ms, self.grants_from_ms)
         if self._held:
@@ -330,7 +360,7 @@ class Directory:
         return self._timers[0][0] if self._timers else NEVER
 
     def _overdue(self, step: Step, entry: Entry) -> None:
-        """Ask those again who have not answered; go on without those whose lease is over."""
+        """Resend unacknowledged revocations, and stop waiting for members whose lease has expired."""
         number = entry.number
         for source, until_ms in list(entry.waits.items()):
             if step.now_ms < until_ms:
@@ -338,8 +368,9 @@ class Directory:
                 if message is not None:
                     step.send.append((source, message))
                 continue
-            # It can show its copy no longer, but it may still have it, and a renewal must not bring
-            # it back to life. A fetch that would let it keep a copy is worth nothing now.
+            # The member can no longer serve its copy, but it may still hold it, and a renewal must
+            # not revive it. Record an Inv, which also replaces a Fetch that would allow a shared
+            # copy.
             self._counts.lease_waits += 1
             self._tell(step, entry, source, Inv(entry.key, self._next_number(), ""))
             self._cleared(step, entry, source, kept=False)
@@ -350,7 +381,7 @@ class Directory:
         at_ms = min(step.now_ms + self._settings.resend_ms, min(entry.waits.values()))
         heapq.heappush(self._timers, (at_ms, entry.number, entry.key))
 
-    # --- firing the table ---------------------------------------------------------------------
+    # --- Transitions ---
 
     def _fire(self, step: Step, entry: Entry, event: Event) -> None:
         row = TABLE.get((entry.state, event))
@@ -375,7 +406,7 @@ class Directory:
             case Do.GRANT_E:
                 self._grant(step, entry, asked, "E")
             case Do.GRANT_M:
-                entry.copies.clear()  # the requester's own shared copy, if any, becomes this one
+                entry.copies.clear()  # The grant replaces the requester's shared copy, if any.
                 self._grant(step, entry, asked, "M")
             case Do.ANSWER:
                 self._answer(step, entry, asked)
@@ -394,8 +425,11 @@ class Directory:
                 entry.copies.pop(asked.source, None)
 
     def _log(self, step: Step, entry: Entry, asked: Asked) -> None:
-        """What was done becomes the value and is not done again. Without effect, it is logged only
-        if it has a name: a retry under that name may come long after a restart."""
+        """Apply the evaluated operation, record its outcome, and append it to the log.
+
+        An operation without effect is logged only if it has an idempotency key, because the client
+        may retry it long after a restart.
+        """
         message = asked.message
         if asked.result is None or isinstance(message, GetS):
             return
@@ -426,12 +460,14 @@ class Directory:
         self._send_grant(step, entry, asked, copy)
 
     def _grant_again(self, step: Step, entry: Entry, asked: Asked, copy: Copy) -> None:
-        """The grant may have been lost. The cache counts its lease from the first attempt of the
-        request, so sending it again prolongs nothing."""
+        """Respond to a duplicate request, whose grant may have been lost.
+
+        This does not extend the lease, because the cache measures it from its first attempt.
+        """
         if isinstance(asked.message, GetM):
             outcome = self.applied.outcome(asked.source, asked.message.operation_id)
             if outcome is None:
-                return  # its sender has its answer and waits no longer
+                return  # The sender already has the outcome and is no longer waiting.
             asked.result = (outcome, None)
         if entry.record.value is not None:
             self._send_grant(step, entry, asked, copy)
@@ -446,7 +482,7 @@ class Directory:
                     entry.key,
                     asked.message.request,
                     copy.number,
-                    copy.state,  # type: ignore[arg-type]  # one of the three
+                    copy.state,  # type: ignore[arg-type]  # M, E or S
                     record.value,
                     record.version,
                     self._settings.lease_ms,
@@ -468,11 +504,13 @@ class Directory:
             )
         )
 
-    # --- clearing copies away -----------------------------------------------------------------
+    # --- Revoking copies ---
 
     def _invalidate(self, step: Step, entry: Entry, asked: Asked) -> None:
-        """Every sharer but a requester that will become the owner; a delete leaves no copy at all,
-        and neither does a deadline."""
+        """Invalidate all sharers except the requester, which is about to become the owner.
+
+        A delete or an expiry leaves no copy, so it invalidates the requester too.
+        """
         entry.number = self._next_number()
         deletes = asked.result is None or asked.result[1] is None or asked.result[1].value is None
         for source, copy in entry.copies.items():
@@ -508,7 +546,7 @@ class Directory:
             del unacked[key]
 
     def _cleared(self, step: Step, entry: Entry, source: str, *, kept: bool) -> None:
-        """`source` no longer stands in the way of the transaction under way."""
+        """Record that `source` has released its copy, and resume the transaction if it was last."""
         if source not in entry.waits:
             return
         del entry.waits[source]
@@ -522,7 +560,7 @@ class Directory:
             self._advance(step, entry)
 
     def _purge(self, step: Step, entry: Entry) -> None:
-        """Drop copies of members that have restarted since."""
+        """Remove the copies of members that have restarted since the grant."""
         for source, copy in list(entry.copies.items()):
             if copy.incarnation != self._incarnations.get(source):
                 self._remove(step, entry, source)
@@ -533,7 +571,7 @@ class Directory:
             self._fire(step, entry, Event.GONE)
 
     def _tidy(self, entry: Entry) -> None:
-        """Nobody holds it and nobody asks: the store has it."""
+        """Discard an entry that has no copies and no requests. Main memory has its record."""
         if entry.state in (State.U, State.N) and not entry.queue:
             self.entries.pop(entry.key, None)
 

@@ -1,4 +1,4 @@
-"""What the home remembers of one key while any cache holds it or asks for it."""
+"""The home's state for a key that is cached or being requested."""
 
 from mesi_cache.core.directory.table import State
 from mesi_cache.core.messages import GetM, GetS
@@ -6,7 +6,7 @@ from mesi_cache.core.records import ABSENT, Outcome, Record
 
 
 class Copy:
-    """A copy granted to one member. Invariant: the member holds no copy under a higher number."""
+    """A copy granted to one member. The member holds no copy with a higher sequence number."""
 
     __slots__ = ("incarnation", "number", "request", "state", "until_ms")
 
@@ -14,14 +14,14 @@ class Copy:
         self, number: int, until_ms: float, incarnation: int, request: int, state: str
     ) -> None:
         self.number = number
-        self.until_ms = until_ms  # of the grant alone; a renewal may reach further
-        self.incarnation = incarnation  # of the member; a restart leaves it without copies
-        self.request = request  # that it answered
-        self.state = state  # as granted: S, E or M
+        self.until_ms = until_ms  # End of the grant's lease. A renewal may extend it.
+        self.incarnation = incarnation  # The holder's incarnation. A restart voids the copy.
+        self.request = request  # ID of the request that was granted.
+        self.state = state  # The granted state: S, E or M.
 
 
 class Asked:
-    """A request in the queue or under way."""
+    """A GetS or GetM that is queued or in progress."""
 
     __slots__ = ("incarnation", "message", "result", "source")
 
@@ -29,21 +29,25 @@ class Asked:
         self.source = source
         self.incarnation = incarnation
         self.message = message
-        self.result: tuple[Outcome, Record | None] | None = None  # of a GetM, once worked out
+        self.result: tuple[Outcome, Record | None] | None = None  # Set when a GetM is evaluated.
 
 
 class Entry:
-    """Invariants: EM has exactly one copy, S at least one, U none; a BUSY entry has a current
-    request; `waits` names only members with copies; `queue` holds at most one request a member."""
+    """The directory state of one key.
+
+    An entry has exactly one copy in state EM, at least one in S, and none in U. A busy entry has a
+    current request. `waits` lists only members that hold a copy, and `queue` has at most one
+    request per member.
+    """
 
     __slots__ = ("copies", "current", "key", "number", "queue", "record", "state", "waits")
 
     def __init__(self, key: str) -> None:
         self.key = key
         self.state = State.N
-        self.record: Record = ABSENT  # what the log says; meaningless in N and BUSY_LOAD
+        self.record: Record = ABSENT  # The latest logged record. Not set in N and BUSY_LOAD.
         self.copies: dict[str, Copy] = {}
         self.current: Asked | None = None
-        self.queue: dict[str, Asked] = {}  # in order of arrival
-        self.number = 0  # of the invalidations or the fetch under way
-        self.waits: dict[str, float] = {}  # member -> when its lease is over
+        self.queue: dict[str, Asked] = {}  # In order of arrival.
+        self.number = 0  # Sequence number of the revocation in progress.
+        self.waits: dict[str, float] = {}  # Member being revoked -> end of its lease.

@@ -1,8 +1,8 @@
-"""Changes that clients have given a name of their own (Idempotency-Key), and what became of them.
+"""Outcomes of writes that carry a client's idempotency key.
 
-The name may come again from any node, so unlike the operation ids in applied.py it belongs to no
-member, and no floor says when it is no longer waited for: it is remembered for a stated time, and
-when there are too many of them, new ones are refused rather than old ones forgotten.
+A client can retry through any node. Unlike the operation IDs in `applied.py`, an idempotency key
+therefore belongs to no member and has no floor. It is retained for a fixed time instead. When the
+table is full, new idempotency keys are rejected, so that old ones are never dropped early.
 """
 
 from collections import OrderedDict
@@ -10,32 +10,37 @@ from collections.abc import Iterable
 
 from mesi_cache.core.records import Once, Outcome
 
-REMEMBERED_MS = 3_660_000  # a minute longer than the node's claim to the name
+REMEMBERED_MS = 3_660_000  # One minute longer than the claim on the idempotency key.
 MOST = 100_000
 REUSED = Outcome("reused", 0)
 FULL = Outcome("full", 0)
 
-RetryRow = tuple[str, str, int, Outcome]  # name, print, until (wall clock, ms), outcome
+RetryRow = tuple[str, str, int, Outcome]  # Name, fingerprint, wall-clock expiry, outcome.
 
 
 class Retries:
-    """What one home remembers. What it did itself ages by the monotonic clock, so that a wall clock
-    that jumps forgets nothing; only rows from a disk or another home have to go by the wall."""
+    """The idempotency keys that one home has recorded.
+
+    Entries added by this process expire by the monotonic clock, so a jump of the wall clock cannot
+    drop them. Only entries restored from disk or from another home depend on the wall clock.
+    """
 
     def __init__(self, rows: Iterable[RetryRow] = (), most: int = MOST) -> None:
         self._most = most
-        # name -> print, until (wall), outcome, when it was done (monotonic; None: restored)
+        # Name -> (fingerprint, wall-clock expiry, outcome, monotonic time of the write). The last
+        # element is None for restored entries.
         self._kept: OrderedDict[str, tuple[str, int, Outcome, float | None]] = OrderedDict(
             (name, (print, until_ms, outcome, None)) for name, print, until_ms, outcome in rows
         )
-        self._restored_ms: float | None = None  # the first look at those, monotonic
+        # Monotonic time of the first lookup after a restore.
+        self._restored_ms: float | None = None
 
     def rows(self) -> tuple[RetryRow, ...]:
-        """All that is remembered."""
+        """Return all entries."""
         return tuple((name, *kept[:3]) for name, kept in self._kept.items())
 
     def restore(self, name: str, print: str, until_ms: int, outcome: Outcome) -> None:
-        """Take in one row of another home's."""
+        """Add an entry that was handed over by another home."""
         self._kept.setdefault(name, (print, until_ms, outcome, None))
         self._restored_ms = None
 
@@ -43,13 +48,18 @@ class Retries:
         return len(self._kept)
 
     def outcome(self, once: Once, now_ms: float, wall_ms: float) -> Outcome | None:
-        """What the change of this name did, or why it must not be done; None: do it."""
+        """Look up an idempotency key, after discarding expired entries.
+
+        Returns:
+            The recorded outcome, `REUSED` if the key was used for a different write, `FULL` if
+            there is no space for a new key, or None if the write should be applied.
+        """
         if self._restored_ms is None:
             self._restored_ms = now_ms
-        while self._kept:  # in order of time, or nearly
+        while self._kept:  # Entries are approximately sorted by time.
             name, (_, until_ms, _, done_ms) = next(iter(self._kept.items()))
             if done_ms is None and until_ms > wall_ms:
-                done_ms = self._restored_ms  # at the latest, whatever its wall clock said
+                done_ms = self._restored_ms  # An upper bound that ignores the wall clock.
             if done_ms is not None and now_ms < done_ms + REMEMBERED_MS:
                 break
             del self._kept[name]
@@ -60,7 +70,7 @@ class Retries:
         return outcome if print == once.print else REUSED
 
     def add(self, once: Once, now_ms: float, wall_ms: float, outcome: Outcome) -> int:
-        """It has happened. Returns until when that is remembered, by the wall clock."""
+        """Record the outcome of a write, and return the entry's wall-clock expiry time."""
         until_ms = int(wall_ms) + REMEMBERED_MS
         self._kept[once.name] = (once.print, until_ms, outcome, now_ms)
         return until_ms

@@ -1,23 +1,25 @@
-"""A key's life at its home, as a table. Everything the directory does to an entry stands here.
+"""The transition table of a directory entry.
 
-State of the entry:
+The states are:
 
-    N           nothing in memory: the value, if there is one, is in the store
-    U           value loaded, no cache holds a copy
-    S           caches hold shared copies
-    EM          one cache, the owner, holds it exclusively (clean or modified: it does not say)
-    BUSY_LOAD   waiting for the store
-    BUSY_INV    waiting until every sharer has acknowledged, or its lease has run out
-    BUSY_FETCH  waiting until the owner has given it up, or its lease has run out
+    N           Not loaded. The value, if any, is in main memory.
+    U           Loaded, and no cache holds a copy.
+    S           One or more caches hold shared copies.
+    EM          One cache owns the line. The home does not distinguish E from M.
+    BUSY_LOAD   Waiting for main memory.
+    BUSY_INV    Waiting until every sharer has acknowledged or its lease has expired.
+    BUSY_FETCH  Waiting until the owner has acknowledged or its lease has expired.
 
-A request that meets other nodes' copies first clears them away (BUSY_*), then is looked at again
-in the stable state that this leaves (RESUME): every request ends in one of a few one-line rows.
+A request that conflicts with existing copies first revokes them in a busy state. `RESUME` then
+classifies it again in the resulting stable state, which keeps the table small.
 """
 
 from enum import StrEnum
 
 
 class State(StrEnum):
+    """The state of a directory entry. The module docstring describes each one."""
+
     N = "N"
     U = "U"
     S = "S"
@@ -28,38 +30,42 @@ class State(StrEnum):
 
 
 class Event(StrEnum):
-    # The current request, classified against the entry:
-    ASK = "ask"  # any request, value not loaded
-    READ = "read"  # GetS, there is a value
-    READ_NONE = "read_none"  # GetS, there is none
-    CHANGE = "change"  # GetM that takes effect; others hold copies, or nobody does
-    CHANGE_ALONE = "change_alone"  # GetM that takes effect, from the only sharer
-    ERASE = "erase"  # GetM that deletes
-    NO_CHANGE = "no_change"  # GetM without effect: a CAS that fails, a delete of nothing
-    OUTDATED = "outdated"  # the value's own deadline has passed
-    RETURN = "return"  # the owner asks anew: it no longer has its copy
-    # What else happens:
+    """An input to the transition table."""
+
+    # Classifications of the current request:
+    ASK = "ask"  # Any request for a key that is not loaded.
+    READ = "read"  # GetS for an existing key.
+    READ_NONE = "read_none"  # GetS for an absent key.
+    CHANGE = "change"  # GetM that takes effect, unless the requester is the only sharer.
+    CHANGE_ALONE = "change_alone"  # GetM that takes effect, sent by the only sharer.
+    ERASE = "erase"  # GetM that leaves no copy, such as a delete.
+    NO_CHANGE = "no_change"  # GetM without effect, such as a failed compare-and-set.
+    OUTDATED = "outdated"  # The value's TTL has expired.
+    RETURN = "return"  # A request from the owner, which implies that it has lost its copy.
+    # Other events:
     LOADED = "loaded"
-    LOAD_FAILED = "load_failed"  # who waits for it asks again
-    SHARED = "shared"  # cleared away, and a shared copy remains
-    FREE = "free"  # cleared away, no copy remains
-    GONE = "gone"  # the last copy was put back
+    LOAD_FAILED = "load_failed"  # The requesters will retry.
+    SHARED = "shared"  # The revocation is complete, and a shared copy remains.
+    FREE = "free"  # The revocation is complete, and no copy remains.
+    GONE = "gone"  # The last copy was evicted.
     BACKUP = "backup"
 
 
 class Do(StrEnum):
+    """A side effect of a transition. `Directory` implements each one."""
+
     LOAD = "load"
-    RESUME = "resume"  # look at the current request again
+    RESUME = "resume"  # Classify the current request again.
     GRANT_S = "grant_s"
     GRANT_E = "grant_e"
     GRANT_M = "grant_m"
-    ANSWER = "answer"  # without a copy
-    LOG = "log"  # the operation's effect becomes the value, its outcome is remembered
-    LOG_DEADLINE = "log_deadline"  # the deadline's effect does: a delete
+    ANSWER = "answer"  # Respond without granting a copy.
+    LOG = "log"  # Apply the operation and record its outcome.
+    LOG_DEADLINE = "log_deadline"  # Delete the expired value.
     INVALIDATE = "invalidate"
     FETCH_KEEP = "fetch_keep"
     FETCH_DROP = "fetch_drop"
-    FORGET = "forget"  # the owner's copy
+    FORGET = "forget"  # Remove the owner's copy from the entry.
 
 
 S, E, D = State, Event, Do
@@ -100,7 +106,7 @@ _ROWS: dict[State, dict[Event, Row]] = {
     S.BUSY_FETCH: {
         E.SHARED: (S.S, (D.RESUME,)),
         E.FREE: (S.U, (D.RESUME,)),
-        # The owner's backups never queue behind the transaction that waits for the owner.
+        # Backups are handled immediately, because the transaction is waiting for their sender.
         E.BACKUP: (S.BUSY_FETCH, ()),
     },
 }

@@ -1,1 +1,1 @@
-"""Who the members are, and how keys change their home when that changes."""
+"""The member list, and the handover of keys when it changes."""

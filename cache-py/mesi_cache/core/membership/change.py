@@ -1,15 +1,22 @@
-"""One node's part in a change of the members: who hands over to whom, and when that is done.
+"""One node's part in a membership change.
 
-Theory of operation. The keeper decides the next list and tells everybody. Who hears of it adopts it
-durably and begins again, as if it had been restarted (machine.py): from then on it is home only of
-what is its own under that list, and once the leases of its earlier life are over, what it was home
-of before can change nowhere. Only then does it hand over (`sealed`). The new home asks: first for
-the outcomes of changes (`Head`), so that one asked for again happens once; then it may serve, and
-fetches single keys as they are asked for (`One`), while all the rest follows page by page (`Page`).
-Who has everything says so to the keeper, and when all have, the keeper decides the list that ends
-the change. A keeper that leaves may be gone before anybody has heard that list, so then everybody
-is told and decides: only one list can follow. Every message may be lost or come twice: whoever
-waits asks again.
+A change has these steps:
+
+1. The coordinator decides the next member list and sends it to every node.
+2. Each node stores the list durably and resets itself as if it had restarted (see `machine.py`).
+   From then on, it is the home only of the keys that the new list assigns to it.
+3. Once the leases of its previous epoch have expired, the keys that moved away can no longer
+   change, and the node starts to respond to handover requests.
+4. A new home first requests the outcomes of operations, so that retries are still deduplicated. It
+   then starts serving. It fetches individual records on demand, while the rest arrive in pages.
+5. A node that has received all of its keys reports to the coordinator. When all nodes have
+   reported, the coordinator issues the list that completes the change.
+
+A coordinator that is leaving may be shut down before it can send that final list. In that case the
+nodes report to each other, and each derives the final list itself. This is safe because only one
+list can follow.
+
+Any message may be lost or duplicated, so the waiting side always retries.
 """
 
 from collections.abc import Iterable
@@ -31,18 +38,21 @@ from mesi_cache.core.step import Step
 
 NEVER = float("inf")
 
-# What becomes of a wish: it is so already; another change is under way; another member decides; the
-# last one cannot leave.
+# The result of a join or leave request. "done": there is nothing to change. "busy": another change
+# is in progress. "elsewhere": another member decides. "last": the last member cannot leave.
 Verdict = Literal["begun", "done", "busy", "elsewhere", "last"]
 
 
 class Membership:
-    """What one node knows of the members."""
+    """One node's view of the member list and of the handover in progress."""
 
     def __init__(
         self, me: str, members: Members, resend_ms: float, taken: Iterable[str] = ()
     ) -> None:
-        """`taken`: who had handed over everything under this list, before a restart."""
+        """Initialize from `members`.
+
+        `received_from` lists the handovers completed before a restart.
+        """
         self.me = me
         self._resend_ms = resend_ms
         self._ask_at_ms = 0.0
@@ -51,16 +61,18 @@ class Membership:
     def _begin(self, members: Members, taken: Iterable[str]) -> None:
         self.members = members
         self._before = Placement(list(members.before)) if members.before else None
-        # Who still has something of ours, and after which key it continues (None: the head first).
+        # Old homes that still have keys for this node, each with the cursor of its next page. None
+        # means that its outcomes have not arrived yet.
         self._waited_for: dict[str, str | None] = {
             name: None for name in members.sources(self.me) if name not in {*taken}
         }
-        self._storing: set[str] = set()  # whose page is being stored here
-        self._fetching: dict[str, float] = {}  # single keys that are asked for: since when
-        self._complete = {self.me} if not self._waited_for else set[str]()  # as reported here
+        self._storing: set[str] = set()  # Old homes whose page is being stored.
+        self._fetching: dict[str, float] = {}  # Keys requested on demand -> time of the request.
+        # Members known to be done.
+        self._complete = {self.me} if not self._waited_for else set[str]()
 
     def join(self, step: Step, name: str, url: str) -> Verdict:
-        """`name`, who is at `url`, wants to be a member."""
+        """Start adding member `name` at `url`, if this node is the coordinator."""
         members = self.members
         if name in members.names:
             return "done"
@@ -70,7 +82,7 @@ class Membership:
         return "begun"
 
     def leave(self, step: Step, *names: str, lost: bool) -> Verdict:
-        """`names` are to be members no longer; `lost`: they are gone, with their data."""
+        """Start removing `names`. If `lost` is true, they are gone and hand over nothing."""
         members = self.members
         if {*names}.isdisjoint(members.names):
             return "done"
@@ -82,7 +94,7 @@ class Membership:
         return "begun"
 
     def adopt(self, step: Step, members: Members) -> None:
-        """It is durable. Tell everybody, also those who are no longer members."""
+        """Switch to a durably stored list, and send it to all current and former members."""
         everybody = {*self.members.everybody, *members.everybody}
         self._begin(members, ())
         self._ask_at_ms = step.now_ms
@@ -90,41 +102,42 @@ class Membership:
             step.send.append((name, ListIs(members)))
 
     def source_of(self, key: str) -> str | None:
-        """Who may have a newer record of `key` than our own main memory; None: nobody."""
+        """Return the old home that may have a newer record of `key` than this node, if any."""
         if self._before is None or not self._waited_for:
             return None
         home = self._before.home(key)
         return home if home in self._waited_for else None
 
     def knows_outcomes_of(self, source: str) -> bool:
-        """Has its head arrived? Before that, no key of it may be touched here."""
+        """Return whether `source` has sent its outcomes. Its keys cannot be served until then."""
         return self._waited_for.get(source, "") is not None
 
     @property
     def waited_for(self) -> tuple[str, ...]:
-        """Who has not handed over everything yet."""
+        """The old homes that have not finished their handover to this node."""
         return tuple(self._waited_for)
 
     def fetch(self, step: Step, key: str) -> str:
-        """Ask for one key that our main memory has not got. Returns why it cannot be had, if so."""
+        """Request one key from its old home. Return an error message, or "" if it was requested."""
         source = self.source_of(key)
         if source is None or not self.knows_outcomes_of(source):
-            return f"{source} has not begun to hand over what it was home of"
+            return f"{source} has not started to hand over its keys"
         self._fetching[key] = step.now_ms
         step.send.append((source, TakeOne(self.members.version, key)))
         return ""
 
     def fetched(self, one: One) -> bool:
-        """Was it asked for?"""
+        """Mark a key as fetched. Return False if the response was not expected."""
         return one.version == self.members.version and self._fetching.pop(one.key, None) is not None
 
-    # --- messages -----------------------------------------------------------------------------
+    # --- Messages ---
 
     def compare(self, step: Step, source: str) -> None:
-        """`source` believes something else about the members."""
+        """Send the current member list to `source`, which appears to have a different one."""
         step.send.append((source, ListIs(self.members)))
 
     def on_list(self, step: Step, source: str, members: Members) -> None:
+        """Adopt a newer member list, or reply to an older one with the current list."""
         if members.version > self.members.version:
             if step.adopt is None or members.version > step.adopt.version:
                 step.adopt = members
@@ -132,7 +145,7 @@ class Membership:
             step.send.append((source, ListIs(self.members)))
 
     def on_head(self, step: Step, source: str, head: Head) -> bool:
-        """False: it is not (or no longer) waited for."""
+        """Start requesting pages from `source`. Return False if the response was not expected."""
         expected = head.version == self.members.version and not self.knows_outcomes_of(source)
         if expected:
             self._waited_for[source] = ""
@@ -140,6 +153,7 @@ class Membership:
         return expected
 
     def on_page(self, step: Step, source: str, page: Page) -> None:
+        """Schedule a page for storage if it is the next one from `source`."""
         if (
             page.version == self.members.version
             and self._waited_for.get(source) == page.after
@@ -149,7 +163,7 @@ class Membership:
             step.take_over.append((source, page))
 
     def page_stored(self, step: Step, source: str, page: Page) -> None:
-        """What it says is durable here (and, after its last page, that there is no more)."""
+        """Request the next page from `source`, or finish its handover after the last one."""
         if page.version != self.members.version or source not in self._waited_for:
             return
         self._storing.discard(source)
@@ -166,7 +180,7 @@ class Membership:
             self._report(step)
 
     def on_handed_over(self, step: Step, source: str, done: HandedOver) -> None:
-        """`source` has everything that is its own now."""
+        """Record that `source` has all of its keys, and complete the change if it was the last."""
         members = self.members
         if done.version < members.version:
             step.send.append((source, ListIs(members)))
@@ -176,10 +190,10 @@ class Membership:
         if self._complete >= {*members.names}:
             self.on_list(step, self.me, members.settled())
 
-    # --- time ---------------------------------------------------------------------------------
+    # --- Timers ---
 
     def tick(self, step: Step, patience_ms: float) -> list[str]:
-        """Ask again. Returns the keys that were asked for in vain for `patience_ms`."""
+        """Retry unanswered requests. Return the keys whose fetch has exceeded `timeout_ms`."""
         members = self.members
         if not members.before or step.now_ms < self._ask_at_ms:
             return []
@@ -195,7 +209,7 @@ class Membership:
             if source not in self._storing:
                 self._ask(step, source)
         if self.me not in members.names:
-            step.send.append((members.keeper, ListIs(members)))  # is it over?
+            step.send.append((members.keeper, ListIs(members)))  # Poll for the final list.
         elif not self._waited_for:
             self._report(step)
         if members.keeper == self.me:
@@ -205,6 +219,7 @@ class Membership:
         return late
 
     def next_tick_ms(self) -> float:
+        """Return the latest time at which `tick` must be called next."""
         return self._ask_at_ms if self.members.before else NEVER
 
     def _ask(self, step: Step, source: str) -> None:
