@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from mesi_cache.core.counters import Counts
+from mesi_cache.core.counters import Counters
 from mesi_cache.vendor.nodekit.observability.metrics import Latency, prometheus
 
 _GAUGES = frozenset(
@@ -34,7 +34,7 @@ class Metrics:
 
 
 def as_json(
-    metrics: Metrics, counts: Counts, lines: int, capacity: int, states: dict[str, int]
+    metrics: Metrics, counts: Counters, lines: int, capacity: int, states: dict[str, int]
 ) -> dict[str, object]:
     """The body of GET /metrics."""
     latency = metrics.latencies()

@@ -8,7 +8,7 @@ from typing import assert_never
 import msgspec
 
 from mesi_cache.core.records import Cas, Claim, Delete, Incr, Operation, Write
-from mesi_cache.core.step import Answer, Changed, Found, Missing, Unavailable
+from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 
 
@@ -53,12 +53,12 @@ def shown(key: str, found: Found) -> Shown:
     return Shown(key, value, found.state, found.hit, source, found.version, ttl_ms)
 
 
-def answer_of(key: str, operation: Operation | None, answer: Answer) -> Body:
+def answer_of(key: str, operation: Operation | None, answer: Response) -> Body:
     """The answer to a read (`operation` None) or change of `key`. Raises ApiError."""
     match answer:
         case Found():
             return shown(key, answer)
-        case Changed():
+        case WriteResult():
             if operation is None:
                 raise TypeError("a read was answered as a change")
             return _changed(key, operation, answer)
@@ -70,7 +70,7 @@ def answer_of(key: str, operation: Operation | None, answer: Answer) -> Body:
             assert_never(answer)
 
 
-def _changed(key: str, operation: Operation, answer: Changed) -> Body:
+def _changed(key: str, operation: Operation, answer: WriteResult) -> Body:
     outcome = answer.outcome
     if outcome.status == "mismatch":
         raise ApiError(409, "Version mismatch", key=key, version=outcome.version)
@@ -102,7 +102,9 @@ def unavailable(answer: Unavailable, key: str) -> ApiError:
     )
 
 
-def one_of_many(key: str, operation: Operation | None, answer: Answer) -> Body | dict[str, object]:
+def one_of_many(
+    key: str, operation: Operation | None, answer: Response
+) -> Body | dict[str, object]:
     """One key's result in a batch: its errors stay its own."""
     try:
         return answer_of(key, operation, answer)

@@ -19,7 +19,7 @@ from mesi_cache.api.schemas import check_key, convert, decode_json, idempotency_
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
 from mesi_cache.core.records import Operation
-from mesi_cache.core.step import Answer, Found, Unavailable
+from mesi_cache.core.step import Found, Response, Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.health import not_ready
@@ -347,7 +347,7 @@ class _Waiting:
     def done(self) -> bool:
         return not self._call.is_open
 
-    def set_result(self, answer: Answer, /) -> None:
+    def set_result(self, answer: Response, /) -> None:
         operation = self._operation
         kind = self._metrics.miss_ms if operation is None else self._metrics.write_ms
         kind.observe(now_ms() - self._began_ms)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Literal, Protocol
 
 from mesi_cache.core.records import Operation
-from mesi_cache.core.step import Answer, Changed, Found, Missing, Unavailable
+from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
 from mesi_cache.vendor.nodekit.http.health import MonitoredNode
 
 
@@ -16,7 +16,7 @@ class Listener(Protocol):
     def done(self) -> bool:
         """Nobody waits any longer."""
 
-    def set_result(self, answer: Answer, /) -> None:
+    def set_result(self, answer: Response, /) -> None:
         """Called at most once, and not if `done`."""
 
 
@@ -39,7 +39,7 @@ class Service(MonitoredNode, Protocol):
 
     async def change(
         self, key: str, operation: Operation, name: str | None = None
-    ) -> Changed | Unavailable:
+    ) -> WriteResult | Unavailable:
         """Do `operation` once; answered within 5 s. It goes on if the caller leaves. Asked for
         again under the same `name`, on any node, it is answered as before."""
 
@@ -48,7 +48,7 @@ class Service(MonitoredNode, Protocol):
 
     async def change_many(
         self, changes: Sequence[tuple[str, Operation]]
-    ) -> list[Changed | Unavailable]:
+    ) -> list[WriteResult | Unavailable]:
         """Like `change` of each, in this order where keys are the same; one round to each home."""
 
     async def lines(self, most: int, after: int) -> bytes:

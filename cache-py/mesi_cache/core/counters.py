@@ -1,7 +1,7 @@
 """Event counters of the core. `metrics.py` maps them to their public metric names."""
 
 
-class Counts:
+class Counters:
     """Plain integers that the cache controller and the directory increment."""
 
     __slots__ = (

@@ -8,9 +8,9 @@ after every step.
 from collections.abc import Iterable, Sequence
 
 from mesi_cache.core.cache.line import Line
-from mesi_cache.core.cache.table import ASKING, OWNING, READABLE
+from mesi_cache.core.cache.table import OWNING, READABLE, REQUESTING
 from mesi_cache.core.cache.table import State as LineState
-from mesi_cache.core.directory.entry import Entry
+from mesi_cache.core.directory.entry import DirectoryEntry
 from mesi_cache.core.directory.table import BUSY
 from mesi_cache.core.directory.table import State as EntryState
 from mesi_cache.core.machine import Machine
@@ -25,14 +25,14 @@ def check_machine(machine: Machine) -> None:
     cache = machine.cache
     # The cache never holds more lines than it has slots.
     assert len(cache.lines) <= machine.settings.capacity, "more lines than slots"
-    held = sum(len(line.record.value or b"") for line in cache.lines.values())
-    assert held == cache.bytes, "cache.bytes does not match the size of the values"
+    total_bytes = sum(len(line.record.value or b"") for line in cache.lines.values())
+    assert total_bytes == cache.bytes, "cache.bytes does not match the size of the values"
     states: list[str] = [line.state for line in cache.lines.values()]
     assert cache.owned == {"M": states.count("M"), "E": states.count("E")}, (
         "cache.owned does not match the line states"
     )
-    most = machine.settings.capacity_bytes
-    assert held <= most or len(cache.lines) == 1, "the values exceed capacity_bytes"
+    max_bytes = machine.settings.capacity_bytes
+    assert total_bytes <= max_bytes or len(cache.lines) == 1, "the values exceed capacity_bytes"
     # A line occupies a slot if and only if it is readable.
     for key, line in cache.table.items():
         holds = cache.lines.get(key) is line
@@ -44,7 +44,7 @@ def check_machine(machine: Machine) -> None:
     # Each session counts exactly the lines that share its lease.
     for home, session in cache.sessions.items():
         lines = [line for line in cache.lines.values() if line.session is session]
-        assert session.lines == len(lines), f"{home}: session counts {session.lines}"
+        assert session.line_count == len(lines), f"{home}: session counts {session.line_count}"
     for entry in machine.directory.entries.values():
         _check_entry(entry)
 
@@ -52,13 +52,15 @@ def check_machine(machine: Machine) -> None:
 def _check_line(line: Line) -> None:
     name = f"{line.key} in {line.state}"
     # A request is in flight if and only if the line is waiting for data.
-    assert (line.request is not None) == (line.state in ASKING), (
+    assert (line.request is not None) == (line.state in REQUESTING), (
         f"{name}: request does not match the state"
     )
     # Only an owner has pending writes, and their versions are consecutive.
-    assert not line.changes or line.state in OWNING, f"{name}: pending writes without ownership"
-    for place, change in enumerate(line.changes, 1):
-        assert change.record.version == line.record.version + place, f"{name}: version gap"
+    assert not line.pending_writes or line.state in OWNING, (
+        f"{name}: pending writes without ownership"
+    )
+    for offset, write in enumerate(line.pending_writes, 1):
+        assert write.record.version == line.record.version + offset, f"{name}: version gap"
     # A line has a value if and only if it is readable.
     assert (line.record.value is not None) == (line.state in READABLE), (
         f"{name}: value does not match the state"
@@ -68,7 +70,7 @@ def _check_line(line: Line) -> None:
     assert not (idle and any(not call.done for call in line.waiting)), f"{name}: a call is stuck"
 
 
-def _check_entry(entry: Entry) -> None:
+def _check_entry(entry: DirectoryEntry) -> None:
     name = f"{entry.key} in {entry.state} at home"
     copies = len(entry.copies)
     match entry.state:
@@ -101,7 +103,7 @@ def check_cluster(views: Sequence[View]) -> None:
     live: dict[str, list[tuple[Machine, Line]]] = {}
     for machine, now_ms in views:
         for line in machine.cache.lines.values():
-            if line.alive(now_ms):
+            if line.is_valid(now_ms):
                 live.setdefault(line.key, []).append((machine, line))
     for key, copies in live.items():
         # Single writer or multiple readers: if there is an owner, it has the only valid copy.
@@ -115,10 +117,10 @@ def check_cluster(views: Sequence[View]) -> None:
         home = machines.get(copies[0][1].home)
         if home is not None:
             for machine, line in copies:
-                _check_covered(*home, machine, line)
+                _check_tracked_by_home(*home, machine, line)
 
 
-def _check_covered(home: Machine, home_ms: float, machine: Machine, line: Line) -> None:
+def _check_tracked_by_home(home: Machine, home_ms: float, machine: Machine, line: Line) -> None:
     name = f"{line.key} on {machine.settings.me} ({line.state}, {line.number})"
     if epoch_of(line.number) != home.epoch:
         # A copy from an earlier epoch is valid only while the home is not granting yet.
@@ -143,7 +145,7 @@ def _check_covered(home: Machine, home_ms: float, machine: Machine, line: Line) 
         )
 
 
-class Versions:
+class VersionChecker:
     """Checks that versions increase by one and that acknowledged writes are never lost."""
 
     def __init__(self) -> None:
@@ -152,16 +154,16 @@ class Versions:
 
     def logged(self, key: str, record: Record) -> None:
         """Assert that a newly logged record has the next version of its key."""
-        before = self._logged.get(key)
-        expected = before.version + 1 if before else 1
+        previous = self._logged.get(key)
+        expected = previous.version + 1 if previous else 1
         assert record.version == expected, f"{key}: {record.version} logged, not {expected}"
         self._logged[key] = record
 
     def acknowledged(self, key: str, version: int) -> None:
         """Assert that a version acknowledged to a client is in the home's log."""
-        before = self._logged.get(key)
-        assert before is not None, f"{key}: acknowledged, but never logged"
-        assert version <= before.version, (
+        previous = self._logged.get(key)
+        assert previous is not None, f"{key}: acknowledged, but never logged"
+        assert version <= previous.version, (
             f"{key}: version {version} was acknowledged but not logged"
         )
         self._acknowledged[key] = max(version, self._acknowledged.get(key, 0))

@@ -18,13 +18,13 @@ new home while neither home is serving it.
 from collections.abc import Iterable
 from typing import assert_never
 
-from mesi_cache.core.cache.controller import Cache
-from mesi_cache.core.counters import Counts
-from mesi_cache.core.directory.applied import Applied
+from mesi_cache.core.cache.controller import CacheController
+from mesi_cache.core.counters import Counters
+from mesi_cache.core.directory.applied import AppliedOperations
 from mesi_cache.core.directory.controller import Directory
-from mesi_cache.core.directory.idempotency import Retries, RetryRow
+from mesi_cache.core.directory.idempotency import IdempotencyRow, IdempotencyTable
 from mesi_cache.core.membership.change import Membership
-from mesi_cache.core.membership.members import Members, founding
+from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import (
     Backup,
     BackupAck,
@@ -34,30 +34,30 @@ from mesi_cache.core.messages import (
     GetM,
     GetS,
     Grant,
-    HandedOver,
-    Head,
+    HandoverComplete,
     Hello,
     Inv,
     InvAck,
-    ListIs,
+    MemberList,
     Message,
     NoData,
-    One,
-    Page,
+    OutcomesRequest,
+    OutcomesResponse,
+    PageRequest,
+    PageResponse,
     Put,
     PutAck,
     Recall,
     Recalled,
+    RecordRequest,
+    RecordResponse,
     Renew,
     RenewAck,
-    TakeHead,
-    TakeOne,
-    TakePage,
 )
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import Once, Outcome, Record
+from mesi_cache.core.records import IdempotencyKey, Outcome, Record
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Logged, Step
+from mesi_cache.core.step import LogEntry, Step
 
 
 class Machine:
@@ -70,9 +70,9 @@ class Machine:
         epoch: int,
         *,
         applied: Iterable[tuple[str, int, int, Outcome | None]] = (),
-        retries: Iterable[RetryRow] = (),
+        idempotency_rows: Iterable[IdempotencyRow] = (),
         grants_from_ms: float = 0.0,
-        taken: Iterable[str] = (),
+        received_from: Iterable[str] = (),
     ) -> None:
         """Initialize the machine.
 
@@ -88,17 +88,19 @@ class Machine:
         self.settings, self._me = settings, settings.me
         self.epoch = epoch
         if isinstance(members, Members):
-            agreed, self.placement = members, Placement(list(members.names))
+            member_list, self.placement = members, Placement(list(members.names))
         else:
             self.placement = members if isinstance(members, Placement) else Placement(members)
-            agreed = founding(tuple(self.placement.members))
-        self.membership = Membership(settings.me, agreed, settings.resend_ms, taken)
-        self.counts = Counts()
+            member_list = initial_members(tuple(self.placement.members))
+        self.membership = Membership(settings.me, member_list, settings.resend_ms, received_from)
+        self.counts = Counters()
         self.incarnations: dict[str, int] = {settings.me: epoch}
         # Member name -> node ID, for display. Filled by the caller.
         self.names: dict[str, str] = {}
-        self.cache = Cache(settings, self.placement, epoch, self.counts, self.incarnations)
-        restored = Applied()
+        self.cache = CacheController(
+            settings, self.placement, epoch, self.counts, self.incarnations
+        )
+        restored = AppliedOperations()
         for row in applied:
             restored.restore(*row)
         self.directory = Directory(
@@ -108,14 +110,14 @@ class Machine:
             self.incarnations,
             self.names,
             restored,
-            Retries(retries),
+            IdempotencyTable(idempotency_rows),
             grants_from_ms,
-            self._others(agreed),
+            self._other_members(member_list),
         )
 
-    def _others(self, members: Members) -> list[str]:
+    def _other_members(self, members: Members) -> list[str]:
         """Return the members that may hold copies granted by this home or by a lost one."""
-        return sorted({*members.names, *members.before} - {self.settings.me})
+        return sorted({*members.names, *members.previous} - {self.settings.me})
 
     def receive(self, step: Step, source: str, incarnation: int, message: Message) -> None:
         """Handle a message that member `source` sent in the given incarnation."""
@@ -160,35 +162,47 @@ class Machine:
                 step.send.append((source, Recalled(incarnation)))
             case Recalled():
                 self.directory.on_recalled(step, source, message)
-            case ListIs() | HandedOver() | TakeHead() | TakeOne() | TakePage():
-                self._on_member(step, source, message)
-            case Head() | One() | Page():
-                self._on_old_home(step, source, message)
+            case (
+                MemberList()
+                | HandoverComplete()
+                | OutcomesRequest()
+                | RecordRequest()
+                | PageRequest()
+            ):
+                self._on_membership_message(step, source, message)
+            case OutcomesResponse() | RecordResponse() | PageResponse():
+                self._on_handover_response(step, source, message)
             case Hello():
                 pass
             case _:
                 assert_never(message)
 
-    def _on_member(
-        self, step: Step, source: str, message: ListIs | HandedOver | TakeHead | TakeOne | TakePage
+    def _on_membership_message(
+        self,
+        step: Step,
+        source: str,
+        message: MemberList | HandoverComplete | OutcomesRequest | RecordRequest | PageRequest,
     ) -> None:
         membership = self.membership
         match message:
-            case ListIs(members):
-                membership.on_list(step, source, members)
-            case HandedOver():
-                membership.on_handed_over(step, source, message)
-            case TakeHead(version):
-                if self._sealed(step, version):
+            case MemberList(members):
+                membership.on_member_list(step, source, members)
+            case HandoverComplete():
+                membership.on_handover_complete(step, source, message)
+            case OutcomesRequest(version):
+                if self._can_hand_over(step, version):
                     applied = tuple(self.directory.applied.rows())
                     step.send.append(
-                        (source, Head(version, applied, self.directory.retries.rows()))
+                        (
+                            source,
+                            OutcomesResponse(version, applied, self.directory.idempotency.rows()),
+                        )
                     )
-            case TakeOne(version) | TakePage(version):
-                if self._sealed(step, version):
+            case RecordRequest(version) | PageRequest(version):
+                if self._can_hand_over(step, version):
                     step.hand_over.append((source, message))
 
-    def _sealed(self, step: Step, version: int) -> bool:
+    def _can_hand_over(self, step: Step, version: int) -> bool:
         """Return whether the keys that moved away in member list `version` can be handed over.
 
         That is the case once this node has adopted the list and all copies that it granted earlier
@@ -199,22 +213,24 @@ class Machine:
             and step.now_ms >= self.directory.grants_from_ms
         )
 
-    def _on_old_home(self, step: Step, source: str, message: Head | One | Page) -> None:
+    def _on_handover_response(
+        self, step: Step, source: str, message: OutcomesResponse | RecordResponse | PageResponse
+    ) -> None:
         match message:
-            case Head() if self.membership.on_head(step, source, message):
+            case OutcomesResponse() if self.membership.on_outcomes(step, source, message):
                 # Log the outcomes, so that they are as durable as the records that they belong to.
                 for member, floor, operation_id, outcome in message.applied:
                     self.directory.applied.restore(member, floor, operation_id, outcome)
-                    step.log.append(Logged("", None, member, operation_id, floor, outcome))
-                for name, print, until_ms, outcome in message.retries:
-                    self.directory.retries.restore(name, print, until_ms, outcome)
-                    once = Once(name, print)
+                    step.log.append(LogEntry("", None, member, operation_id, floor, outcome))
+                for name, fingerprint, until_ms, outcome in message.idempotency_rows:
+                    self.directory.idempotency.restore(name, fingerprint, until_ms, outcome)
+                    once = IdempotencyKey(name, fingerprint)
                     step.log.append(
-                        Logged("", None, outcome=outcome, once=once, once_until_ms=until_ms)
+                        LogEntry("", None, outcome=outcome, once=once, once_until_ms=until_ms)
                     )
-            case One(_, key, record) if self.membership.fetched(message):
+            case RecordResponse(_, key, record) if self.membership.complete_fetch(message):
                 self.directory.loaded(step, key, record)
-            case Page():
+            case PageResponse():
                 self.membership.on_page(step, source, message)
             case _:
                 pass  # A duplicate response.
@@ -225,7 +241,7 @@ class Machine:
         elif source in self.placement.member_set and self.placement.home(message.key) == self._me:
             self.directory.on_request(step, source, incarnation, message)
         else:  # One side has an outdated member list.
-            self.membership.compare(step, source)
+            self.membership.send_member_list(step, source)
 
     def loaded(self, step: Step, key: str, record: Record | None) -> None:
         """Deliver the record that `Step.load` requested from main memory."""
@@ -235,19 +251,19 @@ class Machine:
         """Report that main memory could not load a key requested by `Step.load`."""
         self.directory.load_failed(step, key, reason)
 
-    def not_here(self, step: Step, key: str) -> None:
+    def fetch_from_old_home(self, step: Step, key: str) -> None:
         """Request `key` from its former home, because local main memory has no record of it."""
-        why = self.membership.fetch(step, key)
-        if why:
-            self.directory.load_failed(step, key, why)
+        reason = self.membership.fetch(step, key)
+        if reason:
+            self.directory.load_failed(step, key, reason)
 
-    def page_stored(self, step: Step, source: str, page: Page) -> None:
+    def page_stored(self, step: Step, source: str, page: PageResponse) -> None:
         """Report that a page from `Step.take_over` has been stored durably."""
         self.membership.page_stored(step, source, page)
 
-    def begins_again(self, members: Members) -> bool:
+    def needs_new_epoch(self, members: Members) -> bool:
         """Return whether `members` moves keys, as opposed to only completing a change."""
-        return bool(members.before) or members.names != self.membership.members.names
+        return bool(members.previous) or members.names != self.membership.members.names
 
     def adopt(self, step: Step, members: Members, epoch: int) -> None:
         """Switch to the member list from `Step.adopt`.
@@ -255,32 +271,32 @@ class Machine:
         The list and `epoch` must already be durable. `epoch` must be new if `needs_new_epoch` is
         true.
         """
-        old, begins = self.membership.members, self.begins_again(members)
+        old, resets = self.membership.members, self.needs_new_epoch(members)
         self.membership.adopt(step, members)
-        if not begins:
+        if not resets:
             return
         self.placement = Placement(list(members.names))
         self.epoch = self.incarnations[self.settings.me] = epoch
-        granted = self.settings.me in old.names
+        was_home = self.settings.me in old.names
         until_ms = max(
             self.directory.grants_from_ms,
-            step.now_ms + self.settings.lease_ms if granted or members.lost else 0.0,
+            step.now_ms + self.settings.lease_ms if was_home or members.lost else 0.0,
         )
-        may_hold = {*self._others(old), *self._others(members)}
-        self.directory.begin_again(epoch, until_ms, sorted(may_hold))
-        self.cache.begin_again(step, self.placement)
+        possible_holders = {*self._other_members(old), *self._other_members(members)}
+        self.directory.reset(epoch, until_ms, sorted(possible_holders))
+        self.cache.reset(step, self.placement)
 
     def tick(self, step: Step) -> None:
         """Run the timers that are due at `step.now_ms`."""
         self.cache.tick(step)
         self.directory.tick(step)
-        for key in self.membership.tick(step, self.settings.store_ms):
-            source = self.membership.source_of(key)
+        for key in self.membership.tick(step, self.settings.store_timeout_ms):
+            source = self.membership.old_home_of(key)
             self.directory.load_failed(step, key, f"{source} has not handed over the key")
 
-    def leave(self, step: Step, most: int) -> None:
+    def leave(self, step: Step, limit: int) -> None:
         """Evict up to `limit` lines before a shutdown, so their homes need not wait for the lease."""
-        self.cache.surrender(step, most)
+        self.cache.evict_lines(step, limit)
 
     def next_tick_ms(self) -> float:
         """Return the latest time for the next `tick`, or infinity if no timer is running."""

@@ -15,7 +15,7 @@ from typing import Literal
 import msgspec
 
 from mesi_cache.core.membership.members import Members
-from mesi_cache.core.records import Once, Operation, Outcome, Record
+from mesi_cache.core.records import IdempotencyKey, Operation, Outcome, Record
 
 
 class GetS(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -42,7 +42,7 @@ class GetM(msgspec.Struct, frozen=True, array_like=True, tag=True):
     operation_id: int
     floor: int  # The sender is no longer waiting for any operation below this ID.
     operation: Operation
-    once: Once | None = None  # The client's idempotency key.
+    once: IdempotencyKey | None = None  # The client's idempotency key.
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -183,25 +183,25 @@ class Recalled(msgspec.Struct, frozen=True, array_like=True, tag=True):
     epoch: int
 
 
-class ListIs(msgspec.Struct, frozen=True, array_like=True, tag="ListIs"):
+class MemberList(msgspec.Struct, frozen=True, array_like=True, tag="ListIs"):
     """Any node to any node: the newest member list that the sender has."""
 
     members: Members
 
 
-class HandedOver(msgspec.Struct, frozen=True, array_like=True, tag="HandedOver"):
+class HandoverComplete(msgspec.Struct, frozen=True, array_like=True, tag="HandedOver"):
     """Member to coordinator: the sender has received all of its keys under list `version`."""
 
     version: int
 
 
-class TakeHead(msgspec.Struct, frozen=True, array_like=True, tag="TakeHead"):
+class OutcomesRequest(msgspec.Struct, frozen=True, array_like=True, tag="TakeHead"):
     """New home to old home: request the recorded outcomes of operations."""
 
     version: int  # In all handover messages, this is the version of the member list.
 
 
-class Head(msgspec.Struct, frozen=True, array_like=True, tag="Head"):
+class OutcomesResponse(msgspec.Struct, frozen=True, array_like=True, tag="Head"):
     """Old home to new home: the outcomes by operation ID and by idempotency key.
 
     This also confirms that the old home no longer modifies the keys that it is handing over.
@@ -209,17 +209,17 @@ class Head(msgspec.Struct, frozen=True, array_like=True, tag="Head"):
 
     version: int
     applied: tuple[tuple[str, int, int, Outcome | None], ...]
-    retries: tuple[tuple[str, str, int, Outcome], ...]
+    idempotency_rows: tuple[tuple[str, str, int, Outcome], ...]
 
 
-class TakeOne(msgspec.Struct, frozen=True, array_like=True, tag="TakeOne"):
+class RecordRequest(msgspec.Struct, frozen=True, array_like=True, tag="TakeOne"):
     """New home to old home: request one record that a client is waiting for."""
 
     version: int
     key: str
 
 
-class One(msgspec.Struct, frozen=True, array_like=True, tag="One"):
+class RecordResponse(msgspec.Struct, frozen=True, array_like=True, tag="One"):
     """Old home to new home: the requested record, or None if the key does not exist."""
 
     version: int
@@ -227,14 +227,14 @@ class One(msgspec.Struct, frozen=True, array_like=True, tag="One"):
     record: Record | None
 
 
-class TakePage(msgspec.Struct, frozen=True, array_like=True, tag="TakePage"):
+class PageRequest(msgspec.Struct, frozen=True, array_like=True, tag="TakePage"):
     """New home to old home: request the page of records that follows the cursor `after`."""
 
     version: int
     after: str
 
 
-class Page(msgspec.Struct, frozen=True, array_like=True, tag="Page"):
+class PageResponse(msgspec.Struct, frozen=True, array_like=True, tag="Page"):
     """Old home to new home: a page of rows in the store's own encoding."""
 
     version: int
@@ -245,5 +245,14 @@ class Page(msgspec.Struct, frozen=True, array_like=True, tag="Page"):
 
 ToHome = GetS | GetM | InvAck | FetchAck | Put | Backup | Renew | Recalled
 ToCache = Grant | NoData | Inv | Fetch | PutAck | BackupAck | BackupRefused | RenewAck | Recall
-OfMembers = ListIs | HandedOver | TakeHead | Head | TakeOne | One | TakePage | Page
-Message = ToHome | ToCache | OfMembers | Hello
+MembershipMessage = (
+    MemberList
+    | HandoverComplete
+    | OutcomesRequest
+    | OutcomesResponse
+    | RecordRequest
+    | RecordResponse
+    | PageRequest
+    | PageResponse
+)
+Message = ToHome | ToCache | MembershipMessage | Hello

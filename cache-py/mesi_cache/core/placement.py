@@ -6,7 +6,7 @@ removing a member moves only that member's keys.
 
 from hashlib import blake2b
 
-_RECENT = 4096
+_MAX_CACHED_KEYS = 4096
 _MASK = (1 << 64) - 1
 
 
@@ -36,7 +36,7 @@ class Placement:
         if home is None:
             digest = _digest(key)
             home = max((_mix(seed ^ digest), member) for seed, member in self._seeds)[1]
-            if len(self._recent) >= _RECENT:
+            if len(self._recent) >= _MAX_CACHED_KEYS:
                 self._recent.clear()
             self._recent[key] = home
         return home

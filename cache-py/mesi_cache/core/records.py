@@ -85,24 +85,24 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag=True):
 Operation = Write | Cas | Delete | Incr | Claim
 
 
-class Once(msgspec.Struct, frozen=True, array_like=True):
+class IdempotencyKey(msgspec.Struct, frozen=True, array_like=True):
     """A client's identifier for one write, which makes the write safe to retry through any node."""
 
     name: str
-    print: str  # Hash of the key and the operation, used to detect reuse.
+    fingerprint: str  # Hash of the key and the operation, used to detect reuse.
 
     @classmethod
-    def of(cls, name: str, key: str, operation: Operation) -> "Once":
+    def for_operation(cls, name: str, key: str, operation: Operation) -> "Once":
         """Create the idempotency key `name` for `operation` on `key`."""
-        asked: object = operation
+        hashed: object = operation
         # Fingerprints are stored, so operations that existed in the first release must keep the
         # encoding that they had then.
         match operation:
             case Incr(by, ttl_ms=0):
-                asked = ("Incr", by)
+                hashed = ("Incr", by)
             case Cas(expected_version, value, ttl_ms) if ttl_ms == KEEP_TTL:
-                asked = ("Cas", expected_version, value, 0)
-        digest = blake2b(msgspec.msgpack.encode((key, asked)), digest_size=16)
+                hashed = ("Cas", expected_version, value, 0)
+        digest = blake2b(msgspec.msgpack.encode((key, hashed)), digest_size=16)
         return cls(name, digest.hexdigest())
 
 
@@ -134,19 +134,19 @@ def evaluate(operation: Operation, record: Record, wall_ms: float) -> tuple[Outc
             if current != expected_version:
                 return Outcome("mismatch", current), None
             return Outcome("done", version), Record(
-                value, version, _deadline(ttl_ms, record, wall_ms)
+                value, version, _expiry_ms(ttl_ms, record, wall_ms)
             )
         case Delete():
             if record.value is None:
                 return Outcome("absent", 0), None
             return Outcome("done", 0), Record(None, version)
         case Incr(by, ttl_ms):
-            total = _integer(record.value)
+            total = _parse_integer(record.value)
             if total is None or abs(total + by) > MAX_INTEGER:
                 return Outcome("not_integer", record.version), None
             value = b"%d" % (total + by)
             ttl_ms = ttl_ms if record.value is None else KEEP_TTL
-            expires_ms = _deadline(ttl_ms, record, wall_ms)
+            expires_ms = _expiry_ms(ttl_ms, record, wall_ms)
             return Outcome("done", version, value), Record(value, version, expires_ms)
         case Claim(value, ttl_ms):
             if record.value is not None:
@@ -154,13 +154,13 @@ def evaluate(operation: Operation, record: Record, wall_ms: float) -> tuple[Outc
             return Outcome("done", version, value), Record(value, version, int(wall_ms) + ttl_ms)
 
 
-def _deadline(ttl_ms: int, record: Record, wall_ms: float) -> int:
+def _expiry_ms(ttl_ms: int, record: Record, wall_ms: float) -> int:
     if ttl_ms == KEEP_TTL:
         return record.expires_ms if record.value is not None else 0
     return int(wall_ms) + ttl_ms if ttl_ms else 0
 
 
-def _integer(value: bytes | None) -> int | None:
+def _parse_integer(value: bytes | None) -> int | None:
     if value is None:
         return 0
     digits = value.removeprefix(b"-")

@@ -12,10 +12,10 @@ class Settings(msgspec.Struct, frozen=True):
     capacity: int  # Number of slots, at least 1.
     lease_ms: int = 2_000  # How long a copy stays valid without a renewal.
     resend_ms: int = 200  # Interval between retries of an unacknowledged message.
-    call_ms: int = 4_000  # Time after which a client call fails as unavailable.
-    store_ms: int = 800  # How long a call is retried while main memory is failing.
+    call_timeout_ms: int = 4_000  # Time after which a client call fails as unavailable.
+    store_timeout_ms: int = 800  # How long a call is retried while main memory is failing.
     policy: Policy = "lru"
     # Limit on the total size of values. A larger value is cached alone.
     capacity_bytes: int = 1 << 62
     max_pending: int = 1_000  # Maximum number of revocations in one RenewAck.
-    max_held: int = 100_000  # Maximum number of requests that a restarted home defers.
+    max_deferred: int = 100_000  # Maximum number of requests that a restarted home defers.

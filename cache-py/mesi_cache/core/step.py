@@ -3,11 +3,11 @@
 import msgspec
 
 from mesi_cache.core.membership.members import Members
-from mesi_cache.core.messages import Message, Page, TakeOne, TakePage
-from mesi_cache.core.records import Once, Outcome, Record
+from mesi_cache.core.messages import Message, PageRequest, PageResponse, RecordRequest
+from mesi_cache.core.records import IdempotencyKey, Outcome, Record
 
 
-class Logged(msgspec.Struct, frozen=True, array_like=True):
+class LogEntry(msgspec.Struct, frozen=True, array_like=True):
     """One entry of the home's write log: a new record and the operation that produced it.
 
     `record` is None if the operation had no effect but its outcome must survive a restart, because
@@ -20,7 +20,7 @@ class Logged(msgspec.Struct, frozen=True, array_like=True):
     operation_id: int = 0
     floor: int = 0
     outcome: Outcome | None = None
-    once: Once | None = None  # The client's idempotency key.
+    once: IdempotencyKey | None = None  # The client's idempotency key.
     once_until_ms: int = 0  # Wall-clock time at which the idempotency key expires.
 
 
@@ -38,7 +38,7 @@ class Missing(msgspec.Struct, frozen=True):
     """The response to a read of an absent key."""
 
 
-class Changed(msgspec.Struct, frozen=True):
+class WriteResult(msgspec.Struct, frozen=True):
     """The response to a write. `outcome` indicates whether the write had an effect."""
 
     outcome: Outcome
@@ -54,7 +54,7 @@ class Unavailable(msgspec.Struct, frozen=True):
     reason: str
 
 
-Answer = Found | Missing | Changed | Unavailable
+Response = Found | Missing | WriteResult | Unavailable
 
 
 class Transition(msgspec.Struct, frozen=True):
@@ -87,25 +87,25 @@ class Step:
 
     __slots__ = (
         "adopt",
-        "answers",
         "hand_over",
         "load",
         "log",
-        "notes",
         "now_ms",
+        "responses",
         "send",
         "take_over",
+        "transitions",
         "wall_ms",
     )
 
     def __init__(self, now_ms: float, wall_ms: float) -> None:
         self.now_ms = now_ms  # A monotonic clock that includes time spent suspended.
         self.wall_ms = wall_ms  # Used only for expiry times.
-        self.log: list[Logged] = []
+        self.log: list[LogEntry] = []
         self.send: list[tuple[str, Message]] = []
-        self.answers: list[tuple[int, Answer]] = []
+        self.responses: list[tuple[int, Response]] = []
         self.load: list[str] = []
-        self.hand_over: list[tuple[str, TakeOne | TakePage]] = []
-        self.take_over: list[tuple[str, Page]] = []
+        self.hand_over: list[tuple[str, RecordRequest | PageRequest]] = []
+        self.take_over: list[tuple[str, PageResponse]] = []
         self.adopt: Members | None = None
-        self.notes: list[Transition] = []
+        self.transitions: list[Transition] = []

@@ -36,7 +36,7 @@ from mesi_cache.clock import seconds
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.cache.line import Line
 from mesi_cache.core.cache.slots import Slots, next_use
-from mesi_cache.core.counters import Counts
+from mesi_cache.core.counters import Counters
 from mesi_cache.core.records import (
     KEEP_TTL,
     Cas,
@@ -46,7 +46,7 @@ from mesi_cache.core.records import (
     Outcome,
     Write,
 )
-from mesi_cache.core.step import Changed, Found, Missing, Unavailable
+from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 from mesi_cache.embedded.lifecycle import EmbeddedMember
 from mesi_cache.errors import CacheUnavailable, Entry, KeyReused, NotAnInteger, VersionMismatch
 from mesi_cache.memoize import Memoized, Shared, memoize
@@ -63,13 +63,13 @@ T = TypeVar("T")
 _Hit = tuple[
     Slots | dict[str, Line],
     Callable[[str], None],
-    Counts,
+    Counters,
     dict[str, float],
     int,
     Callable[[bytes], Any],
 ]
 _decode = msgspec.json.Decoder().decode
-_NO_HIT: _Hit = ({}, lambda _: None, Counts(), {}, 0, _decode)
+_NO_HIT: _Hit = ({}, lambda _: None, Counters(), {}, 0, _decode)
 
 
 class CacheNode:
@@ -187,12 +187,12 @@ class CacheNode:
         if line is not None and get_ident() == thread:
             now_ms = seconds() * 1000
             if (
-                now_ms < line.stop_ms
+                now_ms < line.ttl_deadline_ms
                 and (now_ms < line.until_ms or now_ms < line.session.until_ms)
                 and not differ
             ):
                 touch(key)
-                line.used = next_use()
+                line.last_used = next_use()
                 counts.reads += 1
                 counts.hits += 1
                 if now_ms > self._timed_ms:
@@ -407,7 +407,7 @@ def _ttl(found: Found) -> float | None:
     return max(0.0, found.expires_ms / 1000 - time.time()) if found.expires_ms else None
 
 
-def _outcome(answer: Changed | Unavailable, key: str) -> Outcome:
+def _outcome(answer: WriteResult | Unavailable, key: str) -> Outcome:
     if isinstance(answer, Unavailable):
         raise CacheUnavailable(answer, key)
     return answer.outcome

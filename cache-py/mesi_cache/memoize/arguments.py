@@ -239,7 +239,7 @@ def _fields(value: Any, here: Place) -> str:
 def field_names(kind: Any) -> tuple[str, ...] | None:
     """By which fields a value of this class is compared; None if nobody knows."""
     if dataclasses.is_dataclass(kind):
-        return tuple(each.name for each in dataclasses.fields(kind) if each.compare)
+        return tuple(each.name for each in dataclasses.fields(kind) if each.send_member_list)
     if issubclass(kind, msgspec.Struct):
         return tuple(kind.__struct_fields__)
     if issubclass(kind, tuple):

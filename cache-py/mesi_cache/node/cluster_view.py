@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from heapq import nsmallest
 
-from mesi_cache.core.cache.table import LETTER
+from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Transition
 from mesi_cache.metrics import Metrics
@@ -39,7 +39,7 @@ MOST_CHANGES = 64  # lines told at once
 MOST_ANSWERING = 16
 MOST_KEYS = 100  # in one answer
 # A line that is on its way is what it can be read as.
-_LETTERS = {state.value: letter for state, letter in LETTER.items()}
+_LETTERS = {state.value: letter for state, letter in MESI_LETTER.items()}
 
 
 class Digest:
@@ -265,7 +265,7 @@ class ClusterView:
             at_home += sum(1 for entry in entries if entry.copies and fits(entry.key))
         async for keys in in_turns(list(dict.keys(lines))):  # quicker than in their order of use
             first = nsmallest(MOST_KEYS + 1, [*first, *filter(fits, keys)])
-        states = {key: LETTER.get(lines[key].state, "I") for key in first if key in lines}
+        states = {key: MESI_LETTER.get(lines[key].state, "I") for key in first if key in lines}
         return TellLines(ask.request, states, at_home)
 
     def _home(self, key: str) -> str:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from mesi_cache.core.messages import BackupAck, Grant, Message, OfMembers
-from mesi_cache.core.step import Answer, Found, Missing, Step, Unavailable
+from mesi_cache.core.messages import BackupAck, Grant, MembershipMessage, Message
+from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable
 
 MOST = 20_000
 PATIENCE_MS = 800  # the core gives a call 4 s; a client must have heard after 5
@@ -55,13 +55,13 @@ class CommitQueue:
         def waits(message: Message) -> bool:
             if isinstance(message, Grant | BackupAck):
                 return message.key in self._keys or message.key in logged
-            return isinstance(message, OfMembers)
+            return isinstance(message, MembershipMessage)
 
         ahead = Step(step.now_ms, step.wall_ms)
         ahead.send = [each for each in step.send if not waits(each[1])]
         step.send = [each for each in step.send if waits(each[1])]
-        ahead.answers, ahead.load, ahead.notes = step.answers, step.load, step.notes
-        step.answers, step.load, step.notes = [], [], []
+        ahead.responses, ahead.load, ahead.transitions = step.responses, step.load, step.transitions
+        step.responses, step.load, step.transitions = [], [], []
         return ahead
 
     def forget(self) -> None:
@@ -80,18 +80,18 @@ class CommitQueue:
         return late
 
 
-def tellable(step: Step) -> list[tuple[int, Answer]]:
+def tellable(step: Step) -> list[tuple[int, Response]]:
     """Answers that say nothing of what is being logged, taken out of `step`."""
-    tellable = [each for each in step.answers if isinstance(each[1], Unavailable)]
+    tellable = [each for each in step.responses if isinstance(each[1], Unavailable)]
     if tellable:
-        step.answers = [each for each in step.answers if not isinstance(each[1], Unavailable)]
+        step.responses = [each for each in step.responses if not isinstance(each[1], Unavailable)]
     return tellable
 
 
 def instead(step: Step) -> list[tuple[int, Unavailable]]:
     """What to tell clients whose answers stand in `step` and must not be told; they are taken out
     of it. A read did nothing; a change may come to be after all."""
-    answers, step.answers = step.answers, []
+    answers, step.responses = step.responses, []
     return [
         (token, Unavailable(isinstance(answer, Found | Missing), WHY)) for token, answer in answers
     ]

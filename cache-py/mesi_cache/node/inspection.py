@@ -11,9 +11,9 @@ import msgspec
 from mesi_cache import __version__, metrics
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
-from mesi_cache.core.cache.slots import AT_ONCE
-from mesi_cache.core.cache.table import LETTER
-from mesi_cache.core.directory.entry import Entry
+from mesi_cache.core.cache.slots import SORT_CHUNK_SIZE
+from mesi_cache.core.cache.table import MESI_LETTER
+from mesi_cache.core.directory.entry import DirectoryEntry
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.records import Record
 from mesi_cache.core.sequence import counter_of, epoch_of
@@ -55,7 +55,7 @@ class Inspection:
     def _lines(self, most: int, after: int) -> Iterator[bytes]:
         slots, end = self._machine.cache.lines, after + most
         rest = b',"next":%d' % end if len(slots) > end else b""
-        few = min(end, len(slots)) <= AT_ONCE
+        few = min(end, len(slots)) <= SORT_CHUNK_SIZE
         ranked = list(islice(slots.in_order(), end)) if few else slots.ranked()
         yield b'{"lines":['
         place, comma = 0, b""
@@ -63,12 +63,12 @@ class Inspection:
             place += line is not None
             if place > end:
                 break
-            if line is None or place <= after or line.state not in LETTER:
+            if line is None or place <= after or line.state not in MESI_LETTER:
                 yield b""
                 continue
             row = {
                 "key": line.key,
-                "state": LETTER[line.state],
+                "state": MESI_LETTER[line.state],
                 "version": line.record.version,
                 "lease_left_ms": int(line.lease_left_ms(now_ms())),
             }
@@ -114,7 +114,7 @@ class Inspection:
         home = self._machine.placement.home(key)
         if home == self._machine.settings.me:
             return await self._entry(key)
-        if why := self._machine.cache.out_of_reach(home):
+        if why := self._machine.cache.unreachable_reason(home):
             return Unavailable(True, why)
         try:
             with self._replies.expect() as (number, reply):
@@ -160,7 +160,11 @@ class Inspection:
 
 
 def _shown(
-    key: str, home: str, entry: Entry | None, record: Record | None, name: Callable[[str], str]
+    key: str,
+    home: str,
+    entry: DirectoryEntry | None,
+    record: Record | None,
+    name: Callable[[str], str],
 ) -> dict[str, object]:
     answer: dict[str, object] = {
         "key": key,

@@ -20,7 +20,13 @@ from mesi_cache.api.routes import CLUSTER_SECRET, PEER_JOIN, PEER_NAME
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members
-from mesi_cache.core.messages import ListIs, One, Page, TakeOne, TakePage
+from mesi_cache.core.messages import (
+    MemberList,
+    PageRequest,
+    PageResponse,
+    RecordRequest,
+    RecordResponse,
+)
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.step import Step
 from mesi_cache.node.queries import Replies
@@ -82,7 +88,7 @@ class MembershipChanges:
         self.looking = not memory.roster.kept.met and bool(config.peers)
         self._grants_from_ms = machine.directory.grants_from_ms
         if self.looking:
-            machine.directory.hold()
+            machine.directory.pause_grants()
 
     def start(self, peers: Peers) -> None:
         self._peers = peers
@@ -106,7 +112,7 @@ class MembershipChanges:
 
     def _introduce(self, members: Members, also: Iterable[str] = ()) -> None:
         peers, kept = self._link(), self._memory.roster.kept
-        others = sorted({*members.names, *members.everybody, *also} - {self._me})
+        others = sorted({*members.names, *members.participants, *also} - {self._me})
         peers.me.cluster = self._cluster
         known = kept.places | peers.places  # who leaves is on the list no longer
         places = {name: known.get(name, name) for name in others}
@@ -123,7 +129,7 @@ class MembershipChanges:
 
     def on_up(self, hello: Hello) -> None:
         """A link is up: who has the newer list tells the other."""
-        self._link().send(hello.name, ListIs(self._machine.membership.members))
+        self._link().send(hello.name, MemberList(self._machine.membership.members))
         if hello.known and self.may_know_more(hello.name):
             self._loss = self._loss or self._spawn(self._begin_after_a_loss(hello))
             self._spawn(self._meet_after(self._loss, hello))
@@ -166,7 +172,9 @@ class MembershipChanges:
         step = self._driver.step()
         # Copies that the lost disk's life has granted may be alive at a member that is cut off.
         wait_ms = self._config.lease_ms if self._loss is not None else 0
-        self._machine.directory.release(step, max(self._grants_from_ms, step.now_ms + wait_ms))
+        self._machine.directory.resume_grants(
+            step, max(self._grants_from_ms, step.now_ms + wait_ms)
+        )
         self._driver.carry_out(step)
 
     async def _begin_after_a_loss(self, hello: Hello) -> None:
@@ -197,7 +205,7 @@ class MembershipChanges:
         """Make the list durable, then live by it."""
         memory, machine = self._memory, self._machine
         old = machine.membership.members
-        begins = machine.begins_again(members)
+        begins = machine.needs_new_epoch(members)
         if begins and self._me in old.names:
             # What we have been home of is the newest there is; what we had been before may be old.
             mine = Placement(list(old.names))
@@ -217,10 +225,10 @@ class MembershipChanges:
             self._driver.forget_what_waits()
             self._link().begin_again(epoch)
         machine.adopt(step, members, epoch)
-        self._introduce(members, old.everybody)  # who has left has to hear of it
+        self._introduce(members, old.participants)  # who has left has to hear of it
         self._driver.carry_out(step)
         self._tell(old, members)
-        if not members.before:
+        if not members.previous:
             self._spawn(self._clean_up(members))
 
     def on_list(self, hello: Hello, members: Members) -> None:
@@ -228,7 +236,7 @@ class MembershipChanges:
         if not self._cluster:
             self._let_in_by = hello.cluster
         ours = self._machine.membership.members
-        if members.version == ours.version and members.before != ours.before:
+        if members.version == ours.version and members.previous != ours.previous:
             self._driver.on_conflict(
                 "Several nodes were written to before --peers was corrected: stop all, and empty "
                 "all data directories but one"
@@ -240,7 +248,7 @@ class MembershipChanges:
             log.info("%s joins: list %d", names.get(name, name), members.version)
         for name in sorted({*old.names} - {*members.names}):
             log.info("%s leaves: list %d", names.get(name, name), members.version)
-        if not members.before:
+        if not members.previous:
             log.info("all keys are where they belong: list %d", members.version)
 
     async def _clean_up(self, members: Members) -> None:
@@ -250,18 +258,18 @@ class MembershipChanges:
             self._introduce(members)
             await self._memory.keep_only(lambda key: self._machine.placement.home(key) == self._me)
 
-    async def _hand_over(self, target: str, ask: TakeOne | TakePage) -> None:
-        if isinstance(ask, TakeOne):
+    async def _hand_over(self, target: str, ask: RecordRequest | PageRequest) -> None:
+        if isinstance(ask, RecordRequest):
             record = await self._memory.peek(ask.key)
             if isinstance(record, StoreUnavailable):
                 return  # it is asked for again
-            self._link().send(target, One(ask.version, ask.key, record))
+            self._link().send(target, RecordResponse(ask.version, ask.key, record))
             return
         home = self._machine.placement.home
         rows, after = await self._memory.page(ask.after, lambda key: home(key) == target)
-        self._link().send(target, Page(ask.version, ask.after, rows, after))
+        self._link().send(target, PageResponse(ask.version, ask.after, rows, after))
 
-    async def _take_over(self, source: str, page: Page) -> None:
+    async def _take_over(self, source: str, page: PageResponse) -> None:
         await self._memory.take_in(page.rows)
         if page.next is None:
             await self._memory.remember(lambda kept: replace(kept, taken=[*kept.taken, source]))
@@ -273,9 +281,9 @@ class MembershipChanges:
         """Main memory is asked for `keys`. Those of them that it can answer for: the others may
         still be at their old homes."""
         membership = self._machine.membership
-        if not membership.waited_for:
+        if not membership.pending_sources:
             return list(keys)
-        away = [key for key in keys if membership.source_of(key) is not None]
+        away = [key for key in keys if membership.old_home_of(key) is not None]
         for key in away:
             self._loads.add(self._spawn(self._find(key)))
         return [key for key in keys if key not in away]
@@ -285,7 +293,7 @@ class MembershipChanges:
             self._driver.load_here([key])
             return
         step = self._driver.step()
-        self._machine.not_here(step, key)
+        self._machine.fetch_from_old_home(step, key)
         self._driver.carry_out(step)
 
     # --- what operators want ----------------------------------------------------------------------
@@ -296,11 +304,11 @@ class MembershipChanges:
         members, names = membership.members, self._machine.names
         places = {**self._memory.roster.kept.places, self._me: self._config.url}
         change = None
-        if members.before:
+        if members.previous:
             change = {
-                "joining": [places.get(n, n) for n in members.names if n not in members.before],
-                "leaving": [places.get(n, n) for n in members.before if n not in members.names],
-                "waits_for": [places.get(n, n) for n in membership.waited_for],
+                "joining": [places.get(n, n) for n in members.names if n not in members.previous],
+                "leaving": [places.get(n, n) for n in members.previous if n not in members.names],
+                "waits_for": [places.get(n, n) for n in membership.pending_sources],
             }
         return {
             "version": members.version,
@@ -318,7 +326,7 @@ class MembershipChanges:
     async def ask(self, kind: Literal["join", "leave"], url: str, *, lost: bool) -> Answer:
         """An operator's wish; the member that decides answers it."""
         members = self._machine.membership.members
-        decider = members.decider(*(self._all_named(url) if lost else ()))
+        decider = members.coordinator_without(*(self._all_named(url) if lost else ()))
         if decider == self._me:
             return await self._decide(kind, url, lost=lost)
         try:
@@ -385,11 +393,11 @@ class MembershipChanges:
             names = [there]
         absent = [
             each
-            for each in membership.members.everybody
+            for each in membership.members.participants
             if each not in (self._me, *(names if lost else ()))
             and each not in self._link().connected
         ]
-        if absent and self._adopting is None and not membership.members.before:
+        if absent and self._adopting is None and not membership.members.previous:
             return BUSY, {
                 "error": "A member is absent",
                 "detail": "It has to hand over or take over keys. "

@@ -18,14 +18,22 @@ from mesi_cache import metrics
 from mesi_cache.api.service import Listener
 from mesi_cache.clock import now_ms
 from mesi_cache.config import Config
-from mesi_cache.core.cache.table import LETTER
+from mesi_cache.core.cache.table import MESI_LETTER
 from mesi_cache.core.directory.idempotency import FULL, REUSED
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.messages import GetM, GetS, ListIs, Message, Recalled
+from mesi_cache.core.messages import GetM, GetS, MemberList, Message, Recalled
 from mesi_cache.core.messages import Hello as CoreHello
-from mesi_cache.core.records import Claim, Once, Operation
+from mesi_cache.core.records import Claim, IdempotencyKey, Operation
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Answer, Changed, Found, Missing, Step, Transition, Unavailable
+from mesi_cache.core.step import (
+    Found,
+    Missing,
+    Response,
+    Step,
+    Transition,
+    Unavailable,
+    WriteResult,
+)
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.cluster_view import ClusterView
 from mesi_cache.node.commit_queue import PATIENCE_MS, CommitQueue, instead, tellable
@@ -92,15 +100,17 @@ class Node:
             capacity_bytes=config.capacity_bytes,
         )
         if config.classroom:
-            settings = replace(settings, resend_ms=RESEND_IN_CLASS_MS, call_ms=CALL_IN_CLASS_MS)
+            settings = replace(
+                settings, resend_ms=RESEND_IN_CLASS_MS, call_timeout_ms=CALL_IN_CLASS_MS
+            )
         self.machine = Machine(
             settings,
             memory.roster.members,
             memory.epoch,
             applied=memory.restored.applied,
-            retries=memory.restored.retries,
+            idempotency_rows=memory.restored.retries,
             grants_from_ms=now_ms() + wait_ms + STARTUP_GRACE_MS if wait_ms else 0.0,
-            taken=memory.roster.kept.taken,
+            received_from=memory.roster.kept.taken,
         )
         self._cache = self.machine.cache
         self._peers: Peers | None = None
@@ -163,7 +173,7 @@ class Node:
             return None  # cannot be: a slot never holds an absent value
         if self.machine.counts.hits & HIT_SAMPLE == 1:
             self.timed_hit(began)
-        return Found(record.value, record.version, LETTER[line.state], True, record.expires_ms)
+        return Found(record.value, record.version, MESI_LETTER[line.state], True, record.expires_ms)
 
     def timed_hit(self, began_ms: float) -> None:
         """Take note of how long one hit took that began at `began_ms`."""
@@ -186,30 +196,32 @@ class Node:
 
     async def change(
         self, key: str, operation: Operation, name: str | None = None
-    ) -> Changed | Unavailable:
+    ) -> WriteResult | Unavailable:
         began = now_ms()
         if name is None:
             answer = await self._ask(key, operation)
         else:
             try:
                 async with asyncio.timeout(NAMED_S):
-                    answer = await self._change_once(key, operation, Once.of(name, key, operation))
+                    answer = await self._change_once(
+                        key, operation, IdempotencyKey.for_operation(name, key, operation)
+                    )
             except TimeoutError:
                 answer = Unavailable(False, "The key's home does not answer")
         self._metrics.write_ms.observe(now_ms() - began)
         return _as_change(answer)
 
-    async def _change_once(self, key: str, operation: Operation, once: Once) -> Answer:
+    async def _change_once(self, key: str, operation: Operation, once: IdempotencyKey) -> Response:
         """The name's own home sees to it that it means one change, the key's home that this change
         happens once."""
-        claim = Claim(once.print.encode(), CLAIM_MS)
+        claim = Claim(once.fingerprint.encode(), CLAIM_MS)
         (answer,) = await self._ask_many(((CLAIM_PREFIX + once.name, claim),))
-        if not isinstance(answer, Changed):
+        if not isinstance(answer, WriteResult):
             return Unavailable(True, "The home of the Idempotency-Key does not answer")
         if answer.outcome.value != claim.value:
-            return Changed(REUSED)
+            return WriteResult(REUSED)
         (answer,) = await self._ask_many(((key, operation),), once)
-        if isinstance(answer, Changed) and answer.outcome == FULL:
+        if isinstance(answer, WriteResult) and answer.outcome == FULL:
             return Unavailable(True, "The key's home remembers too many Idempotency-Keys")
         return answer
 
@@ -223,28 +235,28 @@ class Node:
 
     async def change_many(
         self, changes: Sequence[tuple[str, Operation]]
-    ) -> list[Changed | Unavailable]:
+    ) -> list[WriteResult | Unavailable]:
         began = now_ms()
         answers = await self._ask_many(changes)
         self._metrics.write_ms.observe(now_ms() - began)
         return [_as_change(answer) for answer in answers]
 
-    async def _ask(self, key: str, operation: Operation | None) -> Answer:
-        future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+    async def _ask(self, key: str, operation: Operation | None) -> Response:
+        future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self.begin(key, operation, future)
         return await future
 
     async def _ask_many(
-        self, asked: Sequence[tuple[str, Operation | None]], once: Once | None = None
-    ) -> list[Answer]:
+        self, asked: Sequence[tuple[str, Operation | None]], once: IdempotencyKey | None = None
+    ) -> list[Response]:
         """All in one turn, so that what goes to one home leaves in one frame."""
         reason = self._refusal(len(asked))
         if reason is not None:
             return [Unavailable(True, reason)] * len(asked)
-        step, futures = self.step(), list[asyncio.Future[Answer]]()
+        step, futures = self.step(), list[asyncio.Future[Response]]()
         loop = asyncio.get_running_loop()
         for key, operation in asked:
-            future: asyncio.Future[Answer] = loop.create_future()
+            future: asyncio.Future[Response] = loop.create_future()
             if why := self._no_room_for(key, operation):
                 future.set_result(Unavailable(True, why))
             else:
@@ -352,7 +364,7 @@ class Node:
     def on_batch(self, hello: Hello, messages: Sequence[Wire]) -> None:
         self._ids[hello.name] = hello.node_id
         step, unmet = self.step(), self.membership.may_know_more(hello.name)
-        self.machine.directory.no_room = self._memory.no_room
+        self.machine.directory.write_block_reason = self._memory.no_room
         for message in messages:
             match message:
                 case Anew(incarnation):
@@ -375,7 +387,7 @@ class Node:
                     self._cluster_view.on_tell(message)
                 case GetS() | GetM() | Recalled() if unmet:
                     pass  # as if lost: it may yet tell us that this is not our first disk
-                case ListIs(members):
+                case MemberList(members):
                     self.membership.on_list(hello, members)
                     self.machine.receive(step, hello.name, hello.incarnation, message)
                 case _:
@@ -387,7 +399,7 @@ class Node:
         self.differ.clear()
         self._events.publish("peer_up", url=hello.at, id=hello.node_id)
         step = self.step()
-        self._cache.home_in_reach(hello.name)
+        self._cache.mark_home_reachable(hello.name)
         self.membership.on_up(hello)
         self.machine.receive(step, hello.name, hello.incarnation, CoreHello())
         self.carry_out(step)
@@ -397,11 +409,11 @@ class Node:
 
     def on_out_of_reach(self, url: str, why: str) -> None:
         step = self.step()
-        self._cache.home_out_of_reach(step, url, why)
+        self._cache.mark_home_unreachable(step, url, why)
         self.carry_out(step)
 
     def on_in_reach(self, name: str) -> None:
-        self._cache.home_in_reach(name)
+        self._cache.mark_home_reachable(name)
 
     def on_moved(self, name: str, at: str) -> None:
         self.membership.on_moved(name, at)
@@ -504,11 +516,11 @@ class Node:
                 self._own.append(message)
             else:
                 self._link().send(target, message)
-        self._answer(step.answers)
-        if step.notes:
-            self._wake_watchers(step.notes)
+        self._answer(step.responses)
+        if step.transitions:
+            self._wake_watchers(step.transitions)
             # People are told when what was sent in this turn has left.
-            asyncio.get_running_loop().call_soon(self._narrate, step.notes)
+            asyncio.get_running_loop().call_soon(self._narrate, step.transitions)
         self._load(step)
         if step.adopt is not None or step.hand_over or step.take_over:
             self.membership.carry_out(step)
@@ -527,7 +539,7 @@ class Node:
             if not note.key.startswith(RESERVED):
                 self._narrator.tell(note)
 
-    def _answer(self, answers: Iterable[tuple[int, Answer]]) -> None:
+    def _answer(self, answers: Iterable[tuple[int, Response]]) -> None:
         for token, answer in answers:
             listener = self._calls.pop(token, None)
             if listener is not None and not listener.done():
@@ -559,7 +571,7 @@ class Node:
             while self._own or self._ready_records:
                 step = self.step()
                 own, self._own = self._own, []
-                self.machine.directory.no_room = self._memory.no_room
+                self.machine.directory.write_block_reason = self._memory.no_room
                 for message in own:
                     self.machine.receive(step, self._me, self.machine.epoch, message)
                 records, self._ready_records = self._ready_records, []
@@ -604,8 +616,8 @@ class Node:
         self.carry_out(step)
         await self._fall_silent()
         earlier_leases_over = now_ms() >= self.machine.directory.grants_from_ms
-        self.machine.directory.hold()
-        if earlier_leases_over and not self.machine.directory.anything_out():
+        self.machine.directory.pause_grants()
+        if earlier_leases_over and not self.machine.directory.has_remote_copies():
             await self._memory.forget_lease(0)  # the next start need not wait for any
         await self._memory.stop()
 
@@ -632,13 +644,13 @@ class Node:
         return self._peers
 
 
-def _as_read(answer: Answer) -> Found | Missing | Unavailable:
-    if isinstance(answer, Changed):
+def _as_read(answer: Response) -> Found | Missing | Unavailable:
+    if isinstance(answer, WriteResult):
         raise TypeError("a read was answered as a change")
     return answer
 
 
-def _as_change(answer: Answer) -> Changed | Unavailable:
+def _as_change(answer: Response) -> WriteResult | Unavailable:
     if isinstance(answer, Found | Missing):
         raise TypeError("a change was answered as a read")
     return answer

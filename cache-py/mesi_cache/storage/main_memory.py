@@ -22,9 +22,9 @@ from typing import TypeVar
 import msgspec
 
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.core.directory.idempotency import RetryRow
+from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.records import Record
-from mesi_cache.core.step import Logged
+from mesi_cache.core.step import LogEntry
 from mesi_cache.storage.disk_reserve import FULL, Reserve
 from mesi_cache.storage.members_file import Kept, Roster, own_name
 from mesi_cache.storage.origin_store import OriginStore
@@ -73,7 +73,7 @@ class MainMemory:
         config: Config,
         store: Store,
         write_log: WriteLog | None,
-        logged: list[Logged],
+        logged: list[LogEntry],
         started: Started,
         lease_wait_ms: int,
         roster: Roster,
@@ -98,7 +98,7 @@ class MainMemory:
             line.key: line.record for line in logged if line.record is not None
         }
         self._recent = Recent(RECENT_BYTES if isinstance(store, SqliteStore) else 0)
-        self._new_retries: list[RetryRow] = [row for line in logged if (row := _retry(line))]
+        self._new_retries: list[IdempotencyRow] = [row for line in logged if (row := _retry(line))]
         self._lease_ms = config.lease_ms
         self._started, self._started_path = started, config.data_dir / "started.json"
         stored = store.restored()
@@ -144,7 +144,7 @@ class MainMemory:
         started = Started(_next_epoch(before.epoch if before else 0), longest_ms)
         reader = ThreadPoolExecutor(1, "store-reader")
         writer = ThreadPoolExecutor(1, "store-writer")
-        write_log, logged = None, list[Logged]()
+        write_log, logged = None, list[LogEntry]()
         try:
             reserve = Reserve.to_start(directory)
             reserve.take()
@@ -218,7 +218,7 @@ class MainMemory:
 
     # --- writing ------------------------------------------------------------------------------
 
-    def append(self, lines: Sequence[Logged]) -> int:
+    def append(self, lines: Sequence[LogEntry]) -> int:
         """Log `lines`. Returns a position: once `settled` has reached it, they may be told about.
         Raises OSError; then nothing may be told any more. (On a full disk they wait.)"""
         if self._log is not None and self._logs:
@@ -522,7 +522,7 @@ def _open_store(
     me: str,
     reader: ThreadPoolExecutor,
     writer: ThreadPoolExecutor,
-    logged: list[Logged],
+    logged: list[LogEntry],
 ) -> Store:
     if config.store == "memory":
         return MemoryStore()
@@ -556,11 +556,11 @@ async def _set_within(event: asyncio.Event, timeout_s: float) -> None:
     event.clear()
 
 
-def _retry(line: Logged) -> RetryRow | None:
+def _retry(line: LogEntry) -> IdempotencyRow | None:
     once, outcome = line.once, line.outcome
     if once is None or outcome is None:
         return None
-    return once.name, once.print, line.once_until_ms, outcome
+    return once.name, once.fingerprint, line.once_until_ms, outcome
 
 
 def _ignore(_: object) -> None:

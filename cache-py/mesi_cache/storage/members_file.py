@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.core.membership.members import Members, founding
+from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.storage.data_dir import Identity
 from mesi_cache.vendor.nodekit.system.data_dir import stored_identity
 from mesi_cache.vendor.nodekit.system.files import write_durably
@@ -41,7 +41,7 @@ class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def adopted(self, members: Members, cluster: str) -> Kept:
         """The same under the next list."""
-        joined_at = dict(members.places)
+        joined_at = dict(members.addresses)
         places = {name: self.places.get(name, url) for name, url in joined_at.items()}
         return Kept(
             self.me,
@@ -49,7 +49,7 @@ class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             members.version,
             places,
             joined_at,
-            list(members.before),
+            list(members.previous),
             list(members.lost),
             [],
             self.met,
@@ -155,5 +155,5 @@ def _begin(config: Config, me: str, known_members: set[str]) -> Kept:
                 "kept no names: start it once with the --peers that it was made with"
             )
     places = {name: name for name in sorted(names)} | {me: config.url}
-    members = founding(tuple(names))
-    return Kept(me, fingerprint(names), members.version, places, dict(members.places))
+    members = initial_members(tuple(names))
+    return Kept(me, fingerprint(names), members.version, places, dict(members.addresses))

@@ -16,7 +16,7 @@ from zlib import crc32
 
 import msgspec
 
-from mesi_cache.core.directory.idempotency import RetryRow
+from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.records import Outcome, Record
 
 T = TypeVar("T")
@@ -65,7 +65,7 @@ class Saving:
 
     records: Sequence[tuple[str, Record]]
     applied: Sequence[AppliedRow]  # all of them
-    retries: Sequence[RetryRow]  # new ones
+    retries: Sequence[IdempotencyRow]  # new ones
     wall_ms: float
 
 
@@ -74,7 +74,7 @@ class Restored:
     """What a restarted home remembers beside its keys."""
 
     applied: list[AppliedRow] = field(default_factory=list)
-    retries: list[RetryRow] = field(default_factory=list)
+    retries: list[IdempotencyRow] = field(default_factory=list)
 
 
 Loaded = Record | None | StoreUnavailable

@@ -16,14 +16,14 @@ from pathlib import Path
 import msgspec
 
 from mesi_cache.config import ConfigError
-from mesi_cache.core.step import Logged
+from mesi_cache.core.step import LogEntry
 from mesi_cache.storage.disk_reserve import FULL, NO_ROOM, Reserve
 from mesi_cache.vendor.nodekit.system import files
 
 log = logging.getLogger(__name__)
 
 _HEADER = 8
-_decoder = msgspec.msgpack.Decoder(Logged)
+_decoder = msgspec.msgpack.Decoder(LogEntry)
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -41,14 +41,14 @@ class WriteLog:
         self.size = 0  # of the segment that is appended to
 
     @classmethod
-    def recover(cls, directory: Path, *, strict: bool) -> tuple[WriteLog, list[Logged]]:
+    def recover(cls, directory: Path, *, strict: bool) -> tuple[WriteLog, list[LogEntry]]:
         """Read every segment, oldest first, and begin a new one.
 
         A torn end is what a crash leaves, and is cut off. With `strict` (every acknowledged frame
         was synced) a bad frame that good ones follow is damage, and raises ConfigError.
         """
         segments = sorted(directory.glob("log-*.bin"))
-        lines: list[Logged] = []
+        lines: list[LogEntry] = []
         for path in segments:
             lines.extend(_read(path, strict=strict))
             _sync_file(path)  # the last life may not have: what is told from now on must stay
@@ -58,7 +58,7 @@ class WriteLog:
             write_log.drop(last)
         return write_log, lines
 
-    def append(self, lines: Iterable[Logged]) -> None:
+    def append(self, lines: Iterable[LogEntry]) -> None:
         """Hand `lines` to the operating system. What a full disk does not take is kept, see
         `catch_up`. Raises OSError for one that fails."""
         frames = bytearray()
@@ -156,9 +156,9 @@ def _sync_file(path: Path) -> None:
         files.sync(file.fileno())
 
 
-def _read(path: Path, *, strict: bool) -> list[Logged]:
+def _read(path: Path, *, strict: bool) -> list[LogEntry]:
     data = path.read_bytes()
-    lines: list[Logged] = []
+    lines: list[LogEntry] = []
     end = 0
     for line, end in _frames(data, 0):  # noqa: B007 - `end` is used below
         lines.append(line)
@@ -170,7 +170,7 @@ def _read(path: Path, *, strict: bool) -> list[Logged]:
     return lines
 
 
-def _frames(data: bytes, at: int) -> Iterator[tuple[Logged, int]]:
+def _frames(data: bytes, at: int) -> Iterator[tuple[LogEntry, int]]:
     """Good frames from `at` on, each with the offset after it; ends at the first bad one."""
     while at + _HEADER <= len(data):
         length = int.from_bytes(data[at : at + 4], "little")

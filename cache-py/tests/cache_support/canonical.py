@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from mesi_cache.core.cache.line import Call, Change, Line, Request, Session
+from mesi_cache.core.cache.line import ClientCall, HomeRequest, Line, PendingWrite, Session
 from mesi_cache.core.cache.table import PUTTING, Event
-from mesi_cache.core.directory.entry import Asked, Copy, Entry
+from mesi_cache.core.directory.entry import Copy, DirectoryEntry, QueuedRequest
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import GetM, GetS, Renew, RenewAck
 from mesi_cache.core.sequence import EPOCH_SHIFT
@@ -82,8 +82,8 @@ class Picture:
         return self.out
 
     def _membership(self, of: Any) -> None:
-        self.out += ["members", of.members.version, self._ms(of._ask_at_ms)]
-        self.out += [str(each) for each in sorted(of._waited_for.items())]
+        self.out += ["members", of.members.version, self._ms(of._retry_at_ms)]
+        self.out += [str(each) for each in sorted(of._cursors.items())]
         self.out += [*sorted(of._storing), *sorted(of._fetching)]
         self.out += sorted(map(self._as.__getitem__, of._complete))
 
@@ -99,11 +99,11 @@ class Picture:
             record.expires_ms,
             self._in(_NUMBER, line.home, line.number),
             self._ms(line.until_ms),
-            self._ms(line.stop_ms),
+            self._ms(line.ttl_deadline_ms),
             self._ms(line.put_until_ms),
             line.session.epoch,
         ]
-        for change in line.changes:
+        for change in line.pending_writes:
             self._change(me, change)
         if line.request is not None:
             self._request(me, line.home, line.request)
@@ -111,34 +111,39 @@ class Picture:
         for call in line.waiting:
             self._call(me, call)
 
-    def _change(self, me: str, change: Change) -> None:
-        self.out += ["change", repr(change.outcome), repr(change.record), self._ms(change.stop_ms)]
+    def _change(self, me: str, change: PendingWrite) -> None:
+        self.out += [
+            "change",
+            repr(change.outcome),
+            repr(change.record),
+            self._ms(change.ttl_deadline_ms),
+        ]
         self._call(me, change.call)
-        for call, outcome in change.followers:
+        for call, outcome in change.dependents:
             self._call(me, call)
             self.out.append(repr(outcome))
 
-    def _request(self, me: str, home: str, request: Request) -> None:
+    def _request(self, me: str, home: str, request: HomeRequest) -> None:
         self.out += [
             "request",
             self._in(_REQUEST, me, request.id),
-            self._since(request.first_ms),
+            self._since(request.first_sent_ms),
             self._in(_TOKEN, me, request.first_token),
-            self._in(_NUMBER, home, request.killed),
+            self._in(_NUMBER, home, request.invalidated_number),
             self._in(_TOKEN, me, request.cutoff_token),
         ]
         if request.call is not None:
             self._call(me, request.call)
 
-    _CALL = frozenset(Call.__slots__)
+    _CALL = frozenset(ClientCall.__slots__)
 
-    def _call(self, me: str, call: Call) -> None:
+    def _call(self, me: str, call: ClientCall) -> None:
         self.out += [
             self._in(_TOKEN, me, call.token),
             call.key,
             repr(call.operation),
             self._in(_OPERATION, me, call.operation_id),
-            self._since(call.joined_ms),
+            self._since(call.submitted_ms),
             call.missed,
             call.sent,
             call.done,
@@ -146,8 +151,8 @@ class Picture:
         ]
 
     def _session(self, me: str, home: str, session: Session) -> None:
-        self.out += [self._as[home], session.epoch, session.lines, self._ms(session.until_ms)]
-        self.out += [self._since(session.renew_sent), "renewing"]
+        self.out += [self._as[home], session.epoch, session.line_count, self._ms(session.until_ms)]
+        self.out += [self._since(session.renew_sent_ms), "renewing"]
         for request, sent_ms in session.renewing.items():
             self.out += [self._in(_REQUEST, me, request), self._since(sent_ms)]
         self.out += ["waiting", *session.waiting]
@@ -156,8 +161,8 @@ class Picture:
 
     def _home(self, me: str, home: Any) -> None:
         self.out += ["home", self._ms(home.grants_from_ms)]
-        if home._may_hold:
-            self.out += [*sorted(map(self._as.__getitem__, home._may_hold))]
+        if home._possible_holders:
+            self.out += [*sorted(map(self._as.__getitem__, home._possible_holders))]
             self.out.append(self._ms(home._recall_at_ms))
         for key in sorted(home.entries):
             self._entry(me, home.entries[key])
@@ -169,7 +174,7 @@ class Picture:
                 self.out += [self._as[source], key]
                 self._message(me, source, message)
         self.out.append("held")
-        for asked in home._held.values():
+        for asked in home._deferred.values():
             self._asked(asked)
         self.out.append("timers")
         for at_ms, number, key in sorted(home._timers):
@@ -178,10 +183,10 @@ class Picture:
                 self.out += [self._ms(at_ms), key]
         self._applied(home.applied)
         self.out.append("retries")
-        for name, _, until_ms, outcome in home.retries.rows():
+        for name, _, until_ms, outcome in home.idempotency.rows():
             self.out += [name, until_ms, repr(outcome)]
 
-    def _entry(self, me: str, entry: Entry) -> None:
+    def _entry(self, me: str, entry: DirectoryEntry) -> None:
         record = entry.record
         self.out += [
             entry.key,
@@ -216,7 +221,7 @@ class Picture:
         ]
         self._rest(copy, _COPY)
 
-    def _asked(self, asked: Asked) -> None:
+    def _asked(self, asked: QueuedRequest) -> None:
         self.out += [self._as[asked.source], asked.incarnation, repr(asked.result)]
         self._message(asked.source, "", asked.message)
         self._rest(asked, _ASKED)
@@ -265,9 +270,9 @@ class Picture:
                     self.out.append(repr(value) if plain else value)
 
 
-_ENTRY = frozenset(Entry.__slots__)
+_ENTRY = frozenset(DirectoryEntry.__slots__)
 _COPY = frozenset(Copy.__slots__)
-_ASKED = frozenset(Asked.__slots__)
+_ASKED = frozenset(QueuedRequest.__slots__)
 
 
 def _matters(line: Line, event: Event, ref: int) -> bool:
@@ -278,7 +283,7 @@ def _matters(line: Line, event: Event, ref: int) -> bool:
         case Event.EVICT:
             return line.state in PUTTING and line.number == ref
         case _:
-            return bool(line.changes)
+            return bool(line.pending_writes)
 
 
 def ranked(machines: Iterable[Flat], letters: Iterable[Flat], more: Flat) -> int:

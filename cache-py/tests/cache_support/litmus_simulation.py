@@ -67,7 +67,7 @@ class Table:
         self._number = 0
         self.machines: dict[str, Machine] = {}
         for name in names:
-            settings = Settings(name, slots, lease_ms, resend_ms=150, call_ms=50_000)
+            settings = Settings(name, slots, lease_ms, resend_ms=150, call_timeout_ms=50_000)
             self.machines[name] = Machine(settings, placement, 1)
         for machine in self.machines.values():
             machine.incarnations.update(dict.fromkeys(names, 1))
@@ -172,7 +172,7 @@ class Table:
     def _tick(self, name: str) -> None:
         step = Step(self.now_ms, 0.0)
         self.machines[name].tick(step)
-        if step.send or step.answers:
+        if step.send or step.responses:
             self._carry_out(name, step)
         self._at(self._tick_ms, self._tick, name)
 
@@ -203,7 +203,7 @@ class Table:
             )
             if self._lose and chance > 1 - self._lose:
                 self._at(rng.random() * 50.0, self._arrive, target, name, message)
-        for token, answer in step.answers:
+        for token, answer in step.responses:
             into, register, then = self._waiting.pop((name, token))
             if isinstance(answer, Unavailable):
                 raise Inconclusive(answer.reason)

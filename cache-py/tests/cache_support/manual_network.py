@@ -5,9 +5,9 @@ from __future__ import annotations
 from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import Message
-from mesi_cache.core.records import Once, Operation, Record
+from mesi_cache.core.records import IdempotencyKey, Operation, Record
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Answer, Logged, Step, Transition
+from mesi_cache.core.step import LogEntry, Response, Step, Transition
 
 LEASE_MS = 1_000
 
@@ -26,9 +26,9 @@ class LittleNet:
         self.names = list(names)
         self.machines: dict[str, Machine] = {}
         self.memory: dict[str, dict[str, Record]] = {name: {} for name in names}
-        self.log: dict[str, list[Logged]] = {name: [] for name in names}
+        self.log: dict[str, list[LogEntry]] = {name: [] for name in names}
         self.wires: dict[tuple[str, str], list[Message]] = {}
-        self.answers: dict[tuple[str, int], Answer] = {}
+        self.answers: dict[tuple[str, int], Response] = {}
         self.notes: dict[str, list[Transition]] = {name: [] for name in names}
         self.store_fails = ""  # why main memory cannot be read
         for name in names:
@@ -39,7 +39,7 @@ class LittleNet:
         """A new life of `name`, with what its log remembers."""
         rows = [(x.source, x.floor, x.operation_id, x.outcome) for x in self.log[name] if x.source]
         retries = [
-            (x.once.name, x.once.print, x.once_until_ms, x.outcome)
+            (x.once.name, x.once.fingerprint, x.once_until_ms, x.outcome)
             for x in self.log[name]
             if x.once is not None and x.outcome is not None
         ]
@@ -49,14 +49,14 @@ class LittleNet:
                 self.capacity,
                 LEASE_MS,
                 resend_ms=100,
-                call_ms=4_000,
+                call_timeout_ms=4_000,
                 policy=self.policy,
                 capacity_bytes=self.capacity_bytes,
             ),
             self.names,
             epoch,
             applied=rows,
-            retries=retries,
+            idempotency_rows=retries,
             grants_from_ms=self.now_ms + LEASE_MS if epoch > 1 else 0.0,
         )
         self.machines[name] = machine
@@ -85,7 +85,7 @@ class LittleNet:
     ) -> tuple[str, int]:
         """A client's call; its answer appears in `answers` under what this returns."""
         step = self.step()
-        named = Once.of(once, key, operation) if once and operation else None
+        named = IdempotencyKey.for_operation(once, key, operation) if once and operation else None
         token = self.machines[name].cache.submit(step, key, operation, named)
         self.carry_out(name, step)
         return name, token
@@ -95,7 +95,7 @@ class LittleNet:
             self.log[name].append(logged)
             if logged.record is not None:
                 self.memory[name][logged.key] = logged.record
-        self.notes[name] += step.notes
+        self.notes[name] += step.transitions
         for target, message in step.send:
             if target == name:
                 after = self.step()
@@ -103,7 +103,7 @@ class LittleNet:
                 self.carry_out(name, after)
             else:
                 self.wires.setdefault((name, target), []).append(message)
-        for token, answer in step.answers:
+        for token, answer in step.responses:
             assert (name, token) not in self.answers, "answered twice"
             self.answers[name, token] = answer
         for key in step.load:

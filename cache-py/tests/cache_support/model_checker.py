@@ -20,12 +20,19 @@ from typing import Any
 from cache_support.canonical import Flat, Picture, ranked
 from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.membership.members import Members, founding
-from mesi_cache.core.messages import Message, One, Page, TakeOne, TakePage, ToCache
+from mesi_cache.core.membership.members import Members, initial_members
+from mesi_cache.core.messages import (
+    Message,
+    PageRequest,
+    PageResponse,
+    RecordRequest,
+    RecordResponse,
+    ToCache,
+)
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import Once, Operation, Outcome, Record
+from mesi_cache.core.records import IdempotencyKey, Operation, Outcome, Record
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Changed, Found, Logged, Missing, Step, Unavailable
+from mesi_cache.core.step import Found, LogEntry, Missing, Step, Unavailable, WriteResult
 
 LEASE_MS = 1_000
 RESEND_MS = 700
@@ -76,7 +83,7 @@ class Case:
         """The list that `name` begins with."""
         if name == self.joins:
             return Members(0, ((name, name),))
-        return founding(tuple(each for each in self.scripts if each != self.joins))
+        return initial_members(tuple(each for each in self.scripts if each != self.joins))
 
     def placement(self) -> Placement:
         return _placement(tuple(self.scripts))
@@ -98,7 +105,7 @@ class World:
     packed: dict[str, bytes] = field(default_factory=dict)
     letters: list[Letter] = field(default_factory=list)
     memory: dict[str, dict[str, Record]] = field(default_factory=dict)
-    logs: dict[str, list[Logged]] = field(default_factory=dict)
+    logs: dict[str, list[LogEntry]] = field(default_factory=dict)
     # (node, token) -> the key, the version that was acknowledged when the call was made, its name
     waiting: dict[tuple[str, int], tuple[str, int, str]] = field(default_factory=dict)
     told: dict[str, Outcome] = field(default_factory=dict)  # name -> what its first asker heard
@@ -150,7 +157,7 @@ class World:
         log = self.logs[name]
         rows = [(x.source, x.floor, x.operation_id, x.outcome) for x in log if x.source]
         retries = [
-            (x.once.name, x.once.print, x.once_until_ms, x.outcome)
+            (x.once.name, x.once.fingerprint, x.once_until_ms, x.outcome)
             for x in log
             if x.once is not None and x.outcome is not None
         ]
@@ -159,9 +166,9 @@ class World:
             self.members[name],
             epoch,
             applied=rows,
-            retries=retries,
+            idempotency_rows=retries,
             grants_from_ms=self.now_ms + LEASE_MS if epoch > 1 else 0.0,
-            taken=self.taken[name],
+            received_from=self.taken[name],
         )
 
     def _own(self, name: str) -> Machine:
@@ -180,7 +187,7 @@ class World:
             for name, script in self.case.scripts.items()
             if self.asked_of[name] < len(script) and self._serves(name)
         ]
-        if self.wishes and not self.members[self._keeper()].before:
+        if self.wishes and not self.members[self._keeper()].previous:
             moves.append(("wish", self.wishes[0]))
         seen: set[str] = set()
         for at, letter in enumerate(self.letters):
@@ -207,7 +214,7 @@ class World:
         return bool(self.members[name].version) and name in self.members[name].names
 
     def _keeper(self) -> str:
-        return max(self.members.values(), key=lambda members: members.version).keeper
+        return max(self.members.values(), key=lambda members: members.version).coordinator
 
     def make(self, move: Move) -> None:
         kind, which = move
@@ -242,7 +249,7 @@ class World:
             case "evict":
                 self.budget = replace(budget, evict=budget.evict - 1)
                 step = self._step()
-                self._own(which).cache.surrender(step, 1)
+                self._own(which).cache.evict_lines(step, 1)
                 self._carry_out(which, step)
             case "time":
                 self.budget = replace(
@@ -268,7 +275,10 @@ class World:
         machine = self._own(name)
         once, operation = None, ask
         if isinstance(ask, Named):
-            once, operation = Once.of(ask.name, key, ask.operation), ask.operation
+            once, operation = (
+                IdempotencyKey.for_operation(ask.name, key, ask.operation),
+                ask.operation,
+            )
         floor = self.acknowledged.get(key, 0)
         if operation is None:
             line = machine.cache.lookup(key, self.now_ms)
@@ -299,12 +309,12 @@ class World:
                 self._carry_out(name, after)
             else:
                 self.letters.append((name, target, machine.epoch, message))
-        for token, answer in step.answers:
+        for token, answer in step.responses:
             self._check_answer(name, token, answer)
         for key in step.load:
             after, record = self._step(), self.memory[name].get(key)
-            if record is None and machine.membership.source_of(key):
-                machine.not_here(after, key)
+            if record is None and machine.membership.old_home_of(key):
+                machine.fetch_from_old_home(after, key)
             else:
                 machine.loaded(after, key, record)
             self._carry_out(name, after)
@@ -321,7 +331,7 @@ class World:
         machine, old = self.machines[name], self.members[name]
         self.members[name], self.taken[name] = members, ()
         epoch = machine.epoch
-        if machine.begins_again(members):
+        if machine.needs_new_epoch(members):
             epoch += 1
             mine = _placement(old.names)
             self.memory[name] = {
@@ -334,16 +344,16 @@ class World:
         machine.tick(step)  # it is due at once
         self._carry_out(name, step)
 
-    def _handed_over(self, name: str, target: str, ask: TakeOne | TakePage) -> Message:
+    def _handed_over(self, name: str, target: str, ask: RecordRequest | PageRequest) -> Message:
         """Pages of one key."""
-        if isinstance(ask, TakeOne):
-            return One(ask.version, ask.key, self.memory[name].get(ask.key))
+        if isinstance(ask, RecordRequest):
+            return RecordResponse(ask.version, ask.key, self.memory[name].get(ask.key))
         home = self.machines[name].placement.home
         keys = sorted(k for k in self.memory[name] if home(k) == target and k > ask.after)
         rows = pickle.dumps([(key, self.memory[name][key]) for key in keys[:1]])
-        return Page(ask.version, ask.after, rows, keys[0] if len(keys) > 1 else None)
+        return PageResponse(ask.version, ask.after, rows, keys[0] if len(keys) > 1 else None)
 
-    def _take_over(self, name: str, source: str, page: Page) -> None:
+    def _take_over(self, name: str, source: str, page: PageResponse) -> None:
         for key, record in pickle.loads(page.rows):  # noqa: S301 - our own bytes
             self.memory[name].setdefault(key, record)  # else it was asked for and changed here
         if page.next is None:
@@ -361,7 +371,7 @@ class World:
             case Found(version=version):
                 assert version >= floor, f"{name} read version {version}, {floor} was acknowledged"
                 seen = version
-            case Changed(outcome):
+            case WriteResult(outcome):
                 seen = outcome.version
                 first = self.told.setdefault(named, outcome) if named else outcome
                 assert outcome == first, f"{named}: {first}, and then {outcome}"
@@ -430,7 +440,7 @@ class World:
 
 
 def _settings_of(me: str, capacity: int) -> Settings:
-    return Settings(me, capacity, LEASE_MS, resend_ms=RESEND_MS, call_ms=1_000_000)
+    return Settings(me, capacity, LEASE_MS, resend_ms=RESEND_MS, call_timeout_ms=1_000_000)
 
 
 _SETTINGS: dict[tuple[str, int], Settings] = {}

@@ -24,7 +24,7 @@ from mesi_cache.core.settings import Settings
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls give up after one second instead of four."""
-    monkeypatch.setattr("mesi_cache.node.node.Settings", partial(Settings, call_ms=1_000))
+    monkeypatch.setattr("mesi_cache.node.node.Settings", partial(Settings, call_timeout_ms=1_000))
 
 
 @pytest.fixture

@@ -72,7 +72,7 @@ async def settled(*nodes: Worker) -> None:
 def _members(of: Worker) -> tuple[int, int, tuple[str, ...]]:
     assert of.cache._member.node is not None
     members = of.cache._member.node.machine.membership.members
-    return members.version, len(members.names), members.before
+    return members.version, len(members.names), members.previous
 
 
 async def ask(by: Worker, port: int, path: str, **body: object) -> tuple[int, Any]:
@@ -418,7 +418,7 @@ def test_the_keeper_of_the_list_can_leave_and_the_last_member_cannot(
         while len(nodes) > 1:
             some = next(iter(nodes.values()))
             assert some.cache._member.node is not None
-            keeper = some.cache._member.node.machine.membership.members.keeper
+            keeper = some.cache._member.node.machine.membership.members.coordinator
             port = int(keeper.rpartition(":")[2])
             status, body = await ask(some, port, "/admin/leave", addr=keeper)
             assert (status, body["status"]) == (202, "leaving")

@@ -15,10 +15,10 @@ import pytest
 from cache_support.model_cases import LARGE, MORE, OVER, READ, SMALL, three_nodes, two_nodes
 from cache_support.model_checker import Budget, Case, explore
 from mesi_cache.core.cache import requester
-from mesi_cache.core.cache.controller import Cache
+from mesi_cache.core.cache.controller import CacheController
 from mesi_cache.core.cache.line import Line
 from mesi_cache.core.cache.requester import Requester
-from mesi_cache.core.cache.table import Do
+from mesi_cache.core.cache.table import Action
 
 WORLDS = int(os.environ.get("MODEL_WORLDS", "0"))
 
@@ -66,7 +66,7 @@ BUGS: dict[str, tuple[type, str, Callable[..., Any], Case]] = {
         SMALL["two writers who read back"],
     ),
     "nobody asks again": (
-        Cache,
+        CacheController,
         "_resend",
         _nothing,
         Case(two_nodes([], [MORE]), Budget(drop=1), most_letters=3),
@@ -81,7 +81,7 @@ def test_a_planted_bug_is_found_with_the_moves_that_lead_to_it(
     kind, name, wrong, case = BUGS[bug]
     monkeypatch.setattr(kind, name, wrong)
     if name == "_do_kill":
-        monkeypatch.setitem(requester._DOES, Do.KILL, wrong)
+        monkeypatch.setitem(requester._ACTION_HANDLERS, Action.MARK_DEAD, wrong)
     with pytest.raises(AssertionError) as found:
         explore(case, most_worlds=20_000)
     assert "\nask " in str(found.value)

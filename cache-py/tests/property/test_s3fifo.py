@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from cache_support.manual_network import LittleNet
 from mesi_cache.core.cache.line import Line, Session
-from mesi_cache.core.cache.slots import Policy, S3Fifo, slots
+from mesi_cache.core.cache.slots import Policy, S3Fifo, create_slots
 from mesi_cache.core.invariants import check_machine
 from mesi_cache.core.records import Delete, Write
 
@@ -137,7 +137,7 @@ def test_who_comes_back_from_the_ghost_queue_goes_to_the_main_one() -> None:
 
 
 def hit_ratio(policy: Policy, capacity: int, trace: list[int]) -> float:
-    held, session, hits = slots(policy, capacity), Session(1), 0
+    held, session, hits = create_slots(policy, capacity), Session(1), 0
     for number in trace:
         key = f"k{number}"
         if key in held:

@@ -20,7 +20,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # cache_support
 from cache_support.manual_network import LittleNet
 from mesi_cache.core.invariants import check_cluster, check_machine
 from mesi_cache.core.records import Cas, Delete, Incr, Operation, Write
-from mesi_cache.core.step import Changed, Found, Missing, Unavailable
+from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 
 HERE = Path(__file__).resolve().parent
 Scenario = dict[str, Any]
@@ -94,7 +94,7 @@ class Player:
 
     def _evict(self, node: str) -> None:
         step = self._net.step()
-        self._net.machines[node].cache.surrender(step, 1)
+        self._net.machines[node].cache.evict_lines(step, 1)
         self._net.carry_out(node, step)
 
     def _restart(self, node: str) -> None:
@@ -152,7 +152,7 @@ def in_words(answer: Any) -> dict[str, Any]:
             return {"value": json.loads(value), "version": version, "state": state, "hit": hit}
         case Missing():
             return {"missing": True}
-        case Changed(outcome):
+        case WriteResult(outcome):
             value = json.loads(outcome.value) if outcome.value is not None else None
             return {"status": outcome.status, "version": outcome.version, "value": value}
         case Unavailable(definite=definite):

@@ -15,14 +15,30 @@ from mesi_cache.core.cache.slots import Policy
 from mesi_cache.core.cache.table import TABLE as LINE_TABLE
 from mesi_cache.core.directory import controller as directory_controller
 from mesi_cache.core.directory.table import TABLE as ENTRY_TABLE
-from mesi_cache.core.invariants import Versions, check_cluster, check_machine
+from mesi_cache.core.invariants import VersionChecker, check_cluster, check_machine
 from mesi_cache.core.machine import Machine
-from mesi_cache.core.membership.members import Members, founding
-from mesi_cache.core.messages import Hello, Message, One, Page, TakeOne, TakePage
+from mesi_cache.core.membership.members import Members, initial_members
+from mesi_cache.core.messages import (
+    Hello,
+    Message,
+    PageRequest,
+    PageResponse,
+    RecordRequest,
+    RecordResponse,
+)
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import Cas, Delete, Incr, Once, Operation, Outcome, Record, Write
+from mesi_cache.core.records import (
+    Cas,
+    Delete,
+    IdempotencyKey,
+    Incr,
+    Operation,
+    Outcome,
+    Record,
+    Write,
+)
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Changed, Found, Logged, Missing, Step, Unavailable
+from mesi_cache.core.step import Found, LogEntry, Missing, Step, Unavailable, WriteResult
 from testkit.checkers import linearizable
 from testkit.sim import (
     PERFECT,
@@ -109,15 +125,15 @@ class SimNode:
                 self.harness.capacity,
                 LEASE_MS,
                 resend_ms=40,
-                call_ms=2_000,
+                call_timeout_ms=2_000,
                 policy=self.harness.policy,
             ),
             members,
             epoch,
             applied=applied,
-            retries=retries,
+            idempotency_rows=retries,
             grants_from_ms=self.now_ms + wait_ms if wait_ms else 0.0,
-            taken=disk.get("taken", ()),
+            received_from=disk.get("taken", ()),
         )
         if self.harness.always:
             self._writes += 1
@@ -148,9 +164,9 @@ class SimNode:
             if self.host.rng.random() < 0.03:
                 self.host.cover("loads_failed")
                 self.machine.load_failed(step, key, "the store is away")
-            elif key not in self._memory and self.machine.membership.source_of(key):
+            elif key not in self._memory and self.machine.membership.old_home_of(key):
                 self.host.cover("fetched_from_the_old_home")
-                self.machine.not_here(step, key)
+                self.machine.fetch_from_old_home(step, key)
             else:
                 self.machine.loaded(step, key, self._memory.get(key))
         else:
@@ -168,18 +184,18 @@ class SimNode:
         assert self.machine is not None
         step = self._step()
         if lost:
-            self.machine.cache.home_out_of_reach(step, home, "no connection")
+            self.machine.cache.mark_home_unreachable(step, home, "no connection")
         else:
-            self.machine.cache.home_in_reach(home)
+            self.machine.cache.mark_home_reachable(home)
         self._carry_out(step)
 
     def fill(self, why: str) -> None:
         """Its disk is full, or ("") has room again."""
         assert self.machine is not None
-        self.machine.directory.no_room = why
+        self.machine.directory.write_block_reason = why
 
     def ask(
-        self, key: str, operation: Operation | None, reply: Any, once: Once | None = None
+        self, key: str, operation: Operation | None, reply: Any, once: IdempotencyKey | None = None
     ) -> None:
         """A client's call, as the HTTP handlers make it."""
         assert self.machine is not None
@@ -226,7 +242,7 @@ class SimNode:
     def _release(self, step: Step) -> None:
         for target, message in step.send:
             self._send(target, message)
-        for token, answer in step.answers:
+        for token, answer in step.responses:
             reply = self._answers.pop(token, None)
             if reply is not None:
                 reply.resolve(answer)
@@ -255,7 +271,7 @@ class SimNode:
             return
         disk = self.host.disk
         epoch = self.machine.epoch
-        begins = self.machine.begins_again(members)
+        begins = self.machine.needs_new_epoch(members)
         if begins:
             epoch += 1
             disk.put("epoch", epoch)
@@ -274,22 +290,22 @@ class SimNode:
         self.machine.adopt(step, members, epoch)
         self._carry_out(step)
 
-    def _handed_over(self, target: str, ask: TakeOne | TakePage) -> Message:
+    def _handed_over(self, target: str, ask: RecordRequest | PageRequest) -> Message:
         """What main memory has of what was ours and is `target`'s now."""
         assert self.machine is not None
-        if isinstance(ask, TakeOne):
-            return One(ask.version, ask.key, self._memory.get(ask.key))
+        if isinstance(ask, RecordRequest):
+            return RecordResponse(ask.version, ask.key, self._memory.get(ask.key))
         home = self.machine.placement.home
         keys = sorted(k for k in self._memory if home(k) == target and k > ask.after)[:3]
         rows = msgspec.msgpack.encode([(key, self._memory[key]) for key in keys[:2]])
-        return Page(ask.version, ask.after, rows, keys[1] if len(keys) > 2 else None)
+        return PageResponse(ask.version, ask.after, rows, keys[1] if len(keys) > 2 else None)
 
-    def _take_over(self, source: str, page: Page) -> None:
+    def _take_over(self, source: str, page: PageResponse) -> None:
         assert self.machine is not None
         for key, record in _rows.decode(page.rows):
             if key not in self._memory:  # else it was asked for and changed here
                 self._memory[key] = record
-                self.host.disk.append(Logged(key, record))
+                self.host.disk.append(LogEntry(key, record))
                 self.host.cover("handed_over")
         if page.next is None:
             self.host.disk.put("taken", (*self.host.disk.get("taken", ()), source))
@@ -338,7 +354,7 @@ class CacheHarness(Harness[SimNode]):
         super().__init__(world)
         self.capacity = 1 + world.seed % 2
         self.policy: Policy = "s3fifo" if world.seed % 5 == 0 else "lru"
-        self.versions = Versions()
+        self.versions = VersionChecker()
         self.lines = RecordingTable("line", LINE_TABLE)
         self.entries = RecordingTable("entry", ENTRY_TABLE)
         requester.TABLE = self.lines
@@ -349,7 +365,7 @@ class CacheHarness(Harness[SimNode]):
         return SimNode(host, self)
 
     def first_list(self, name: str) -> Members:
-        return founding(NODES)
+        return initial_members(NODES)
 
     def least_epoch(self) -> int:
         return 1
@@ -387,7 +403,7 @@ class CacheHarness(Harness[SimNode]):
     async def client(self, me: str) -> None:
         world, rng = self.world, self.world.rng
         versions: dict[str, int] = {}
-        named: list[tuple[str, Operation, Once, Outcome]] = []
+        named: list[tuple[str, Operation, IdempotencyKey, Outcome]] = []
         for _ in range(60):
             if self._late():
                 return
@@ -396,29 +412,31 @@ class CacheHarness(Harness[SimNode]):
             operation, call = self._draw(me, key, versions)
             once = None
             if isinstance(operation, Incr | Cas | Delete) and rng.random() < 0.5:
-                once = Once.of(f"{me} {self._value}", key, operation)
+                once = IdempotencyKey.for_operation(f"{me} {self._value}", key, operation)
             answer = await self._ask(target, key, operation, once)
             for _ in range(2):
-                if once is None or isinstance(answer, Changed) or self._late():
+                if once is None or isinstance(answer, WriteResult) or self._late():
                     break
                 # Whatever became of it: the same name again, of any node, counts once.
                 world.coverage.hit("asked_again")
                 refused = isinstance(answer, Unavailable) and answer.definite
                 again = await self._ask(rng.choice(self.names), key, operation, once)
-                if refused or isinstance(again, Changed):
+                if refused or isinstance(again, WriteResult):
                     answer = again  # else the first may have happened, whatever this says
             self._note(key, operation, call, answer, versions)
-            if once is not None and operation is not None and isinstance(answer, Changed):
+            if once is not None and operation is not None and isinstance(answer, WriteResult):
                 named.append((key, operation, once, answer.outcome))
             if named and rng.random() < 0.15:
                 await self._same_answer(*rng.choice(named))
             await world.sleep_ms(rng.choice((0.0, rng.uniform(0, 3), rng.uniform(0, 60))))
 
-    async def _same_answer(self, key: str, change: Operation, once: Once, first: Outcome) -> None:
+    async def _same_answer(
+        self, key: str, change: Operation, once: IdempotencyKey, first: Outcome
+    ) -> None:
         """A name has one answer, whatever was changed and whoever has died since."""
         again = await self._ask(self.world.rng.choice(self.names), key, change, once)
         # After a restart a name's age is the wall clock's word, and that may be wrong here.
-        if isinstance(again, Changed) and not (self.ttl and self.world.coverage["kills"]):
+        if isinstance(again, WriteResult) and not (self.ttl and self.world.coverage["kills"]):
             assert again.outcome == first, f"{once.name}: {first}, and then {again.outcome}"
             self.world.coverage.hit(f"same_answer_{first.status}")
 
@@ -426,7 +444,7 @@ class CacheHarness(Harness[SimNode]):
         return self.world.clock.now_ms > LAST_CALL_MS
 
     async def _ask(
-        self, target: str, key: str, operation: Operation | None, once: Once | None
+        self, target: str, key: str, operation: Operation | None, once: IdempotencyKey | None
     ) -> Any:
         reply = self.world.promise(timeout_ms=2_300)
         self.world.tell(target, lambda node: node.ask(key, operation, reply, once))
@@ -468,7 +486,7 @@ class CacheHarness(Harness[SimNode]):
             case Missing():
                 versions[key] = 0
                 history.ok(call, None)
-            case Changed(outcome):
+            case WriteResult(outcome):
                 versions[key] = outcome.version
                 if outcome.version:
                     self.versions.acknowledged(key, outcome.version)
@@ -532,7 +550,7 @@ class MembersHarness(CacheHarness):
 
     def first_list(self, name: str) -> Members:
         if name in NODES and not self.world.coverage[f"wiped_{name}"]:
-            return founding(NODES)
+            return initial_members(NODES)
         return Members(0, ((name, name),))  # started with --join
 
     def begin(self) -> None:
@@ -543,9 +561,9 @@ class MembersHarness(CacheHarness):
         world, rng = self.world, self.world.rng
         while not self._late():
             await world.sleep_ms(rng.uniform(20, 500))
-            lists = [world.disks[name].get("members", founding(NODES)) for name in NODES]
+            lists = [world.disks[name].get("members", initial_members(NODES)) for name in NODES]
             newest = max(lists, key=lambda members: members.version)
-            absent = [name for name in self.names if name not in newest.everybody]
+            absent = [name for name in self.names if name not in newest.participants]
             if newest.before:
                 self._wish("leave", "a", newest.names)  # one change at a time
             elif absent and rng.random() < 0.7:

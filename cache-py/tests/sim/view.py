@@ -31,7 +31,7 @@ def _line(machine: Machine, key: str, now_ms: float) -> tuple[Box, ...]:
     boxes = [Box(letter, TONES[letter])]
     if letter != "I":
         boxes.append(Box(_value(line.record.value)))
-        if not line.alive(now_ms):
+        if not line.is_valid(now_ms):
             boxes.append(Box("lease over", firm=False))
     if state != letter:
         boxes.append(Box(WAITING.get(state, "giving it back"), firm=False))

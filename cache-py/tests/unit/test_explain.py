@@ -36,7 +36,7 @@ def test_every_state_is_told_in_the_textbooks_letters() -> None:
     assert told(net, "nodeB") == [f"{key}: S -> I, nodeA writes"]
     assert told(net, "nodeA") == [f"{key}: S -> M, written here"]
     step = net.step()
-    net.machines["nodeA"].cache.surrender(step, 1)
+    net.machines["nodeA"].cache.evict_lines(step, 1)
     net.carry_out("nodeA", step)
     net.flow()
     assert told(net, "nodeA") == [f"{key}: M -> I, its slot is needed, or this node stops"]

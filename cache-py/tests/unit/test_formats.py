@@ -30,7 +30,7 @@ from mesi_cache import config
 from mesi_cache.api.schemas import decode_cas, decode_incr
 from mesi_cache.config import Config
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import Once, Record
+from mesi_cache.core.records import IdempotencyKey, Record
 from mesi_cache.core.sequence import first_number
 from mesi_cache.node.member import identity
 from mesi_cache.storage import main_memory
@@ -122,7 +122,7 @@ def _print(name: str, path: str, body: dict[str, object]) -> str:
     """What today's node takes the same request for."""
     decode = {"/incr": decode_incr, "/cas": decode_cas}[path]
     key, operation = decode(json.dumps(body).encode())
-    return Once.of(name, key, operation).print
+    return IdempotencyKey.for_operation(name, key, operation).fingerprint
 
 
 async def test_what_clients_of_three_nodes_were_told_is_all_there(stored: Path) -> None:

@@ -15,7 +15,7 @@ import pytest
 from mesi_cache.api.routes import Handlers, check_secret
 from mesi_cache.api.service import Listener, Service
 from mesi_cache.core.records import Incr, Operation, Outcome
-from mesi_cache.core.step import Answer, Changed, Found, Missing, Unavailable
+from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteResult
 from mesi_cache.metrics import Metrics
 from mesi_cache.vendor.nodekit.http.application import Api
 from mesi_cache.vendor.nodekit.http.errors import ApiError
@@ -40,15 +40,15 @@ class FakeNode:
         asyncio.get_running_loop().call_soon(listener.set_result, _answer(key, operation))
 
 
-def _answer(key: str, operation: Operation | None) -> Answer:
+def _answer(key: str, operation: Operation | None) -> Response:
     if key.startswith("away"):
         return Unavailable(operation is None, "The key's home does not answer")
     if operation is None:
         return Missing() if key.startswith("none") else Found(b"1", 2, "E", False)
     if key.startswith("other"):
-        return Changed(Outcome("mismatch", 3))
+        return WriteResult(Outcome("mismatch", 3))
     value = b"5" if isinstance(operation, Incr) else None
-    return Changed(Outcome("not_integer", 3) if key == "text" else Outcome("done", 3, value))
+    return WriteResult(Outcome("not_integer", 3) if key == "text" else Outcome("done", 3, value))
 
 
 def get(target: str) -> bytes:

@@ -11,10 +11,10 @@ Nothing in this module blocks. Anything that happens later arrives as a message 
 from itertools import islice
 
 from mesi_cache.core import records
-from mesi_cache.core.cache.line import NEVER, Call, Change, Line, Request, Session
+from mesi_cache.core.cache.line import NEVER, ClientCall, HomeRequest, Line, PendingWrite, Session
 from mesi_cache.core.cache.requester import Requester, usable_ms
 from mesi_cache.core.cache.slots import next_use
-from mesi_cache.core.cache.table import LETTER, OWNING, PUTTING, READABLE, TABLE, Event, State
+from mesi_cache.core.cache.table import MESI_LETTER, OWNING, PUTTING, READABLE, TABLE, Event, State
 from mesi_cache.core.messages import (
     BackupAck,
     BackupRefused,
@@ -30,13 +30,13 @@ from mesi_cache.core.messages import (
     RenewAck,
 )
 from mesi_cache.core.placement import Placement
-from mesi_cache.core.records import Cas, Claim, Incr, Once, Operation, Write, evaluate
+from mesi_cache.core.records import Cas, Claim, IdempotencyKey, Incr, Operation, Write, evaluate
 from mesi_cache.core.step import Found, Step, Unavailable
 
-NO_ANSWER = "The key's home is not responding"
+HOME_UNRESPONSIVE = "The key's home is not responding"
 
 
-class Cache(Requester):
+class CacheController(Requester):
     """One node's cache. It takes client calls and messages, and records its effects in a `Step`."""
 
     def lookup(self, key: str, now_ms: float) -> Line | None:
@@ -46,16 +46,16 @@ class Cache(Requester):
         counters.
         """
         line = self.lines.get(key)
-        if line is None or not line.alive(now_ms):
+        if line is None or not line.is_valid(now_ms):
             return None
         self.lines.touch(key)
-        line.used = next_use()
+        line.last_used = next_use()
         self._counts.reads += 1
         self._counts.hits += 1
         return line
 
     def submit(
-        self, step: Step, key: str, operation: Operation | None, once: Once | None = None
+        self, step: Step, key: str, operation: Operation | None, once: IdempotencyKey | None = None
     ) -> int:
         """Start a read (if `operation` is None) or a write.
 
@@ -75,14 +75,14 @@ class Cache(Requester):
         else:
             self._counts.reads += 1
         now_ms = step.now_ms
-        deadline_ms = now_ms + self._settings.call_ms
-        call = Call(token, key, operation, operation_id, now_ms, deadline_ms, once)
+        deadline_ms = now_ms + self._settings.call_timeout_ms
+        call = ClientCall(token, key, operation, operation_id, now_ms, deadline_ms, once)
         line = self.table.get(key)
-        if self._out_of_reach:
-            why = self._out_of_reach.get(line.home if line else self._placement.home(key))
-            if why is not None and not self._shows(step, line, call):
+        if self._unreachable:
+            reason = self._unreachable.get(line.home if line else self._placement.home(key))
+            if reason is not None and not self._can_serve_locally(step, line, call):
                 self._counts.misses += operation is None
-                step.answers.append((token, Unavailable(True, why)))
+                step.responses.append((token, Unavailable(True, reason)))
                 return token
         if operation_id:
             self._unresolved[operation_id] = call
@@ -93,31 +93,31 @@ class Cache(Requester):
         line.waiting.append(call)
         if line.state in READABLE:
             self.lines.touch(key)
-            line.used = next_use()
-        self._pump(step, line)
+            line.last_used = next_use()
+        self._process_waiting(step, line)
         if not call.done:
             self._deadlines.append(call)
         return token
 
-    def _shows(self, step: Step, line: Line | None, call: Call) -> bool:
+    def _can_serve_locally(self, step: Step, line: Line | None, call: ClientCall) -> bool:
         """Return whether `call` is a read that `line` can serve without contacting its home."""
-        reads = line is not None and line.state in READABLE and line.alive(step.now_ms)
-        return reads and call.operation is None
+        readable = line is not None and line.state in READABLE and line.is_valid(step.now_ms)
+        return readable and call.operation is None
 
-    def home_out_of_reach(self, step: Step, home: str, why: str) -> None:
+    def mark_home_unreachable(self, step: Step, home: str, reason: str) -> None:
         """Fail all calls that need `home` immediately, until `mark_home_reachable` is called."""
-        self._out_of_reach[home] = f"{NO_ANSWER}: {why}"
+        self._unreachable[home] = f"{HOME_UNRESPONSIVE}: {reason}"
         for line in [line for line in self.table.values() if line.home == home]:
-            for call in line.unanswered():
-                self._expire(step, call, self._out_of_reach[home])
+            for call in line.pending_calls():
+                self._expire(step, call, self._unreachable[home])
 
-    def out_of_reach(self, home: str) -> str | None:
+    def unreachable_reason(self, home: str) -> str | None:
         """Return the reason why `home` is unreachable, or None if it may respond."""
-        return self._out_of_reach.get(home)
+        return self._unreachable.get(home)
 
-    def home_in_reach(self, home: str) -> None:
+    def mark_home_reachable(self, home: str) -> None:
         """Resume sending requests to `home`."""
-        self._out_of_reach.pop(home, None)
+        self._unreachable.pop(home, None)
 
     def on_grant(self, step: Step, home: str, grant: Grant) -> None:
         """Handle the home's response to a GetS or GetM."""
@@ -129,19 +129,19 @@ class Cache(Requester):
             return  # This grant belongs to an earlier request.
         if request.call is not None and grant.outcome is not None:
             self._resolve(step, request.call, grant.outcome)
-        self._event(step, line, self._data_event(step, line, request, grant), grant)
+        self._handle_event(step, line, self._classify_grant(step, line, request, grant), grant)
         self._trim(step)
 
-    def _data_event(self, step: Step, line: Line, request: Request, grant: Grant) -> Event:
+    def _classify_grant(self, step: Step, line: Line, request: HomeRequest, grant: Grant) -> Event:
         if grant.state == "I":
             # A write that took effect without granting a copy makes any copy that we hold stale.
             done = grant.outcome is not None and grant.outcome.status == "done"
             return Event.DATA_DEAD if done else Event.DATA_NONE
-        if grant.value is None or grant.number <= request.killed:
+        if grant.value is None or grant.number <= request.invalidated_number:
             return Event.DATA_DEAD
-        until_ms = request.first_ms + usable_ms(grant.lease_ms)
+        until_ms = request.first_sent_ms + usable_ms(grant.lease_ms)
         if grant.ttl_left_ms:
-            until_ms = min(until_ms, request.first_ms + usable_ms(grant.ttl_left_ms))
+            until_ms = min(until_ms, request.first_sent_ms + usable_ms(grant.ttl_left_ms))
         if step.now_ms >= until_ms:
             return Event.DATA_DEAD
         match grant.state:
@@ -152,34 +152,34 @@ class Cache(Requester):
             case "M":
                 return Event.DATA_M
 
-    def on_no_data(self, step: Step, home: str, answer: NoData) -> None:
+    def on_no_data(self, step: Step, home: str, no_data: NoData) -> None:
         """Handle a failure of the home's main memory.
 
         Calls that have waited longer than `store_timeout_ms` fail with the home's reason. The
         resend timer retries the request for the others.
         """
-        line = self.table.get(answer.key)
+        line = self.table.get(no_data.key)
         if line is None or line.home != home or line.request is None:
             return
         request = line.request
-        if request.id != answer.request:
+        if request.id != no_data.request:
             return
-        since_ms = step.now_ms - self._settings.store_ms
+        since_ms = step.now_ms - self._settings.store_timeout_ms
         for call in [*line.waiting, *([request.call] if request.call else [])]:
-            if call.joined_ms <= since_ms:
-                self._expire(step, call, answer.reason)
+            if call.submitted_ms <= since_ms:
+                self._expire(step, call, no_data.reason)
 
     def on_inv(self, step: Step, home: str, inv: Inv) -> None:
         """Handle an invalidation."""
-        line = self._line_of(inv.key, home)
+        line = self._line_or_placeholder(inv.key, home)
         if line.state in READABLE and line.number > inv.number:
             step.send.append((home, InvAck(inv.key, inv.number)))  # Our copy is newer.
             return
-        self._event(step, line, Event.INV, inv)
+        self._handle_event(step, line, Event.INV, inv)
 
     def on_fetch(self, step: Step, home: str, fetch: Fetch) -> None:
         """Handle the home's request to give up ownership."""
-        line = self._line_of(fetch.key, home)
+        line = self._line_or_placeholder(fetch.key, home)
         kept = line.number == fetch.number and fetch.keep
         if line.state in READABLE and (line.number > fetch.number or kept):
             # The fetch is late or a duplicate. Report a kept copy only if it is the one that this
@@ -187,21 +187,21 @@ class Cache(Requester):
             step.send.append((home, FetchAck(fetch.key, fetch.number, kept)))
             return
         # A pending write may still be logged, which would make a shared copy stale.
-        keep = fetch.keep and not line.changes
-        self._event(step, line, Event.FETCH_KEEP if keep else Event.FETCH_DROP, fetch)
+        keep = fetch.keep and not line.pending_writes
+        self._handle_event(step, line, Event.FETCH_KEEP if keep else Event.FETCH_DROP, fetch)
 
     def on_put_ack(self, step: Step, home: str, ack: PutAck) -> None:
         """Handle the acknowledgment of an eviction."""
         line = self.table.get(ack.key)
         if line is not None and line.state in PUTTING and line.number == ack.number:
-            self._event(step, line, Event.PUT_ACK, ack)
+            self._handle_event(step, line, Event.PUT_ACK, ack)
 
     def on_backup_ack(self, step: Step, home: str, ack: BackupAck) -> None:
         """Commit the pending writes that the home has logged."""
         line = self.table.get(ack.key)
         if line is not None and line.state in OWNING and line.number == ack.number:
             # The home logs writes in order, so an acknowledgment also covers all earlier ones.
-            while any(c.call.operation_id == ack.operation_id for c in line.changes):
+            while any(c.call.operation_id == ack.operation_id for c in line.pending_writes):
                 self._commit(step, line)
         call = self._unresolved.get(ack.operation_id)
         if call is not None and call.key == ack.key:
@@ -211,14 +211,14 @@ class Cache(Requester):
                 # The write was resubmitted as a GetM, but the original Backup succeeded after all.
                 # The home may still send a grant, which is no longer needed.
                 self._fire(step, line, Event.GIVE_UP, None)
-            self._pump(step, line)
+            self._process_waiting(step, line)
 
     def _commit(self, step: Step, line: Line) -> None:
-        change = line.changes[0]
-        erased = change.record.value is None
+        write = line.pending_writes[0]
+        erased = write.record.value is None
         self._fire(step, line, Event.COMMIT, None)
-        self._resolve(step, change.call, change.outcome)
-        for call, outcome in change.followers:
+        self._resolve(step, write.call, write.outcome)
+        for call, outcome in write.dependents:
             self._resolve(step, call, outcome)
         if erased:
             self._fire(step, line, Event.ERASED, None)
@@ -229,8 +229,8 @@ class Cache(Requester):
         line = self.table.get(refused.key)
         if line is None or line.state not in OWNING or line.number != refused.number:
             return
-        if any(change.call.operation_id == refused.operation_id for change in line.changes):
-            self._event(step, line, Event.REFUSED, refused)
+        if any(write.call.operation_id == refused.operation_id for write in line.pending_writes):
+            self._handle_event(step, line, Event.REFUSED, refused)
 
     def on_renew_ack(self, step: Step, home: str, epoch: int, ack: RenewAck) -> None:
         """Apply the invalidations that the response lists, and then extend the lease."""
@@ -257,7 +257,7 @@ class Cache(Requester):
         for key in waiting:
             line = self.table.get(key)
             if line is not None:
-                self._pump(step, line)
+                self._process_waiting(step, line)
 
     def home_restarted(self, step: Step, home: str, epoch: int) -> None:
         """Drop all copies that `home` granted before it started `epoch`."""
@@ -269,9 +269,9 @@ class Cache(Requester):
             if (line.state, Event.LOST) in TABLE:
                 self._fire(step, line, Event.LOST, None)
             line.session = self.sessions[home]
-            self._pump(step, line)
+            self._process_waiting(step, line)
 
-    def begin_again(self, step: Step, placement: Placement) -> None:
+    def reset(self, step: Step, placement: Placement) -> None:
         """Drop every copy, as a restart would, and resubmit the waiting calls to their new homes.
 
         Writes keep their operation IDs, so they are still applied only once.
@@ -286,19 +286,19 @@ class Cache(Requester):
         self.sessions.clear()
         self._resends.clear()
         for line in lines:
-            calls = [call for call in line.unanswered() if not call.done]
+            calls = [call for call in line.pending_calls() if not call.done]
             if self._settings.me not in placement.members:
                 for call in calls:
                     self._expire(step, call, "This node has left the cluster")
             elif calls:
                 home = placement.home(line.key)
-                again = self.table[line.key] = Line(line.key, home, self._session(home))
-                again.waiting = calls
-                self._pump(step, again)
+                new_line = self.table[line.key] = Line(line.key, home, self._session(home))
+                new_line.waiting = calls
+                self._process_waiting(step, new_line)
 
-    def surrender(self, step: Step, most: int) -> None:
+    def evict_lines(self, step: Step, limit: int) -> None:
         """Evict up to `limit` lines, in eviction order."""
-        for line in list(islice(self.lines.in_order(), most)):
+        for line in list(islice(self.lines.in_order(), limit)):
             self._fire(step, line, Event.EVICT, None)
 
     def tick(self, step: Step) -> None:
@@ -309,10 +309,10 @@ class Cache(Requester):
         ):
             self._expire(step, self._deadlines.popleft())
         while self._resends and self._resends[0][0] <= now_ms:
-            _, key, event, ref = self._resends.popleft()
+            _, key, event, message_id = self._resends.popleft()
             line = self.table.get(key)
             if line is not None:
-                self._resend(step, line, event, ref)
+                self._resend(step, line, event, message_id)
         for home, session in self.sessions.items():
             if self._renew_at_ms(session) <= now_ms:
                 self._renew(step, home, session)
@@ -327,12 +327,12 @@ class Cache(Requester):
         if self._resends and self._resends[0][0] < at_ms:
             at_ms = self._resends[0][0]
         for session in self.sessions.values():
-            if session.lines or session.waiting:
+            if session.line_count or session.waiting:
                 renew_ms = self._renew_at_ms(session)
                 at_ms = renew_ms if renew_ms < at_ms else at_ms
         return at_ms
 
-    def _expire(self, step: Step, call: Call, reason: str = NO_ANSWER) -> None:
+    def _expire(self, step: Step, call: ClientCall, reason: str = HOME_UNRESPONSIVE) -> None:
         if call.done:
             return
         call.done = True
@@ -340,7 +340,7 @@ class Cache(Requester):
         if call.operation is None:
             self._counts.misses += 1
         definite = call.operation is None or not call.sent
-        step.answers.append((call.token, Unavailable(definite, reason)))
+        step.responses.append((call.token, Unavailable(definite, reason)))
         line = self.table.get(call.key)
         if line is None:
             return
@@ -351,43 +351,47 @@ class Cache(Requester):
             unwanted = not line.waiting if request.call is None else request.call is call
             if unwanted:
                 self._fire(step, line, Event.GIVE_UP, None)
-        self._pump(step, line)
+        self._process_waiting(step, line)
 
-    def _resend(self, step: Step, line: Line, event: Event, ref: int) -> None:
+    def _resend(self, step: Step, line: Line, event: Event, message_id: int) -> None:
         """Resend the message identified by `message_id` if it is still unacknowledged."""
         match event:
-            case Event.LOAD if line.request is not None and line.request.id == ref:
+            case Event.LOAD if line.request is not None and line.request.id == message_id:
                 self._send_request(step, line)
-                self._arm(step, line, Event.LOAD, ref)
-            case Event.EVICT if line.state in PUTTING and line.number == ref:
+                self._schedule_resend(step, line, Event.LOAD, message_id)
+            case Event.EVICT if line.state in PUTTING and line.number == message_id:
                 if step.now_ms >= line.put_until_ms:
-                    self._event(step, line, Event.GIVE_UP, None)  # The lease has expired.
+                    self._handle_event(step, line, Event.GIVE_UP, None)  # The lease has expired.
                 else:
                     self._send_put_again(step, line)
-            case Event.COMMIT if line.changes and line.changes[0].call.operation_id == ref:
-                for change in line.changes:
-                    self._send_backup(step, line, change)
-                self._arm(step, line, Event.COMMIT, ref)
-            case Event.COMMIT if line.changes:
+            case Event.COMMIT if (
+                line.pending_writes and line.pending_writes[0].call.operation_id == message_id
+            ):
+                for write in line.pending_writes:
+                    self._send_backup(step, line, write)
+                self._schedule_resend(step, line, Event.COMMIT, message_id)
+            case Event.COMMIT if line.pending_writes:
                 # The timer's write has been logged. Restart the timer for the oldest pending write.
-                self._arm(step, line, Event.COMMIT, line.changes[0].call.operation_id)
+                self._schedule_resend(
+                    step, line, Event.COMMIT, line.pending_writes[0].call.operation_id
+                )
             case _:
                 pass
 
     def _renew_at_ms(self, session: Session) -> float:
         if session.waiting:
-            return session.renew_sent + self._settings.resend_ms
-        return session.renew_sent + self._settings.lease_ms / 3 if session.lines else NEVER
+            return session.renew_sent_ms + self._settings.resend_ms
+        return session.renew_sent_ms + self._settings.lease_ms / 3 if session.line_count else NEVER
 
     def _renew(self, step: Step, home: str, session: Session) -> None:
-        session.renew_sent = step.now_ms
+        session.renew_sent_ms = step.now_ms
         session.renewing[self._next_request] = step.now_ms
         while len(session.renewing) > 8:
             del session.renewing[next(iter(session.renewing))]
         step.send.append((home, Renew(self._next_request)))
         self._next_request += 1
 
-    def _pump(self, step: Step, line: Line) -> None:
+    def _process_waiting(self, step: Step, line: Line) -> None:
         """Serve the waiting calls that the line's state allows, and start a request for the rest."""
         waiting = line.waiting
         while waiting:
@@ -399,85 +403,87 @@ class Cache(Requester):
                 self._fire(step, line, Event.STORE if call.operation else Event.LOAD, None)
             elif line.state not in READABLE:
                 break
-            elif step.now_ms >= line.stop_ms and (line.state in OWNING or line.state is State.S):
-                if line.changes:
+            elif step.now_ms >= line.ttl_deadline_ms and (
+                line.state in OWNING or line.state is State.S
+            ):
+                if line.pending_writes:
                     break  # Wait for the pending writes first.
-                self._fire(step, line, Event.PASSED, None)
+                self._fire(step, line, Event.TTL_REACHED, None)
             elif call.once is not None and line.state in OWNING:
-                if line.changes:
+                if line.pending_writes:
                     break  # Wait for the pending writes first.
                 self._fire(step, line, Event.ASK_HOME, None)
             elif line.state is State.SM_D:
-                if not line.alive(step.now_ms):
+                if not line.is_valid(step.now_ms):
                     break
                 line.waiting = waiting = self._serve_reads(step, line, waiting)
                 break
             elif call.operation is not None and line.state is State.S:
                 self._fire(step, line, Event.STORE, None)
-            elif not line.alive(step.now_ms):
+            elif not line.is_valid(step.now_ms):
                 self._wait_for_renewal(step, line)
                 break
             elif call.operation is None:
                 waiting.pop(0)
-                self._found(step, call, line)
-            elif line.changes and self._ended(step, line.changes[-1]):
+                self._serve_read(step, call, line)
+            elif line.pending_writes and self._drops_line(step, line.pending_writes[-1]):
                 break  # A pending write will drop the line. Resume after it commits.
             else:
-                self._change(step, line, waiting.pop(0))
+                self._write_as_owner(step, line, waiting.pop(0))
         if line.state is State.I and not waiting:
             self.table.pop(line.key, None)
 
-    def _serve_reads(self, step: Step, line: Line, waiting: list[Call]) -> list[Call]:
-        kept: list[Call] = []
+    def _serve_reads(self, step: Step, line: Line, waiting: list[ClientCall]) -> list[ClientCall]:
+        remaining: list[ClientCall] = []
         for call in waiting:
             if call.operation is not None:
-                kept.append(call)
+                remaining.append(call)
             elif not call.done:
-                self._found(step, call, line)
-        return kept
+                self._serve_read(step, call, line)
+        return remaining
 
     def _mark_missed(self, line: Line) -> None:
         for call in line.waiting:
             call.missed = True
 
-    def _ended(self, step: Step, change: Change) -> bool:
-        return change.record.value is None or step.now_ms >= change.stop_ms
+    def _drops_line(self, step: Step, write: PendingWrite) -> bool:
+        return write.record.value is None or step.now_ms >= write.ttl_deadline_ms
 
-    def _change(self, step: Step, line: Line, call: Call) -> None:
+    def _write_as_owner(self, step: Step, line: Line, call: ClientCall) -> None:
         """Evaluate a write locally and send it to the home's log.
 
         The write is acknowledged, and becomes visible to readers, only after the home has logged
         it.
         """
         assert call.operation is not None  # noqa: S101 - checked by the caller
-        last = line.changes[-1] if line.changes else None
+        last = line.pending_writes[-1] if line.pending_writes else None
         base = last.record if last else line.record
         outcome, record = evaluate(call.operation, base, step.wall_ms)
         if record is None:
             if last:
-                last.followers.append((call, outcome))
+                last.dependents.append((call, outcome))
             else:
                 self._resolve(step, call, outcome)
             return
-        stop_ms = NEVER
+        ttl_deadline_ms = NEVER
         match call.operation:
             case Write(ttl_ms=ttl_ms) | Cas(ttl_ms=ttl_ms) if ttl_ms > 0:
-                stop_ms = step.now_ms + usable_ms(ttl_ms)
+                ttl_deadline_ms = step.now_ms + usable_ms(ttl_ms)
             case Incr() | Cas(ttl_ms=records.KEEP_TTL):
-                stop_ms = last.stop_ms if last else line.stop_ms
+                ttl_deadline_ms = last.ttl_deadline_ms if last else line.ttl_deadline_ms
             case _:
                 pass
-        change = Change(call, outcome, record, stop_ms)
+        write = PendingWrite(call, outcome, record, ttl_deadline_ms)
         call.sent = True
-        line.changes.append(change)
-        self._send_backup(step, line, change)
+        line.pending_writes.append(write)
+        self._send_backup(step, line, write)
         if last is None:
-            self._arm(step, line, Event.COMMIT, call.operation_id)
+            self._schedule_resend(step, line, Event.COMMIT, call.operation_id)
 
-    def _found(self, step: Step, call: Call, line: Line) -> None:
-        record, letter = line.record, LETTER[line.state]
+    def _serve_read(self, step: Step, call: ClientCall, line: Line) -> None:
+        record, letter = line.record, MESI_LETTER[line.state]
         assert record.value is not None  # noqa: S101 - a cached line always has a value
-        self._answer_read(
+        self._respond_to_read(
             step,
             call,
             Found(record.value, record.version, letter, not call.missed, record.expires_ms),
@@ -486,14 +492,14 @@ class Cache(Requester):
     def _wait_for_renewal(self, step: Step, line: Line) -> None:
         session = line.session
         session.waiting[line.key] = None
-        if step.now_ms >= session.renew_sent + self._settings.resend_ms:
+        if step.now_ms >= session.renew_sent_ms + self._settings.resend_ms:
             self._renew(step, line.home, session)
 
-    def _event(self, step: Step, line: Line, event: Event, message: Message | None) -> None:
+    def _handle_event(self, step: Step, line: Line, event: Event, message: Message | None) -> None:
         self._fire(step, line, event, message)
-        self._pump(step, line)
+        self._process_waiting(step, line)
 
-    def _line_of(self, key: str, home: str) -> Line:
+    def _line_or_placeholder(self, key: str, home: str) -> Line:
         """Return the line for `key`, or a temporary line in state I.
 
         The placeholder lets the cache acknowledge an Inv or Fetch for a key that it does not hold,

@@ -1,24 +1,24 @@
 """Per-key, per-call and per-home state of the cache controller."""
 
 from mesi_cache.core.cache.table import State
-from mesi_cache.core.records import ABSENT, Once, Operation, Outcome, Record
+from mesi_cache.core.records import ABSENT, IdempotencyKey, Operation, Outcome, Record
 
 NEVER = float("inf")
 
 
-class Call:
+class ClientCall:
     """A client's read (`operation` is None) or write, from its submission until its response."""
 
     __slots__ = (
         "deadline_ms",
         "done",
-        "joined_ms",
         "key",
         "missed",
         "once",
         "operation",
         "operation_id",
         "sent",
+        "submitted_ms",
         "token",
     )
 
@@ -28,15 +28,15 @@ class Call:
         key: str,
         operation: Operation | None,
         operation_id: int,
-        joined_ms: float,
+        submitted_ms: float,
         deadline_ms: float,
-        once: Once | None = None,
+        once: IdempotencyKey | None = None,
     ) -> None:
         self.token = token
         self.key = key
         self.operation = operation
         self.operation_id = operation_id
-        self.joined_ms = joined_ms
+        self.submitted_ms = submitted_ms
         self.deadline_ms = deadline_ms
         self.once = once  # Only the home can tell whether this write is a retry.
         self.missed = False  # The call had to wait for a message, so it counts as a miss.
@@ -44,50 +44,54 @@ class Call:
         self.done = False
 
 
-class Request:
+class HomeRequest:
     """A GetS or GetM that is in flight. A line has at most one."""
 
-    __slots__ = ("call", "cutoff_token", "first_ms", "first_token", "id", "killed")
+    __slots__ = ("call", "cutoff_token", "first_sent_ms", "first_token", "id", "invalidated_number")
 
-    def __init__(self, id: int, call: Call | None, first_ms: float, first_token: int) -> None:
+    def __init__(
+        self, id: int, call: ClientCall | None, first_sent_ms: float, first_token: int
+    ) -> None:
         self.id = id
         self.call = call  # The write that a GetM carries.
-        self.first_ms = first_ms  # The lease starts here, even if the request is resent.
+        self.first_sent_ms = first_sent_ms  # The lease starts here, even if the request is resent.
         self.first_token = first_token  # Calls with lower tokens predate the request.
-        self.killed = 0  # Grants at or below this sequence number are dead.
+        self.invalidated_number = 0  # Grants at or below this sequence number are dead.
         self.cutoff_token: float = NEVER  # Calls from this token on arrived after an Inv.
 
 
-class Change:
+class PendingWrite:
     """An owner's write that the home has not acknowledged yet.
 
     The writes in `Line.pending_writes` have consecutive versions, starting at the line's version
     plus one.
     """
 
-    __slots__ = ("call", "followers", "outcome", "record", "stop_ms")
+    __slots__ = ("call", "dependents", "outcome", "record", "ttl_deadline_ms")
 
-    def __init__(self, call: Call, outcome: Outcome, record: Record, stop_ms: float) -> None:
+    def __init__(
+        self, call: ClientCall, outcome: Outcome, record: Record, ttl_deadline_ms: float
+    ) -> None:
         self.call = call
         self.outcome = outcome
         self.record = record
-        self.stop_ms = stop_ms  # Copied to the line on commit.
+        self.ttl_deadline_ms = ttl_deadline_ms  # Copied to the line on commit.
         # Calls that had no effect because of `record`, such as a failed compare-and-set. Their
         # responses reveal this write, so they are delayed until it has been logged.
-        self.followers: list[tuple[Call, Outcome]] = []
+        self.dependents: list[tuple[ClientCall, Outcome]] = []
 
 
 class Session:
     """The lease shared by all copies from one home. A single `Renew` message extends it."""
 
-    __slots__ = ("epoch", "lines", "renew_sent", "renewing", "until_ms", "waiting")
+    __slots__ = ("epoch", "line_count", "renew_sent_ms", "renewing", "until_ms", "waiting")
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch  # The home's epoch. A restart of the home starts a new session.
         self.until_ms = 0.0
-        self.lines = 0  # Number of cached lines that share this lease.
+        self.line_count = 0  # Number of cached lines that share this lease.
         self.renewing: dict[int, float] = {}  # Renewals in flight: request ID -> send time.
-        self.renew_sent = -NEVER
+        self.renew_sent_ms = -NEVER
         self.waiting: dict[str, None] = {}  # Keys whose calls are waiting for a renewal.
 
 
@@ -98,19 +102,19 @@ class Line:
     """
 
     __slots__ = (
-        "changes",
+        "frequency",
         "home",
         "key",
+        "last_used",
         "number",
+        "pending_writes",
         "put_until_ms",
         "record",
         "request",
         "session",
         "state",
-        "stop_ms",
+        "ttl_deadline_ms",
         "until_ms",
-        "used",
-        "uses",
         "waiting",
     )
 
@@ -122,31 +126,33 @@ class Line:
         self.record = ABSENT  # Logged by the home, and therefore safe to serve.
         self.number = 0  # Sequence number of the grant, or of the fetch that downgraded the line.
         self.until_ms = 0.0  # End of the grant's lease. The session may extend it.
-        self.stop_ms = NEVER  # Slightly before the value expires.
+        self.ttl_deadline_ms = NEVER  # Slightly before the value expires.
         self.put_until_ms = 0.0
-        self.used = 0  # Value of `slots.next_use()` at the last access.
-        self.uses = 0  # Access count for S3-FIFO.
+        self.last_used = 0  # Value of `slots.next_use()` at the last access.
+        self.frequency = 0  # Access count for S3-FIFO.
         # These queues are lists because an empty deque takes 760 bytes, which is more than the rest
         # of the line.
-        self.changes: list[Change] = []  # The home logs these in order.
-        self.request: Request | None = None
-        self.waiting: list[Call] = []
+        self.pending_writes: list[PendingWrite] = []  # The home logs these in order.
+        self.request: HomeRequest | None = None
+        self.waiting: list[ClientCall] = []
 
-    def unanswered(self) -> list[Call]:
+    def pending_calls(self) -> list[ClientCall]:
         """Return all calls that are attached to this line, oldest first."""
-        asked = [self.request.call] if self.request is not None and self.request.call else []
-        changing = [
+        requested = [self.request.call] if self.request is not None and self.request.call else []
+        writing = [
             call
-            for change in self.changes
-            for call in (change.call, *(follower for follower, _ in change.followers))
+            for write in self.pending_writes
+            for call in (write.call, *(dependent for dependent, _ in write.dependents))
         ]
-        return [*asked, *changing, *self.waiting]
+        return [*requested, *writing, *self.waiting]
 
-    def alive(self, now_ms: float) -> bool:
+    def is_valid(self, now_ms: float) -> bool:
         """Return whether the lease and the TTL still hold. The line must be in a readable state."""
-        return now_ms < self.stop_ms and (now_ms < self.until_ms or now_ms < self.session.until_ms)
+        return now_ms < self.ttl_deadline_ms and (
+            now_ms < self.until_ms or now_ms < self.session.until_ms
+        )
 
     def lease_left_ms(self, now_ms: float) -> float:
         """Return how long the copy can be served without a renewal, or 0 if it has expired."""
-        until = min(self.stop_ms, max(self.until_ms, self.session.until_ms))
+        until = min(self.ttl_deadline_ms, max(self.until_ms, self.session.until_ms))
         return max(0.0, until - now_ms)

@@ -6,10 +6,10 @@
 from collections import OrderedDict, deque
 from collections.abc import Callable
 
-from mesi_cache.core.cache.line import NEVER, Call, Change, Line, Request, Session
-from mesi_cache.core.cache.slots import Slots, slots
-from mesi_cache.core.cache.table import READABLE, TABLE, Do, Event, State
-from mesi_cache.core.counters import Counts
+from mesi_cache.core.cache.line import NEVER, ClientCall, HomeRequest, Line, PendingWrite, Session
+from mesi_cache.core.cache.slots import Slots, create_slots
+from mesi_cache.core.cache.table import READABLE, TABLE, Action, Event, State
+from mesi_cache.core.counters import Counters
 from mesi_cache.core.messages import (
     Backup,
     Fetch,
@@ -26,7 +26,7 @@ from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import ABSENT, Outcome, Record
 from mesi_cache.core.sequence import first_number
 from mesi_cache.core.settings import Settings
-from mesi_cache.core.step import Changed, Found, Missing, Step, Transition, Unavailable
+from mesi_cache.core.step import Found, Missing, Step, Transition, Unavailable, WriteResult
 
 
 def usable_ms(duration_ms: float) -> float:
@@ -50,7 +50,7 @@ class Requester:
         settings: Settings,
         placement: Placement,
         epoch: int,
-        counts: Counts,
+        counts: Counters,
         incarnations: dict[str, int],
     ) -> None:
         """Initialize an empty cache. `incarnations` is shared with `Machine`, which updates it."""
@@ -58,44 +58,46 @@ class Requester:
         self._settings = settings
         self._placement = placement
         self._counts = counts
-        self.lines: Slots = slots(settings.policy, settings.capacity)  # Lines that occupy a slot.
+        self.lines: Slots = create_slots(
+            settings.policy, settings.capacity
+        )  # Lines that occupy a slot.
         self.bytes = 0  # Total size of the values in `lines`.
         self.owned = {"M": 0, "E": 0}  # Number of lines in each owning state.
         self.table: dict[str, Line] = {}  # All lines that are not in state I.
         self.sessions: dict[str, Session] = {}
-        self._out_of_reach: dict[str, str] = {}  # Unreachable home -> reason.
+        self._unreachable: dict[str, str] = {}  # Unreachable home -> reason.
         # Writes without a response, oldest first. This is an OrderedDict because finding the first
         # key of a plain dict is slow after many deletions.
-        self._unresolved: OrderedDict[int, Call] = OrderedDict()
+        self._unresolved: OrderedDict[int, ClientCall] = OrderedDict()
         self._next_token = 1
         # Both counters start from the durable epoch, so they keep increasing across restarts.
         self._next_request = first_number(epoch) + 1
         self._next_operation = first_number(epoch) + 1
         # All entries use the same interval, so appending keeps these queues sorted by time.
-        self._deadlines: deque[Call] = deque()
+        self._deadlines: deque[ClientCall] = deque()
         self._resends: deque[tuple[float, str, Event, int]] = deque()
 
-    def _arm(self, step: Step, line: Line, event: Event, ref: int) -> None:
-        self._resends.append((step.now_ms + self._settings.resend_ms, line.key, event, ref))
+    def _schedule_resend(self, step: Step, line: Line, event: Event, message_id: int) -> None:
+        self._resends.append((step.now_ms + self._settings.resend_ms, line.key, event, message_id))
 
-    def _answer_read(self, step: Step, call: Call, answer: Found | Missing) -> None:
+    def _respond_to_read(self, step: Step, call: ClientCall, response: Found | Missing) -> None:
         call.done = True
-        if call.missed or isinstance(answer, Missing):
+        if call.missed or isinstance(response, Missing):
             self._counts.misses += 1
         else:
             self._counts.hits += 1
-        step.answers.append((call.token, answer))
+        step.responses.append((call.token, response))
 
-    def _resolve(self, step: Step, call: Call, outcome: Outcome) -> None:
+    def _resolve(self, step: Step, call: ClientCall, outcome: Outcome) -> None:
         """Respond to a write exactly once, whichever message reports its outcome first."""
         self._unresolved.pop(call.operation_id, None)
         if not call.done:
             call.done = True
             call.operation = None  # Free the value, since `_deadlines` still references the call.
             if outcome.status == "full" and outcome.value:
-                step.answers.append((call.token, Unavailable(True, outcome.value.decode())))
+                step.responses.append((call.token, Unavailable(True, outcome.value.decode())))
             else:
-                step.answers.append((call.token, Changed(outcome)))
+                step.responses.append((call.token, WriteResult(outcome)))
 
     def _fire(self, step: Step, line: Line, event: Event, message: Message | None) -> None:
         row = TABLE.get((line.state, event))
@@ -109,11 +111,11 @@ class Requester:
                 self.owned[before] -= 1
             if line.state in self.owned:
                 self.owned[line.state] += 1
-        for do in actions:
-            _DOES[do](self, step, line, before, message)
+        for action in actions:
+            _ACTION_HANDLERS[action](self, step, line, before, message)
         if line.state is not before:
             origin = message.origin if isinstance(message, Inv | Fetch) else ""
-            step.notes.append(Transition(line.key, before, line.state, event, origin))
+            step.transitions.append(Transition(line.key, before, line.state, event, origin))
 
     def _do_send_request(self, step: Step, line: Line, before: State, _: Message | None) -> None:
         call = None
@@ -122,10 +124,10 @@ class Requester:
             call.sent = True
             if before is State.S:
                 self._counts.upgrades += 1
-        line.request = Request(self._next_request, call, step.now_ms, self._next_token)
+        line.request = HomeRequest(self._next_request, call, step.now_ms, self._next_token)
         self._next_request += 1
         self._send_request(step, line)
-        self._arm(step, line, Event.LOAD, line.request.id)
+        self._schedule_resend(step, line, Event.LOAD, line.request.id)
 
     def _send_request(self, step: Step, line: Line) -> None:
         request = line.request
@@ -151,20 +153,20 @@ class Requester:
     def _do_resend(self, step: Step, line: Line, before: State, message: Message | None) -> None:
         self._send_request(step, line)  # The existing resend timer keeps running.
 
-    def _send_backup(self, step: Step, line: Line, change: Change) -> None:
-        record = change.record
+    def _send_backup(self, step: Step, line: Line, write: PendingWrite) -> None:
+        record = write.record
         step.send.append(
             (
                 line.home,
                 Backup(
                     line.key,
                     line.number,
-                    change.call.operation_id,
+                    write.call.operation_id,
                     self._floor(),
                     record.value,
                     record.version,
                     record.expires_ms,
-                    change.outcome,
+                    write.outcome,
                 ),
             )
         )
@@ -180,11 +182,13 @@ class Requester:
     def _send_put_again(self, step: Step, line: Line) -> None:
         kind = {State.MI_A: "M", State.EI_A: "E"}.get(line.state, "S")
         step.send.append((line.home, Put(line.key, line.number, kind)))  # type: ignore[arg-type]  # M, E or S
-        self._arm(step, line, Event.EVICT, line.number)
+        self._schedule_resend(step, line, Event.EVICT, line.number)
 
-    def _do_kill(self, step: Step, line: Line, before: State, message: Message | None) -> None:
+    def _do_record_invalidation(
+        self, step: Step, line: Line, before: State, message: Message | None
+    ) -> None:
         if line.request is not None and isinstance(message, Inv | Fetch):
-            line.request.killed = max(line.request.killed, message.number)
+            line.request.invalidated_number = max(line.request.invalidated_number, message.number)
             line.request.cutoff_token = min(line.request.cutoff_token, self._next_token)
 
     def _do_drop(self, step: Step, line: Line, before: State, message: Message | None) -> None:
@@ -196,19 +200,19 @@ class Requester:
         if isinstance(message, Inv | Fetch):
             self._counts.invalidations_received += 1
         self.lines.remove(line)
-        line.session.lines -= 1
+        line.session.line_count -= 1
         line.put_until_ms = max(line.until_ms, line.session.until_ms)
-        self._keep(line, ABSENT)
-        line.until_ms, line.stop_ms = 0.0, NEVER
-        if line.changes:
-            again = [
-                c
-                for change in line.changes
-                for c in (change.call, *(f for f, _ in change.followers))
+        self._set_record(line, ABSENT)
+        line.until_ms, line.ttl_deadline_ms = 0.0, NEVER
+        if line.pending_writes:
+            resubmitted = [
+                call
+                for write in line.pending_writes
+                for call in (write.call, *(dependent for dependent, _ in write.dependents))
             ]
-            self._counts.refetches += len(again)
-            line.changes.clear()
-            line.waiting[:0] = again
+            self._counts.refetches += len(resubmitted)
+            line.pending_writes.clear()
+            line.waiting[:0] = resubmitted
 
     def _do_ack_inv(self, step: Step, line: Line, before: State, message: Message | None) -> None:
         if isinstance(message, Inv):
@@ -232,20 +236,22 @@ class Requester:
         if request is None or not isinstance(message, Grant):
             return
         if before not in READABLE:
-            room = self._settings.capacity_bytes - len(message.value or b"")
-            while len(self.lines) >= self._settings.capacity or (self.lines and self.bytes > room):
+            max_bytes = self._settings.capacity_bytes - len(message.value or b"")
+            while len(self.lines) >= self._settings.capacity or (
+                self.lines and self.bytes > max_bytes
+            ):
                 self._evict_one(step)
             self.lines.add(line)
-            if not line.session.lines:
+            if not line.session.line_count:
                 # The first line comes with a fresh lease, so no renewal is due yet.
-                line.session.renew_sent = max(line.session.renew_sent, request.first_ms)
-            line.session.lines += 1
-        self._keep(line, Record(message.value, message.version, message.expires_ms))
+                line.session.renew_sent_ms = max(line.session.renew_sent_ms, request.first_sent_ms)
+            line.session.line_count += 1
+        self._set_record(line, Record(message.value, message.version, message.expires_ms))
         line.number = message.number
-        line.until_ms = request.first_ms + usable_ms(message.lease_ms)
-        line.stop_ms = NEVER
+        line.until_ms = request.first_sent_ms + usable_ms(message.lease_ms)
+        line.ttl_deadline_ms = NEVER
         if message.ttl_left_ms:
-            line.stop_ms = request.first_ms + usable_ms(message.ttl_left_ms)
+            line.ttl_deadline_ms = request.first_sent_ms + usable_ms(message.ttl_left_ms)
 
     def _do_serve_once(
         self, step: Step, line: Line, before: State, message: Message | None
@@ -260,15 +266,15 @@ class Requester:
         if request is None or not isinstance(message, Grant) or message.value is None:
             return
         self._counts.use_once += 1
-        until_ms = request.first_ms + usable_ms(message.lease_ms)
+        until_ms = request.first_sent_ms + usable_ms(message.lease_ms)
         if message.ttl_left_ms:
-            until_ms = min(until_ms, request.first_ms + usable_ms(message.ttl_left_ms))
+            until_ms = min(until_ms, request.first_sent_ms + usable_ms(message.ttl_left_ms))
         for call in line.waiting:
-            entitled = call.token < request.first_token or (
-                call.token < request.cutoff_token and call.joined_ms < until_ms
+            may_serve = call.token < request.first_token or (
+                call.token < request.cutoff_token and call.submitted_ms < until_ms
             )
-            if call.operation is None and not call.done and entitled:
-                self._answer_read(
+            if call.operation is None and not call.done and may_serve:
+                self._respond_to_read(
                     step,
                     call,
                     Found(message.value, message.version, "I", False, message.expires_ms),
@@ -287,17 +293,19 @@ class Requester:
             return
         for call in line.waiting:
             if call.operation is None and not call.done and call.token < request.first_token:
-                self._answer_read(step, call, Missing())
+                self._respond_to_read(step, call, Missing())
 
-    def _do_settle(self, step: Step, line: Line, before: State, message: Message | None) -> None:
+    def _do_finish_request(
+        self, step: Step, line: Line, before: State, message: Message | None
+    ) -> None:
         line.request = None
 
     def _do_write(self, step: Step, line: Line, before: State, message: Message | None) -> None:
-        change = line.changes.pop(0)
-        self._keep(line, change.record)
-        line.stop_ms = change.stop_ms
+        write = line.pending_writes.pop(0)
+        self._set_record(line, write.record)
+        line.ttl_deadline_ms = write.ttl_deadline_ms
 
-    def _keep(self, line: Line, record: Record) -> None:
+    def _set_record(self, line: Line, record: Record) -> None:
         self.bytes += len(record.value or b"") - len(line.record.value or b"")
         line.record = record
 
@@ -318,20 +326,20 @@ class Requester:
         return session
 
 
-_Action = Callable[[Requester, Step, Line, State, Message | None], None]
-_DOES: dict[Do, _Action] = {
-    Do.SEND_GETS: Requester._do_send_request,
-    Do.SEND_GETM: Requester._do_send_request,
-    Do.SEND_PUT: Requester._do_send_put,
-    Do.RESEND: Requester._do_resend,
-    Do.KILL: Requester._do_kill,
-    Do.DROP: Requester._do_drop,
-    Do.ACK_INV: Requester._do_ack_inv,
-    Do.ACK_GONE: Requester._do_ack_gone,
-    Do.ACK_KEPT: Requester._do_ack_kept,
-    Do.INSTALL: Requester._do_install,
-    Do.SERVE_ONCE: Requester._do_serve_once,
-    Do.SERVE_NONE: Requester._do_serve_none,
-    Do.SETTLE: Requester._do_settle,
-    Do.WRITE: Requester._do_write,
+_ActionHandler = Callable[[Requester, Step, Line, State, Message | None], None]
+_ACTION_HANDLERS: dict[Action, _ActionHandler] = {
+    Action.SEND_GETS: Requester._do_send_request,
+    Action.SEND_GETM: Requester._do_send_request,
+    Action.SEND_PUT: Requester._do_send_put,
+    Action.RESEND: Requester._do_resend,
+    Action.MARK_DEAD: Requester._do_record_invalidation,
+    Action.DROP: Requester._do_drop,
+    Action.ACK_INV: Requester._do_ack_inv,
+    Action.ACK_GONE: Requester._do_ack_gone,
+    Action.ACK_KEPT: Requester._do_ack_kept,
+    Action.INSTALL: Requester._do_install,
+    Action.SERVE_ONCE: Requester._do_serve_once,
+    Action.SERVE_NONE: Requester._do_serve_none,
+    Action.FINISH: Requester._do_finish_request,
+    Action.WRITE: Requester._do_write,
 }

@@ -19,7 +19,7 @@ from typing import Literal
 from mesi_cache.core.cache.line import Line
 
 Policy = Literal["lru", "s3fifo"]
-AT_ONCE = 1_000
+SORT_CHUNK_SIZE = 1_000
 next_use = count().__next__
 
 
@@ -30,7 +30,7 @@ class Lru(OrderedDict[str, Line]):
 
     def add(self, line: Line) -> None:
         """Insert `line` as the most recently used one."""
-        line.used = next_use()
+        line.last_used = next_use()
         self[line.key] = line
 
     def remove(self, line: Line) -> None:
@@ -55,10 +55,10 @@ class Lru(OrderedDict[str, Line]):
         by_use: dict[int, Line] = {}
         runs: list[list[int]] = []
         while lines:
-            some = {line.used: line for line in lines[-AT_ONCE:]}
-            del lines[-AT_ONCE:]
-            by_use |= some
-            runs.append(sorted(some))
+            chunk = {line.used: line for line in lines[-SORT_CHUNK_SIZE:]}
+            del lines[-SORT_CHUNK_SIZE:]
+            by_use |= chunk
+            runs.append(sorted(chunk))
             yield None
         yield from map(by_use.pop, merge(*runs))
 
@@ -79,12 +79,12 @@ class S3Fifo(dict[str, Line]):
     Each line is in exactly one of `small` and `main`. No key in `ghost` is cached.
     """
 
-    MOST_USES = 3
+    MAX_FREQUENCY = 3
 
     def __init__(self, capacity: int) -> None:
         super().__init__()
-        self.small_share = max(1, capacity // 10)
-        self.ghost_share = max(1, capacity - self.small_share)
+        self.small_capacity = max(1, capacity // 10)
+        self.ghost_capacity = max(1, capacity - self.small_capacity)
         self.small: OrderedDict[str, Line] = OrderedDict()
         self.main: OrderedDict[str, Line] = OrderedDict()
         self.ghost: OrderedDict[str, None] = OrderedDict()
@@ -92,12 +92,12 @@ class S3Fifo(dict[str, Line]):
     def touch(self, key: str) -> None:
         """Record an access to `key`."""
         line = self[key]
-        if line.uses < self.MOST_USES:
-            line.uses += 1
+        if line.frequency < self.MAX_FREQUENCY:
+            line.frequency += 1
 
     def add(self, line: Line) -> None:
         """Insert `line` into the main queue if its key is a ghost, or else into the small queue."""
-        line.uses = 0
+        line.frequency = 0
         self[line.key] = line
         if line.key in self.ghost:
             del self.ghost[line.key]
@@ -109,24 +109,24 @@ class S3Fifo(dict[str, Line]):
         """Remove `line`. If it was in the main queue, keep its key as a ghost."""
         del self[line.key]
         if self.small.pop(line.key, None) is None and self.main.pop(line.key, None) is not None:
-            self._remember(line.key)
+            self._add_ghost(line.key)
 
     def victim(self) -> Line:
         """Dequeue and return the next line to evict. The caller must remove it immediately."""
         while True:
-            if len(self.small) >= self.small_share or not self.main:
+            if len(self.small) >= self.small_capacity or not self.main:
                 key, line = self.small.popitem(last=False)
-                if line.uses <= 1:
-                    self._remember(key)
+                if line.frequency <= 1:
+                    self._add_ghost(key)
                     return line
                 self.main[key] = line
-                line.uses = 0
+                line.frequency = 0
             else:
                 key, line = self.main.popitem(last=False)
-                if not line.uses:
+                if not line.frequency:
                     return line
                 self.main[key] = line
-                line.uses -= 1
+                line.frequency -= 1
 
     def in_order(self) -> Iterable[Line]:
         """Return the lines of the small queue and then those of the main queue, oldest first."""
@@ -138,16 +138,16 @@ class S3Fifo(dict[str, Line]):
         """Iterate over a snapshot of the lines in eviction order. See `Lru.ranked`."""
         return iter(list(self.in_order()))
 
-    def _remember(self, key: str) -> None:
+    def _add_ghost(self, key: str) -> None:
         self.ghost[key] = None
-        if len(self.ghost) > self.ghost_share:
+        if len(self.ghost) > self.ghost_capacity:
             self.ghost.popitem(last=False)
 
 
 Slots = Lru | S3Fifo
 
 
-def slots(policy: Policy, capacity: int) -> Slots:
+def create_slots(policy: Policy, capacity: int) -> Slots:
     """Create an empty container for `policy`.
 
     The caller enforces `capacity`, which is at least 1.

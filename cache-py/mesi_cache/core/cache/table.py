@@ -53,19 +53,19 @@ class Event(StrEnum):
     DATA_NONE = "data_none"  # No copy was granted: absent key, or a write without effect.
     PUT_ACK = "put_ack"
     ASK_HOME = "ask_home"  # A write has an idempotency key, which only the home can check.
-    PASSED = "passed"  # The value is about to expire, so only the home may serve it.
+    TTL_REACHED = "passed"  # The value is about to expire, so only the home may serve it.
     LOST = "lost"  # The home restarted.
     GIVE_UP = "give_up"  # No call is waiting any longer, or an evicted line's lease has expired.
 
 
-class Do(StrEnum):
+class Action(StrEnum):
     """A side effect of a transition. `Requester` implements each one."""
 
     SEND_GETS = "send_gets"
     SEND_GETM = "send_getm"
     SEND_PUT = "send_put"
     RESEND = "resend"
-    KILL = "kill"  # Record the sequence number, so that older grants are treated as dead.
+    MARK_DEAD = "kill"  # Record the sequence number, so that older grants are treated as dead.
     DROP = "drop"  # Drop the copy, free its slot and resubmit pending writes.
     ACK_INV = "ack_inv"
     ACK_GONE = "ack_gone"  # Acknowledge a Fetch without keeping a copy.
@@ -73,90 +73,90 @@ class Do(StrEnum):
     INSTALL = "install"
     SERVE_ONCE = "serve_once"  # Serve a dead grant to readers that predate the invalidation.
     SERVE_NONE = "serve_none"  # Report a missing key to readers that predate the request.
-    SETTLE = "settle"  # Clear the line's request.
+    FINISH = "settle"  # Clear the line's request.
     WRITE = "write"  # Store the logged value in the line.
 
 
-S, E, D = State, Event, Do
-Row = tuple[State, tuple[Do, ...]]
+S, E, A = State, Event, Action
+Row = tuple[State, tuple[Action, ...]]
 
-_ASKED_TO_READ: dict[Event, Row] = {
-    E.INV: (S.IS_D_I, (D.KILL, D.ACK_INV)),
-    E.FETCH_KEEP: (S.IS_D_I, (D.KILL, D.ACK_GONE)),
-    E.FETCH_DROP: (S.IS_D_I, (D.KILL, D.ACK_GONE)),
-    E.DATA_S: (S.S, (D.INSTALL, D.SETTLE)),
-    E.DATA_E: (S.E, (D.INSTALL, D.SETTLE)),
-    E.DATA_DEAD: (S.I, (D.SERVE_ONCE, D.SETTLE)),
-    E.DATA_NONE: (S.I, (D.SERVE_NONE, D.SETTLE)),
-    E.GIVE_UP: (S.I, (D.SETTLE,)),
+_WAITING_FOR_READ: dict[Event, Row] = {
+    E.INV: (S.IS_D_I, (A.MARK_DEAD, A.ACK_INV)),
+    E.FETCH_KEEP: (S.IS_D_I, (A.MARK_DEAD, A.ACK_GONE)),
+    E.FETCH_DROP: (S.IS_D_I, (A.MARK_DEAD, A.ACK_GONE)),
+    E.DATA_S: (S.S, (A.INSTALL, A.FINISH)),
+    E.DATA_E: (S.E, (A.INSTALL, A.FINISH)),
+    E.DATA_DEAD: (S.I, (A.SERVE_ONCE, A.FINISH)),
+    E.DATA_NONE: (S.I, (A.SERVE_NONE, A.FINISH)),
+    E.GIVE_UP: (S.I, (A.FINISH,)),
 }
 _OWNED: dict[Event, Row] = {
-    E.COMMIT: (S.M, (D.WRITE,)),
-    E.ERASED: (S.MI_A, (D.DROP, D.SEND_PUT)),
-    E.REFUSED: (S.I, (D.DROP,)),
-    E.INV: (S.I, (D.DROP, D.ACK_INV)),
-    E.FETCH_KEEP: (S.S, (D.ACK_KEPT,)),
-    E.FETCH_DROP: (S.I, (D.DROP, D.ACK_GONE)),
-    E.ASK_HOME: (S.I, (D.DROP,)),
-    E.PASSED: (S.I, (D.DROP,)),
-    E.LOST: (S.I, (D.DROP,)),
+    E.COMMIT: (S.M, (A.WRITE,)),
+    E.ERASED: (S.MI_A, (A.DROP, A.SEND_PUT)),
+    E.REFUSED: (S.I, (A.DROP,)),
+    E.INV: (S.I, (A.DROP, A.ACK_INV)),
+    E.FETCH_KEEP: (S.S, (A.ACK_KEPT,)),
+    E.FETCH_DROP: (S.I, (A.DROP, A.ACK_GONE)),
+    E.ASK_HOME: (S.I, (A.DROP,)),
+    E.TTL_REACHED: (S.I, (A.DROP,)),
+    E.LOST: (S.I, (A.DROP,)),
 }
-_GIVEN_UP: dict[Event, Row] = {
-    E.INV: (S.II_A, (D.ACK_INV,)),
-    E.FETCH_KEEP: (S.II_A, (D.ACK_GONE,)),
-    E.FETCH_DROP: (S.II_A, (D.ACK_GONE,)),
+_EVICTING: dict[Event, Row] = {
+    E.INV: (S.II_A, (A.ACK_INV,)),
+    E.FETCH_KEEP: (S.II_A, (A.ACK_GONE,)),
+    E.FETCH_DROP: (S.II_A, (A.ACK_GONE,)),
     E.PUT_ACK: (S.I, ()),
     E.LOST: (S.I, ()),
     E.GIVE_UP: (S.I, ()),
 }
 _ROWS: dict[State, dict[Event, Row]] = {
     S.I: {
-        E.LOAD: (S.IS_D, (D.SEND_GETS,)),
-        E.STORE: (S.IM_D, (D.SEND_GETM,)),
-        E.INV: (S.I, (D.ACK_INV,)),
-        E.FETCH_KEEP: (S.I, (D.ACK_GONE,)),
-        E.FETCH_DROP: (S.I, (D.ACK_GONE,)),
+        E.LOAD: (S.IS_D, (A.SEND_GETS,)),
+        E.STORE: (S.IM_D, (A.SEND_GETM,)),
+        E.INV: (S.I, (A.ACK_INV,)),
+        E.FETCH_KEEP: (S.I, (A.ACK_GONE,)),
+        E.FETCH_DROP: (S.I, (A.ACK_GONE,)),
     },
     S.S: {
-        E.STORE: (S.SM_D, (D.SEND_GETM,)),
-        E.EVICT: (S.SI_A, (D.DROP, D.SEND_PUT)),
-        E.INV: (S.I, (D.DROP, D.ACK_INV)),
-        E.FETCH_KEEP: (S.I, (D.DROP, D.ACK_GONE)),
-        E.FETCH_DROP: (S.I, (D.DROP, D.ACK_GONE)),
-        E.PASSED: (S.I, (D.DROP,)),
-        E.LOST: (S.I, (D.DROP,)),
+        E.STORE: (S.SM_D, (A.SEND_GETM,)),
+        E.EVICT: (S.SI_A, (A.DROP, A.SEND_PUT)),
+        E.INV: (S.I, (A.DROP, A.ACK_INV)),
+        E.FETCH_KEEP: (S.I, (A.DROP, A.ACK_GONE)),
+        E.FETCH_DROP: (S.I, (A.DROP, A.ACK_GONE)),
+        E.TTL_REACHED: (S.I, (A.DROP,)),
+        E.LOST: (S.I, (A.DROP,)),
     },
-    S.E: {E.EVICT: (S.EI_A, (D.DROP, D.SEND_PUT)), **_OWNED},
-    S.M: {E.EVICT: (S.MI_A, (D.DROP, D.SEND_PUT)), **_OWNED},
-    S.IS_D: {E.LOST: (S.IS_D, (D.RESEND,)), **_ASKED_TO_READ},
-    S.IS_D_I: {E.LOST: (S.IS_D_I, (D.RESEND,)), **_ASKED_TO_READ},
+    S.E: {E.EVICT: (S.EI_A, (A.DROP, A.SEND_PUT)), **_OWNED},
+    S.M: {E.EVICT: (S.MI_A, (A.DROP, A.SEND_PUT)), **_OWNED},
+    S.IS_D: {E.LOST: (S.IS_D, (A.RESEND,)), **_WAITING_FOR_READ},
+    S.IS_D_I: {E.LOST: (S.IS_D_I, (A.RESEND,)), **_WAITING_FOR_READ},
     S.IM_D: {
-        E.INV: (S.IM_D, (D.KILL, D.ACK_INV)),
-        E.FETCH_KEEP: (S.IM_D, (D.KILL, D.ACK_GONE)),
-        E.FETCH_DROP: (S.IM_D, (D.KILL, D.ACK_GONE)),
-        E.DATA_M: (S.M, (D.INSTALL, D.SETTLE)),
-        E.DATA_DEAD: (S.I, (D.SETTLE,)),
-        E.DATA_NONE: (S.I, (D.SETTLE,)),
-        E.LOST: (S.IM_D, (D.RESEND,)),
-        E.GIVE_UP: (S.I, (D.SETTLE,)),
+        E.INV: (S.IM_D, (A.MARK_DEAD, A.ACK_INV)),
+        E.FETCH_KEEP: (S.IM_D, (A.MARK_DEAD, A.ACK_GONE)),
+        E.FETCH_DROP: (S.IM_D, (A.MARK_DEAD, A.ACK_GONE)),
+        E.DATA_M: (S.M, (A.INSTALL, A.FINISH)),
+        E.DATA_DEAD: (S.I, (A.FINISH,)),
+        E.DATA_NONE: (S.I, (A.FINISH,)),
+        E.LOST: (S.IM_D, (A.RESEND,)),
+        E.GIVE_UP: (S.I, (A.FINISH,)),
     },
     S.SM_D: {
-        E.EVICT: (S.IM_D, (D.DROP,)),
-        E.INV: (S.IM_D, (D.DROP, D.KILL, D.ACK_INV)),
-        E.FETCH_KEEP: (S.IM_D, (D.DROP, D.KILL, D.ACK_GONE)),
-        E.FETCH_DROP: (S.IM_D, (D.DROP, D.KILL, D.ACK_GONE)),
-        E.DATA_M: (S.M, (D.INSTALL, D.SETTLE)),
-        E.DATA_DEAD: (S.I, (D.DROP, D.SETTLE)),
-        E.DATA_NONE: (S.S, (D.SETTLE,)),
-        E.PASSED: (S.IM_D, (D.DROP,)),
-        E.LOST: (S.IM_D, (D.DROP, D.RESEND)),
+        E.EVICT: (S.IM_D, (A.DROP,)),
+        E.INV: (S.IM_D, (A.DROP, A.MARK_DEAD, A.ACK_INV)),
+        E.FETCH_KEEP: (S.IM_D, (A.DROP, A.MARK_DEAD, A.ACK_GONE)),
+        E.FETCH_DROP: (S.IM_D, (A.DROP, A.MARK_DEAD, A.ACK_GONE)),
+        E.DATA_M: (S.M, (A.INSTALL, A.FINISH)),
+        E.DATA_DEAD: (S.I, (A.DROP, A.FINISH)),
+        E.DATA_NONE: (S.S, (A.FINISH,)),
+        E.TTL_REACHED: (S.IM_D, (A.DROP,)),
+        E.LOST: (S.IM_D, (A.DROP, A.RESEND)),
         # The home may already have applied the write, so the shared copy must be dropped too.
-        E.GIVE_UP: (S.I, (D.DROP, D.SETTLE)),
+        E.GIVE_UP: (S.I, (A.DROP, A.FINISH)),
     },
-    S.MI_A: dict(_GIVEN_UP),
-    S.EI_A: dict(_GIVEN_UP),
-    S.SI_A: dict(_GIVEN_UP),
-    S.II_A: dict(_GIVEN_UP),
+    S.MI_A: dict(_EVICTING),
+    S.EI_A: dict(_EVICTING),
+    S.SI_A: dict(_EVICTING),
+    S.II_A: dict(_EVICTING),
 }
 
 TABLE: dict[tuple[State, Event], Row] = {
@@ -164,7 +164,7 @@ TABLE: dict[tuple[State, Event], Row] = {
 }
 
 READABLE = frozenset({S.S, S.E, S.M, S.SM_D})
-LETTER = {S.S: "S", S.E: "E", S.M: "M", S.SM_D: "S"}  # The state that clients see.
+MESI_LETTER = {S.S: "S", S.E: "E", S.M: "M", S.SM_D: "S"}  # The state that clients see.
 OWNING = frozenset({S.E, S.M})
-ASKING = frozenset({S.IS_D, S.IS_D_I, S.IM_D, S.SM_D})
+REQUESTING = frozenset({S.IS_D, S.IS_D_I, S.IM_D, S.SM_D})
 PUTTING = frozenset({S.MI_A, S.EI_A, S.SI_A, S.II_A})

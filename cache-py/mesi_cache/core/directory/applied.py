@@ -10,20 +10,20 @@ from collections.abc import Iterator
 from mesi_cache.core.records import Outcome
 
 
-class Applied:
+class AppliedOperations:
     """Each member's floor, and the outcomes of its operations at or above that floor."""
 
     def __init__(self) -> None:
         self._floors: dict[str, int] = {}
         self._outcomes: dict[str, dict[int, Outcome]] = {}
-        self._kept: dict[str, int] = {}
+        self._size_after_sweep: dict[str, int] = {}
 
     def outcome(self, source: str, operation_id: int) -> Outcome | None:
         """Return the outcome of an operation, or None if none is recorded."""
         outcomes = self._outcomes.get(source)
         return outcomes.get(operation_id) if outcomes else None
 
-    def forgotten(self, source: str, operation_id: int) -> bool:
+    def is_below_floor(self, source: str, operation_id: int) -> bool:
         """Return whether the operation's outcome may already have been discarded.
 
         Such an operation must not be applied, because it may be a duplicate. Its sender is no
@@ -31,7 +31,7 @@ class Applied:
         """
         return operation_id < self._floors.get(source, 0)
 
-    def note_floor(self, source: str, floor: int) -> None:
+    def raise_floor(self, source: str, floor: int) -> None:
         """Raise the floor of `source` to `floor`, if that is higher."""
         if floor > self._floors.get(source, 0):
             self._floors[source] = floor
@@ -42,11 +42,11 @@ class Applied:
         outcomes[operation_id] = outcome
         # A sweep takes linear time. Sweeping only when the size has doubled makes it amortized
         # O(1).
-        if len(outcomes) > 2 * self._kept.get(source, 0) + 64:
+        if len(outcomes) > 2 * self._size_after_sweep.get(source, 0) + 64:
             floor = self._floors.get(source, 0)
             kept = {id: outcome for id, outcome in outcomes.items() if id >= floor}
             self._outcomes[source] = kept
-            self._kept[source] = len(kept)
+            self._size_after_sweep[source] = len(kept)
 
     def rows(self) -> Iterator[tuple[str, int, int, Outcome | None]]:
         """Yield the state that must survive a restart, as (member, floor, operation ID, outcome)."""
@@ -60,6 +60,6 @@ class Applied:
 
     def restore(self, source: str, floor: int, operation_id: int, outcome: Outcome | None) -> None:
         """Restore one row that was produced by `rows` or read from the write log."""
-        self.note_floor(source, floor)
+        self.raise_floor(source, floor)
         if outcome is not None:
             self.add(source, operation_id, outcome)

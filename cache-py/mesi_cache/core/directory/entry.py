@@ -20,7 +20,7 @@ class Copy:
         self.state = state  # The granted state: S, E or M.
 
 
-class Asked:
+class QueuedRequest:
     """A GetS or GetM that is queued or in progress."""
 
     __slots__ = ("incarnation", "message", "result", "source")
@@ -32,7 +32,7 @@ class Asked:
         self.result: tuple[Outcome, Record | None] | None = None  # Set when a GetM is evaluated.
 
 
-class Entry:
+class DirectoryEntry:
     """The directory state of one key.
 
     An entry has exactly one copy in state EM, at least one in S, and none in U. A busy entry has a
@@ -47,7 +47,7 @@ class Entry:
         self.state = State.N
         self.record: Record = ABSENT  # The latest logged record. Not set in N and BUSY_LOAD.
         self.copies: dict[str, Copy] = {}
-        self.current: Asked | None = None
-        self.queue: dict[str, Asked] = {}  # In order of arrival.
+        self.current: QueuedRequest | None = None
+        self.queue: dict[str, QueuedRequest] = {}  # In order of arrival.
         self.number = 0  # Sequence number of the revocation in progress.
         self.waits: dict[str, float] = {}  # Member being revoked -> end of its lease.

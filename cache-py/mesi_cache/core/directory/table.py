@@ -33,14 +33,14 @@ class Event(StrEnum):
     """An input to the transition table."""
 
     # Classifications of the current request:
-    ASK = "ask"  # Any request for a key that is not loaded.
+    REQUEST = "ask"  # Any request for a key that is not loaded.
     READ = "read"  # GetS for an existing key.
     READ_NONE = "read_none"  # GetS for an absent key.
     CHANGE = "change"  # GetM that takes effect, unless the requester is the only sharer.
     CHANGE_ALONE = "change_alone"  # GetM that takes effect, sent by the only sharer.
     ERASE = "erase"  # GetM that leaves no copy, such as a delete.
     NO_CHANGE = "no_change"  # GetM without effect, such as a failed compare-and-set.
-    OUTDATED = "outdated"  # The value's TTL has expired.
+    EXPIRED = "outdated"  # The value's TTL has expired.
     RETURN = "return"  # A request from the owner, which implies that it has lost its copy.
     # Other events:
     LOADED = "loaded"
@@ -51,7 +51,7 @@ class Event(StrEnum):
     BACKUP = "backup"
 
 
-class Do(StrEnum):
+class Action(StrEnum):
     """A side effect of a transition. `Directory` implements each one."""
 
     LOAD = "load"
@@ -59,53 +59,53 @@ class Do(StrEnum):
     GRANT_S = "grant_s"
     GRANT_E = "grant_e"
     GRANT_M = "grant_m"
-    ANSWER = "answer"  # Respond without granting a copy.
+    RESPOND = "answer"  # Respond without granting a copy.
     LOG = "log"  # Apply the operation and record its outcome.
-    LOG_DEADLINE = "log_deadline"  # Delete the expired value.
+    LOG_EXPIRY = "log_deadline"  # Delete the expired value.
     INVALIDATE = "invalidate"
     FETCH_KEEP = "fetch_keep"
     FETCH_DROP = "fetch_drop"
     FORGET = "forget"  # Remove the owner's copy from the entry.
 
 
-S, E, D = State, Event, Do
-Row = tuple[State, tuple[Do, ...]]
+S, E, A = State, Event, Action
+Row = tuple[State, tuple[Action, ...]]
 
 _ROWS: dict[State, dict[Event, Row]] = {
-    S.N: {E.ASK: (S.BUSY_LOAD, (D.LOAD,))},
-    S.BUSY_LOAD: {E.LOADED: (S.U, (D.RESUME,)), E.LOAD_FAILED: (S.N, ())},
+    S.N: {E.REQUEST: (S.BUSY_LOAD, (A.LOAD,))},
+    S.BUSY_LOAD: {E.LOADED: (S.U, (A.RESUME,)), E.LOAD_FAILED: (S.N, ())},
     S.U: {
-        E.READ: (S.EM, (D.GRANT_E,)),
-        E.READ_NONE: (S.U, (D.ANSWER,)),
-        E.CHANGE: (S.EM, (D.LOG, D.GRANT_M)),
-        E.ERASE: (S.U, (D.LOG, D.ANSWER)),
-        E.NO_CHANGE: (S.U, (D.LOG, D.ANSWER)),
-        E.OUTDATED: (S.U, (D.LOG_DEADLINE, D.RESUME)),
+        E.READ: (S.EM, (A.GRANT_E,)),
+        E.READ_NONE: (S.U, (A.RESPOND,)),
+        E.CHANGE: (S.EM, (A.LOG, A.GRANT_M)),
+        E.ERASE: (S.U, (A.LOG, A.RESPOND)),
+        E.NO_CHANGE: (S.U, (A.LOG, A.RESPOND)),
+        E.EXPIRED: (S.U, (A.LOG_EXPIRY, A.RESUME)),
     },
     S.S: {
-        E.READ: (S.S, (D.GRANT_S,)),
-        E.CHANGE: (S.BUSY_INV, (D.INVALIDATE,)),
-        E.CHANGE_ALONE: (S.EM, (D.LOG, D.GRANT_M)),
-        E.ERASE: (S.BUSY_INV, (D.INVALIDATE,)),
-        E.NO_CHANGE: (S.S, (D.LOG, D.ANSWER)),
-        E.OUTDATED: (S.BUSY_INV, (D.INVALIDATE,)),
+        E.READ: (S.S, (A.GRANT_S,)),
+        E.CHANGE: (S.BUSY_INV, (A.INVALIDATE,)),
+        E.CHANGE_ALONE: (S.EM, (A.LOG, A.GRANT_M)),
+        E.ERASE: (S.BUSY_INV, (A.INVALIDATE,)),
+        E.NO_CHANGE: (S.S, (A.LOG, A.RESPOND)),
+        E.EXPIRED: (S.BUSY_INV, (A.INVALIDATE,)),
         E.GONE: (S.U, ()),
     },
     S.EM: {
-        E.READ: (S.BUSY_FETCH, (D.FETCH_KEEP,)),
-        E.CHANGE: (S.BUSY_FETCH, (D.FETCH_DROP,)),
-        E.OUTDATED: (S.BUSY_FETCH, (D.FETCH_DROP,)),
-        E.RETURN: (S.U, (D.FORGET, D.RESUME)),
+        E.READ: (S.BUSY_FETCH, (A.FETCH_KEEP,)),
+        E.CHANGE: (S.BUSY_FETCH, (A.FETCH_DROP,)),
+        E.EXPIRED: (S.BUSY_FETCH, (A.FETCH_DROP,)),
+        E.RETURN: (S.U, (A.FORGET, A.RESUME)),
         E.GONE: (S.U, ()),
         E.BACKUP: (S.EM, ()),
     },
     S.BUSY_INV: {
-        E.SHARED: (S.S, (D.RESUME,)),
-        E.FREE: (S.U, (D.RESUME,)),
+        E.SHARED: (S.S, (A.RESUME,)),
+        E.FREE: (S.U, (A.RESUME,)),
     },
     S.BUSY_FETCH: {
-        E.SHARED: (S.S, (D.RESUME,)),
-        E.FREE: (S.U, (D.RESUME,)),
+        E.SHARED: (S.S, (A.RESUME,)),
+        E.FREE: (S.U, (A.RESUME,)),
         # Backups are handled immediately, because the transaction is waiting for their sender.
         E.BACKUP: (S.BUSY_FETCH, ()),
     },

@@ -24,14 +24,14 @@ from typing import Literal
 
 from mesi_cache.core.membership.members import Members
 from mesi_cache.core.messages import (
-    HandedOver,
-    Head,
-    ListIs,
-    One,
-    Page,
-    TakeHead,
-    TakeOne,
-    TakePage,
+    HandoverComplete,
+    MemberList,
+    OutcomesRequest,
+    OutcomesResponse,
+    PageRequest,
+    PageResponse,
+    RecordRequest,
+    RecordResponse,
 )
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.step import Step
@@ -40,14 +40,14 @@ NEVER = float("inf")
 
 # The result of a join or leave request. "done": there is nothing to change. "busy": another change
 # is in progress. "elsewhere": another member decides. "last": the last member cannot leave.
-Verdict = Literal["begun", "done", "busy", "elsewhere", "last"]
+ChangeResult = Literal["begun", "done", "busy", "elsewhere", "last"]
 
 
 class Membership:
     """One node's view of the member list and of the handover in progress."""
 
     def __init__(
-        self, me: str, members: Members, resend_ms: float, taken: Iterable[str] = ()
+        self, me: str, members: Members, resend_ms: float, received_from: Iterable[str] = ()
     ) -> None:
         """Initialize from `members`.
 
@@ -55,179 +55,186 @@ class Membership:
         """
         self.me = me
         self._resend_ms = resend_ms
-        self._ask_at_ms = 0.0
-        self._begin(members, taken)
+        self._retry_at_ms = 0.0
+        self._set_members(members, received_from)
 
-    def _begin(self, members: Members, taken: Iterable[str]) -> None:
+    def _set_members(self, members: Members, received_from: Iterable[str]) -> None:
         self.members = members
-        self._before = Placement(list(members.before)) if members.before else None
+        self._old_placement = Placement(list(members.previous)) if members.previous else None
         # Old homes that still have keys for this node, each with the cursor of its next page. None
         # means that its outcomes have not arrived yet.
-        self._waited_for: dict[str, str | None] = {
-            name: None for name in members.sources(self.me) if name not in {*taken}
+        self._cursors: dict[str, str | None] = {
+            name: None for name in members.sources(self.me) if name not in {*received_from}
         }
         self._storing: set[str] = set()  # Old homes whose page is being stored.
         self._fetching: dict[str, float] = {}  # Keys requested on demand -> time of the request.
         # Members known to be done.
-        self._complete = {self.me} if not self._waited_for else set[str]()
+        self._complete = {self.me} if not self._cursors else set[str]()
 
-    def join(self, step: Step, name: str, url: str) -> Verdict:
+    def join(self, step: Step, name: str, url: str) -> ChangeResult:
         """Start adding member `name` at `url`, if this node is the coordinator."""
         members = self.members
         if name in members.names:
             return "done"
-        if members.before or members.keeper != self.me:
-            return "busy" if members.before else "elsewhere"
-        step.adopt = members.joined_by(name, url)
+        if members.previous or members.coordinator != self.me:
+            return "busy" if members.previous else "elsewhere"
+        step.adopt = members.with_member(name, url)
         return "begun"
 
-    def leave(self, step: Step, *names: str, lost: bool) -> Verdict:
+    def leave(self, step: Step, *names: str, lost: bool) -> ChangeResult:
         """Start removing `names`. If `lost` is true, they are gone and hand over nothing."""
         members = self.members
         if {*names}.isdisjoint(members.names):
             return "done"
-        if members.before or members.decider(*(names if lost else ())) != self.me:
-            return "busy" if members.before else "elsewhere"
+        if members.previous or members.coordinator_without(*(names if lost else ())) != self.me:
+            return "busy" if members.previous else "elsewhere"
         if {*names} >= {*members.names}:
             return "last"
-        step.adopt = members.left_by(*names, lost=lost)
+        step.adopt = members.without_members(*names, lost=lost)
         return "begun"
 
     def adopt(self, step: Step, members: Members) -> None:
         """Switch to a durably stored list, and send it to all current and former members."""
-        everybody = {*self.members.everybody, *members.everybody}
-        self._begin(members, ())
-        self._ask_at_ms = step.now_ms
-        for name in sorted(everybody - {self.me}):
-            step.send.append((name, ListIs(members)))
+        recipients = {*self.members.participants, *members.participants}
+        self._set_members(members, ())
+        self._retry_at_ms = step.now_ms
+        for name in sorted(recipients - {self.me}):
+            step.send.append((name, MemberList(members)))
 
-    def source_of(self, key: str) -> str | None:
+    def old_home_of(self, key: str) -> str | None:
         """Return the old home that may have a newer record of `key` than this node, if any."""
-        if self._before is None or not self._waited_for:
+        if self._old_placement is None or not self._cursors:
             return None
-        home = self._before.home(key)
-        return home if home in self._waited_for else None
+        home = self._old_placement.home(key)
+        return home if home in self._cursors else None
 
-    def knows_outcomes_of(self, source: str) -> bool:
+    def has_outcomes_from(self, source: str) -> bool:
         """Return whether `source` has sent its outcomes. Its keys cannot be served until then."""
-        return self._waited_for.get(source, "") is not None
+        return self._cursors.get(source, "") is not None
 
     @property
-    def waited_for(self) -> tuple[str, ...]:
+    def pending_sources(self) -> tuple[str, ...]:
         """The old homes that have not finished their handover to this node."""
-        return tuple(self._waited_for)
+        return tuple(self._cursors)
 
     def fetch(self, step: Step, key: str) -> str:
         """Request one key from its old home. Return an error message, or "" if it was requested."""
-        source = self.source_of(key)
-        if source is None or not self.knows_outcomes_of(source):
+        source = self.old_home_of(key)
+        if source is None or not self.has_outcomes_from(source):
             return f"{source} has not started to hand over its keys"
         self._fetching[key] = step.now_ms
-        step.send.append((source, TakeOne(self.members.version, key)))
+        step.send.append((source, RecordRequest(self.members.version, key)))
         return ""
 
-    def fetched(self, one: One) -> bool:
+    def complete_fetch(self, response: RecordResponse) -> bool:
         """Mark a key as fetched. Return False if the response was not expected."""
-        return one.version == self.members.version and self._fetching.pop(one.key, None) is not None
+        return (
+            response.version == self.members.version
+            and self._fetching.pop(response.key, None) is not None
+        )
 
     # --- Messages ---
 
-    def compare(self, step: Step, source: str) -> None:
+    def send_member_list(self, step: Step, source: str) -> None:
         """Send the current member list to `source`, which appears to have a different one."""
-        step.send.append((source, ListIs(self.members)))
+        step.send.append((source, MemberList(self.members)))
 
-    def on_list(self, step: Step, source: str, members: Members) -> None:
+    def on_member_list(self, step: Step, source: str, members: Members) -> None:
         """Adopt a newer member list, or reply to an older one with the current list."""
         if members.version > self.members.version:
             if step.adopt is None or members.version > step.adopt.version:
                 step.adopt = members
         elif members.version < self.members.version:
-            step.send.append((source, ListIs(self.members)))
+            step.send.append((source, MemberList(self.members)))
 
-    def on_head(self, step: Step, source: str, head: Head) -> bool:
+    def on_outcomes(self, step: Step, source: str, response: OutcomesResponse) -> bool:
         """Start requesting pages from `source`. Return False if the response was not expected."""
-        expected = head.version == self.members.version and not self.knows_outcomes_of(source)
+        expected = response.version == self.members.version and not self.has_outcomes_from(source)
         if expected:
-            self._waited_for[source] = ""
-            self._ask(step, source)
+            self._cursors[source] = ""
+            self._request_next(step, source)
         return expected
 
-    def on_page(self, step: Step, source: str, page: Page) -> None:
+    def on_page(self, step: Step, source: str, page: PageResponse) -> None:
         """Schedule a page for storage if it is the next one from `source`."""
         if (
             page.version == self.members.version
-            and self._waited_for.get(source) == page.after
+            and self._cursors.get(source) == page.after
             and source not in self._storing
         ):
             self._storing.add(source)
             step.take_over.append((source, page))
 
-    def page_stored(self, step: Step, source: str, page: Page) -> None:
+    def page_stored(self, step: Step, source: str, page: PageResponse) -> None:
         """Request the next page from `source`, or finish its handover after the last one."""
-        if page.version != self.members.version or source not in self._waited_for:
+        if page.version != self.members.version or source not in self._cursors:
             return
         self._storing.discard(source)
         if page.next is not None:
-            self._waited_for[source] = page.next
-            self._ask(step, source)
+            self._cursors[source] = page.next
+            self._request_next(step, source)
             return
-        del self._waited_for[source]
-        here = [key for key in self._fetching if self.source_of(key) is None]
-        for key in here:
+        del self._cursors[source]
+        local_keys = [key for key in self._fetching if self.old_home_of(key) is None]
+        for key in local_keys:
             del self._fetching[key]
-        step.load += here
-        if not self._waited_for:
-            self._report(step)
+        step.load += local_keys
+        if not self._cursors:
+            self._report_complete(step)
 
-    def on_handed_over(self, step: Step, source: str, done: HandedOver) -> None:
+    def on_handover_complete(self, step: Step, source: str, report: HandoverComplete) -> None:
         """Record that `source` has all of its keys, and complete the change if it was the last."""
         members = self.members
-        if done.version < members.version:
-            step.send.append((source, ListIs(members)))
-        if done.version != members.version or not members.before:
+        if report.version < members.version:
+            step.send.append((source, MemberList(members)))
+        if report.version != members.version or not members.previous:
             return
         self._complete.add(source)
         if self._complete >= {*members.names}:
-            self.on_list(step, self.me, members.settled())
+            self.on_member_list(step, self.me, members.completed())
 
     # --- Timers ---
 
-    def tick(self, step: Step, patience_ms: float) -> list[str]:
+    def tick(self, step: Step, timeout_ms: float) -> list[str]:
         """Retry unanswered requests. Return the keys whose fetch has exceeded `timeout_ms`."""
         members = self.members
-        if not members.before or step.now_ms < self._ask_at_ms:
+        if not members.previous or step.now_ms < self._retry_at_ms:
             return []
-        self._ask_at_ms = step.now_ms + self._resend_ms
-        late = [key for key, at in self._fetching.items() if at <= step.now_ms - patience_ms]
-        for key in late:
+        self._retry_at_ms = step.now_ms + self._resend_ms
+        timed_out = [
+            key for key, sent_ms in self._fetching.items() if sent_ms <= step.now_ms - timeout_ms
+        ]
+        for key in timed_out:
             del self._fetching[key]
         for key in self._fetching:
-            source = self.source_of(key)
+            source = self.old_home_of(key)
             if source is not None:
-                step.send.append((source, TakeOne(members.version, key)))
-        for source in self._waited_for:
+                step.send.append((source, RecordRequest(members.version, key)))
+        for source in self._cursors:
             if source not in self._storing:
-                self._ask(step, source)
+                self._request_next(step, source)
         if self.me not in members.names:
-            step.send.append((members.keeper, ListIs(members)))  # Poll for the final list.
-        elif not self._waited_for:
-            self._report(step)
-        if members.keeper == self.me:
-            for name in members.everybody:
+            step.send.append((members.coordinator, MemberList(members)))  # Poll for the final list.
+        elif not self._cursors:
+            self._report_complete(step)
+        if members.coordinator == self.me:
+            for name in members.participants:
                 if name not in self._complete and name != self.me:
-                    step.send.append((name, ListIs(members)))
-        return late
+                    step.send.append((name, MemberList(members)))
+        return timed_out
 
     def next_tick_ms(self) -> float:
         """Return the latest time at which `tick` must be called next."""
-        return self._ask_at_ms if self.members.before else NEVER
+        return self._retry_at_ms if self.members.previous else NEVER
 
-    def _ask(self, step: Step, source: str) -> None:
-        after, version = self._waited_for[source], self.members.version
-        ask = TakeHead(version) if after is None else TakePage(version, after)
-        step.send.append((source, ask))
+    def _request_next(self, step: Step, source: str) -> None:
+        after, version = self._cursors[source], self.members.version
+        request = OutcomesRequest(version) if after is None else PageRequest(version, after)
+        step.send.append((source, request))
 
-    def _report(self, step: Step) -> None:
+    def _report_complete(self, step: Step) -> None:
         members = self.members
-        for name in (members.keeper,) if members.keeper in members.names else members.everybody:
-            step.send.append((name, HandedOver(members.version)))
+        for name in (
+            (members.coordinator,) if members.coordinator in members.names else members.participants
+        ):
+            step.send.append((name, HandoverComplete(members.version)))

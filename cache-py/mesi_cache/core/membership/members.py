@@ -6,7 +6,7 @@ import msgspec
 
 from mesi_cache.core.placement import Placement
 
-LIST = "\x00members"  # A reserved key. Its home coordinates membership changes.
+COORDINATOR_KEY = "\x00members"  # A reserved key. Its home coordinates membership changes.
 
 
 class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
@@ -18,55 +18,55 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
     """
 
     version: int
-    places: tuple[tuple[str, str], ...]  # (name, URL at the time of joining), sorted by name.
-    before: tuple[str, ...] = ()  # The former members, until the handover is complete.
+    addresses: tuple[tuple[str, str], ...]  # (name, URL at the time of joining), sorted by name.
+    previous: tuple[str, ...] = ()  # The former members, until the handover is complete.
     lost: tuple[str, ...] = ()  # Former members that are gone and hand over nothing.
 
     @cached_property
     def names(self) -> tuple[str, ...]:
         """The names of the current members."""
-        return tuple(name for name, _ in self.places)
+        return tuple(name for name, _ in self.addresses)
 
     @cached_property
-    def everybody(self) -> tuple[str, ...]:
+    def participants(self) -> tuple[str, ...]:
         """The current members, and the former members that still have keys to hand over."""
-        return tuple(sorted({*self.names, *self.before} - {*self.lost}))
+        return tuple(sorted({*self.names, *self.previous} - {*self.lost}))
 
     @cached_property
-    def keeper(self) -> str:
+    def coordinator(self) -> str:
         """The member that decides the next list."""
-        return self.decider()
+        return self.coordinator_without()
 
-    def decider(self, *lost: str) -> str:
+    def coordinator_without(self, *lost: str) -> str:
         """Return the member that coordinates the removal of `lost`, which cannot do it themselves."""
-        asked = {*(self.before or self.names)} - {*self.lost}
-        return Placement(sorted(asked - {*lost} or asked)).home(LIST)
+        candidates = {*(self.previous or self.names)} - {*self.lost}
+        return Placement(sorted(candidates - {*lost} or candidates)).home(COORDINATOR_KEY)
 
     def sources(self, me: str) -> tuple[str, ...]:
         """Return the members that hand over keys to `me`."""
-        if me not in self.names or not self.before:
+        if me not in self.names or not self.previous:
             return ()
-        gone = {*self.before} - {*self.names}
-        return tuple(sorted(({*self.before} if me not in self.before else gone) - {*self.lost}))
+        gone = {*self.previous} - {*self.names}
+        return tuple(sorted(({*self.previous} if me not in self.previous else gone) - {*self.lost}))
 
-    def joined_by(self, name: str, url: str) -> "Members":
+    def with_member(self, name: str, url: str) -> "Members":
         """Return the next list, which adds member `name` at `url`."""
-        places = tuple(sorted((*self.places, (name, url))))
-        return Members(self.version + 1, places, self.names)
+        addresses = tuple(sorted((*self.addresses, (name, url))))
+        return Members(self.version + 1, addresses, self.names)
 
-    def left_by(self, *names: str, lost: bool) -> "Members":
+    def without_members(self, *names: str, lost: bool) -> "Members":
         """Return the next list, which removes `names`.
 
         If `lost` is true, their data is gone too.
         """
-        places = tuple(place for place in self.places if place[0] not in names)
-        return Members(self.version + 1, places, self.names, names if lost else ())
+        addresses = tuple(member for member in self.addresses if member[0] not in names)
+        return Members(self.version + 1, addresses, self.names, names if lost else ())
 
-    def settled(self) -> "Members":
+    def completed(self) -> "Members":
         """Return the next list, which marks the handover as complete."""
-        return Members(self.version + 1, self.places)
+        return Members(self.version + 1, self.addresses)
 
 
-def founding(names: tuple[str, ...]) -> Members:
+def initial_members(names: tuple[str, ...]) -> Members:
     """Return the first member list of a cluster. All initial members must use the same names."""
     return Members(1, tuple((name, name) for name in sorted(set(names))))

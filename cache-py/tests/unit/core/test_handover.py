@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from cache_support.manual_network import LEASE_MS, LittleNet
 from mesi_cache.core.membership.change import Membership
-from mesi_cache.core.membership.members import Members, founding
+from mesi_cache.core.membership.members import Members, initial_members
 from mesi_cache.core.messages import (
     GetM,
     Grant,
-    HandedOver,
-    Head,
+    HandoverComplete,
     Message,
+    OutcomesRequest,
+    OutcomesResponse,
+    PageRequest,
     Recalled,
-    TakeHead,
-    TakePage,
 )
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import Incr, Outcome
-from mesi_cache.core.step import Logged, Step
+from mesi_cache.core.step import LogEntry, Step
 
 
 def _joined(net: LittleNet, newcomer: str) -> Members:
-    return net.machines["a"].membership.members.joined_by(newcomer, newcomer)
+    return net.machines["a"].membership.members.with_member(newcomer, newcomer)
 
 
 def _answers(net: LittleNet, name: str, source: str, message: Message) -> Step:
@@ -43,8 +43,8 @@ def test_nothing_is_handed_over_while_a_copy_of_it_may_be_out_or_this_home_still
     members = _joined(net, "c")
 
     def tells() -> bool:
-        head = _answers(net, "a", "b", TakeHead(members.version)).send
-        page = _answers(net, "a", "b", TakePage(members.version, "")).hand_over
+        head = _answers(net, "a", "b", OutcomesRequest(members.version)).send
+        page = _answers(net, "a", "b", PageRequest(members.version, "")).hand_over
         assert bool(head) == bool(page)
         return bool(head)
 
@@ -81,25 +81,28 @@ def test_a_change_that_the_old_home_has_done_is_not_done_again_at_the_new_one() 
     net.now_ms += LEASE_MS
     step = net.step()
     machine.tick(step)
-    assert ("a", TakeHead(2)) in step.send
+    assert ("a", OutcomesRequest(2)) in step.send
     key = next(k for k in (f"k{i}" for i in range(99)) if Placement(["a", "b"]).home(k) == "b")
     done = Outcome("done", 4, b"7")
-    logged = _answers(net, "b", "a", Head(2, (("a", 5, 5, done),), ())).log
-    assert logged == [Logged("", None, "a", 5, 5, done)]  # or it would be forgotten by a restart
+    logged = _answers(net, "b", "a", OutcomesResponse(2, (("a", 5, 5, done),), ())).log
+    assert logged == [LogEntry("", None, "a", 5, 5, done)]  # or it would be forgotten by a restart
     step = _answers(net, "b", "a", GetM(key, 1, machine.epoch, 5, 5, Incr(1)))
     (grant,) = [message for _, message in step.send if isinstance(message, Grant)]
     assert (grant.outcome, step.log, step.load) == (done, [], [])
 
 
 def test_the_leave_of_the_keeper_ends_without_a_further_word_of_it() -> None:
-    first = founding(("a", "b", "c"))
-    leaving = first.left_by(first.keeper, lost=False)
-    staying = {name: Membership(name, leaving, 40, taken=[first.keeper]) for name in leaving.names}
+    first = initial_members(("a", "b", "c"))
+    leaving = first.without_members(first.coordinator, lost=False)
+    staying = {
+        name: Membership(name, leaving, 40, received_from=[first.coordinator])
+        for name in leaving.names
+    }
     heard = {name: Step(0, 0) for name in staying}
     for name, member in staying.items():
         step = Step(0, 0)
         member.tick(step, 1_000)
         for target, message in step.send:
-            if target in staying and isinstance(message, HandedOver):
-                staying[target].on_handed_over(heard[target], name, message)
-    assert [step.adopt for step in heard.values()] == [leaving.settled()] * 2
+            if target in staying and isinstance(message, HandoverComplete):
+                staying[target].on_handover_complete(heard[target], name, message)
+    assert [step.adopt for step in heard.values()] == [leaving.completed()] * 2

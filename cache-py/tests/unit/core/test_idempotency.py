@@ -5,15 +5,24 @@ from __future__ import annotations
 import pytest
 
 from cache_support.manual_network import LEASE_MS, LittleNet
-from mesi_cache.core.directory.idempotency import REMEMBERED_MS, Retries
+from mesi_cache.core.directory.idempotency import RETENTION_MS, IdempotencyTable
 from mesi_cache.core.messages import GetM, Grant
-from mesi_cache.core.records import Cas, Claim, Delete, Incr, Once, Operation, Outcome, Write
-from mesi_cache.core.step import Changed
+from mesi_cache.core.records import (
+    Cas,
+    Claim,
+    Delete,
+    IdempotencyKey,
+    Incr,
+    Operation,
+    Outcome,
+    Write,
+)
+from mesi_cache.core.step import WriteResult
 
 
 def outcome(net: LittleNet, call: tuple[str, int]) -> Outcome:
     answer = net.answers[call]
-    assert isinstance(answer, Changed), answer
+    assert isinstance(answer, WriteResult), answer
     return answer.outcome
 
 
@@ -119,29 +128,29 @@ def test_an_answer_without_effect_is_the_same_after_the_death_of_all_nodes(
 
 
 def test_a_name_is_remembered_for_the_stated_time_and_no_longer() -> None:
-    retries, wall_ms = Retries(), 1e12
-    once = Once.of("mine", "k", Incr(1))
+    retries, wall_ms = IdempotencyTable(), 1e12
+    once = IdempotencyKey.for_operation("mine", "k", Incr(1))
     done = Outcome("done", 1, b"1")
     retries.add(once, 0, wall_ms, done)
-    restarted = Retries(retries.rows())
+    restarted = IdempotencyTable(retries.rows())
     for wrong_ms in (wall_ms * 2, 0):  # the wall clock has no say
-        assert retries.outcome(once, REMEMBERED_MS - 1, wrong_ms) == done
-    assert retries.outcome(once, REMEMBERED_MS, 0) is None
+        assert retries.outcome(once, RETENTION_MS - 1, wrong_ms) == done
+    assert retries.outcome(once, RETENTION_MS, 0) is None
     assert len(retries) == 0
-    assert restarted.outcome(once, 0, wall_ms + REMEMBERED_MS - 1) == done
-    assert restarted.outcome(once, 1, wall_ms + REMEMBERED_MS) is None
+    assert restarted.outcome(once, 0, wall_ms + RETENTION_MS - 1) == done
+    assert restarted.outcome(once, 1, wall_ms + RETENTION_MS) is None
 
 
 def test_a_name_from_a_clock_that_was_far_ahead_keeps_its_place_no_longer_than_others() -> None:
-    once, done = Once.of("mine", "k", Incr(1)), Outcome("done", 1)
-    retries = Retries([(once.name, once.print, 10**15, done)])
+    once, done = IdempotencyKey.for_operation("mine", "k", Incr(1)), Outcome("done", 1)
+    retries = IdempotencyTable([(once.name, once.fingerprint, 10**15, done)])
     assert retries.outcome(once, 5, 1e12) == done
-    assert retries.outcome(once, 5 + REMEMBERED_MS, 1e12) is None
+    assert retries.outcome(once, 5 + RETENTION_MS, 1e12) is None
 
 
 def test_when_too_many_are_remembered_new_ones_are_refused_and_none_is_forgotten() -> None:
-    retries = Retries(most=3)
-    names = [Once.of(f"n{number}", "k", Incr(1)) for number in range(4)]
+    retries = IdempotencyTable(max_entries=3)
+    names = [IdempotencyKey.for_operation(f"n{number}", "k", Incr(1)) for number in range(4)]
     for once in names[:3]:
         assert retries.outcome(once, 0, 0) is None
         retries.add(once, 0, 0, Outcome("done", 1))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cache_support.manual_network import LEASE_MS, LittleNet
 from mesi_cache.core.messages import Grant, Inv, Renew, RenewAck
 from mesi_cache.core.records import Write
-from mesi_cache.core.step import Changed
+from mesi_cache.core.step import WriteResult
 
 
 def _written_elsewhere(net: LittleNet, key: str) -> None:
@@ -17,7 +17,7 @@ def _written_elsewhere(net: LittleNet, key: str) -> None:
             while net.wires.get((source, target)):
                 net.deliver(source, target)
         net.pass_time(50)
-    assert isinstance(net.answers[writer], Changed)
+    assert isinstance(net.answers[writer], WriteResult)
 
 
 def test_a_copy_whose_grant_was_slow_ends_before_the_home_stops_waiting_for_it() -> None:

@@ -22,7 +22,7 @@ from mesi_cache.core.messages import (
     RenewAck,
 )
 from mesi_cache.core.records import Cas, Delete, Incr, Outcome, Write
-from mesi_cache.core.step import Changed, Found, Missing, Unavailable
+from mesi_cache.core.step import Found, Missing, Unavailable, WriteResult
 
 
 def _shared(net: LittleNet, key: str, *names: str) -> None:
@@ -45,7 +45,7 @@ def test_the_first_reader_gets_E_and_its_first_write_needs_no_permission() -> No
     assert (net.state("a", key), net.state("b", key)) == ("S", "S")
     for name in ("a", "b"):
         step = net.step()
-        net.machines[name].cache.surrender(step, 9)
+        net.machines[name].cache.evict_lines(step, 9)
         net.carry_out(name, step)
         net.flow()
     net.ask("b", key)
@@ -70,7 +70,7 @@ def test_a_write_is_neither_answered_nor_readable_before_its_home_has_logged_it(
     assert net.log["a"][-1].record.value == b"2"
     assert second not in net.answers
     net.deliver("a", "b", BackupAck)
-    assert net.answers[second] == Changed(Outcome("done", 2))
+    assert net.answers[second] == WriteResult(Outcome("done", 2))
     after = net.ask("b", key)
     assert net.answers[after] == Found(b"2", 2, "M", True)
 
@@ -91,7 +91,7 @@ def test_data_that_an_invalidation_overtook_is_used_once_and_never_kept() -> Non
     assert net.answers[reader] == Found(b"1", 1, "I", False)
     assert late not in net.answers
     net.flow()
-    assert net.answers[writer] == Changed(Outcome("done", 2))
+    assert net.answers[writer] == WriteResult(Outcome("done", 2))
     assert net.answers[late] == Found(b"2", 2, "S", False)
 
 
@@ -154,7 +154,7 @@ def test_a_put_older_than_the_current_grant_is_ignored() -> None:
     net.ask("b", key, Write(b"1"))
     net.flow()
     step = net.step()
-    net.machines["b"].cache.surrender(step, 1)
+    net.machines["b"].cache.evict_lines(step, 1)
     net.carry_out("b", step)
     put = net.wires["b", "a"][0]
     net.flow()
@@ -181,8 +181,8 @@ def test_a_change_whose_grant_has_ended_is_refused_and_then_happens_once() -> No
     net.receive("b", "a", backup)  # after the grant has ended
     assert any(isinstance(m, BackupRefused) for m in net.wires["a", "b"])
     net.flow()
-    assert net.answers[other] == Changed(Outcome("done", 2, b"101"))
-    assert net.answers[change] == Changed(Outcome("done", 3, b"111"))
+    assert net.answers[other] == WriteResult(Outcome("done", 2, b"101"))
+    assert net.answers[change] == WriteResult(Outcome("done", 3, b"111"))
 
 
 def test_a_backup_that_was_logged_although_its_owner_lost_the_line_is_not_done_again() -> None:
@@ -196,7 +196,7 @@ def test_a_backup_that_was_logged_although_its_owner_lost_the_line_is_not_done_a
     net.deliver("a", "b", Fetch)  # b gives up the line and asks for its change anew …
     net.deliver("b", "a", Backup)  # … which the home logs all the same, its grant being current
     net.flow()
-    assert net.answers[change] == Changed(Outcome("done", 2, b"11"))
+    assert net.answers[change] == WriteResult(Outcome("done", 2, b"11"))
     assert net.memory["a"][key].value == b"111"
 
 
@@ -206,7 +206,7 @@ def test_a_request_without_effect_that_comes_twice_does_nothing_the_second_time(
     gone = net.ask("b", key, Delete())
     again = net.wires["b", "a"][0]
     net.flow()
-    assert net.answers[gone] == Changed(Outcome("absent", 0))
+    assert net.answers[gone] == WriteResult(Outcome("absent", 0))
     net.ask("c", key, Write(b"1"))
     net.flow()
     net.receive("b", "a", again)
@@ -259,7 +259,7 @@ def test_a_renewal_prolongs_nothing_before_what_was_lost_is_applied() -> None:
     net.wires["a", "b"].clear()
     net.wires["b", "a"].clear()
     net.flow()
-    assert net.answers[writer] == Changed(Outcome("done", 2))  # after waiting out b's lease
+    assert net.answers[writer] == WriteResult(Outcome("done", 2))  # after waiting out b's lease
     reader = net.ask("b", key)
     net.pass_time(150)
     net.deliver("b", "a", Renew)
@@ -320,7 +320,7 @@ def test_a_restarted_home_grants_nothing_before_the_last_lease_is_over() -> None
     assert writer not in net.answers
     net.pass_time(300)
     net.flow()
-    assert net.answers[writer] == Changed(Outcome("done", 2))
+    assert net.answers[writer] == WriteResult(Outcome("done", 2))
     assert net.state("b", key) == "I"
 
 
@@ -344,7 +344,7 @@ def test_a_restarted_home_grants_as_soon_as_nobody_says_to_hold_an_old_copy() ->
     net.flow()
     net.pass_time(50)
     net.flow()
-    assert net.answers[writer] == Changed(Outcome("done", 2))
+    assert net.answers[writer] == WriteResult(Outcome("done", 2))
     assert net.now_ms < 1_000 + LEASE_MS
     assert net.state("b", key) == "I"
 
@@ -360,7 +360,7 @@ def test_a_restarted_home_knows_what_it_has_done_and_a_restarted_cache_holds_not
     net.flow()
     net.pass_time(200)
     net.flow()
-    assert net.answers[change] == Changed(Outcome("done", 1, b"5"))
+    assert net.answers[change] == WriteResult(Outcome("done", 1, b"5"))
     net.ask("c", key)
     net.flow()
     net.start("c", 2)
@@ -369,7 +369,7 @@ def test_a_restarted_home_knows_what_it_has_done_and_a_restarted_cache_holds_not
     net.deliver("b", "a", GetM)
     assert not any(isinstance(m, Inv | Fetch) for m in net.wires["a", "c"])
     net.flow()
-    assert net.answers[writer] == Changed(Outcome("done", 2, b"6"))
+    assert net.answers[writer] == WriteResult(Outcome("done", 2, b"6"))
 
 
 def test_a_deleted_key_holds_no_line_and_its_versions_do_not_come_again() -> None:
@@ -385,7 +385,7 @@ def test_a_deleted_key_holds_no_line_and_its_versions_do_not_come_again() -> Non
         assert net.answers[reader] == Missing()
     again = net.ask("b", key, Write(b"9"))
     net.flow()
-    assert net.answers[again] == Changed(Outcome("done", 3))
+    assert net.answers[again] == WriteResult(Outcome("done", 3))
 
 
 def test_a_compare_and_set_that_fails_changes_nothing_and_takes_nothing_away() -> None:
@@ -394,7 +394,7 @@ def test_a_compare_and_set_that_fails_changes_nothing_and_takes_nothing_away() -
     _shared(net, key, "b", "c")
     failed = net.ask("b", key, Cas(7, b"x"))
     net.flow()
-    assert net.answers[failed] == Changed(Outcome("mismatch", 1))
+    assert net.answers[failed] == WriteResult(Outcome("mismatch", 1))
     assert (net.state("b", key), net.state("c", key)) == ("S", "S")
 
 
@@ -427,7 +427,7 @@ def test_a_value_may_run_out_while_a_writer_waits_for_a_sharer() -> None:
     net.deliver("b", "a", GetM)
     net.pass_time(600)  # c's acknowledgement comes after the deadline
     net.flow()
-    assert net.answers[writer] == Changed(Outcome("done", 3))
+    assert net.answers[writer] == WriteResult(Outcome("done", 3))
     assert [logged.record.value for logged in net.log["a"]] == [b"1", None, b"2"]
 
 

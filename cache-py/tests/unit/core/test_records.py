@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mesi_cache.core.directory.applied import Applied
+from mesi_cache.core.directory.applied import AppliedOperations
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.records import (
     ABSENT,
@@ -68,20 +68,20 @@ def test_only_a_value_with_a_deadline_that_has_passed_is_expired() -> None:
 
 
 def test_outcomes_are_remembered_until_their_sender_no_longer_waits() -> None:
-    applied = Applied()
+    applied = AppliedOperations()
     for number in range(1, 1001):
-        applied.note_floor("a", number - 5)
+        applied.raise_floor("a", number - 5)
         applied.add("a", number, Outcome("done", number))
     assert applied.outcome("a", 1000) == Outcome("done", 1000)
-    assert applied.forgotten("a", 994)
-    assert not applied.forgotten("a", 995)
+    assert applied.is_below_floor("a", 994)
+    assert not applied.is_below_floor("a", 995)
     rows = list(applied.rows())
     assert len(rows) == 1 + 6
-    again = Applied()
+    again = AppliedOperations()
     for row in rows:
         again.restore(*row)
     assert again.outcome("a", 996) == Outcome("done", 996)
-    assert again.forgotten("a", 994)
+    assert again.is_below_floor("a", 994)
 
 
 def test_members_share_the_keys_evenly_and_a_new_member_takes_only_its_own() -> None:

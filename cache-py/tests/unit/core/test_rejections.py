@@ -5,7 +5,7 @@ from __future__ import annotations
 from cache_support.manual_network import LittleNet
 from mesi_cache.core.messages import NoData
 from mesi_cache.core.records import Cas, Delete, Incr, Outcome, Record, Write
-from mesi_cache.core.step import Changed, Found, Unavailable
+from mesi_cache.core.step import Found, Unavailable, WriteResult
 
 WHY = "no connection to a"
 GONE = Unavailable(True, f"The key's home does not answer: {WHY}")
@@ -13,7 +13,7 @@ GONE = Unavailable(True, f"The key's home does not answer: {WHY}")
 
 def out_of_reach(net: LittleNet, name: str, home: str) -> None:
     step = net.step()
-    net.machines[name].cache.home_out_of_reach(step, home, WHY)
+    net.machines[name].cache.mark_home_unreachable(step, home, WHY)
     net.carry_out(name, step)
 
 
@@ -26,12 +26,12 @@ def test_while_a_home_is_out_of_reach_what_needs_it_is_refused_at_once_and_nothi
     assert net.answers[net.ask("b", held)] == Found(b"1", 1, "M", True)  # its lease still runs
     for key, operation in ((held, Write(b"2")), (other, None), (other, Incr(1)), (held, Delete())):
         assert net.answers[net.ask("b", key, operation)] == GONE
-    assert net.answers[net.ask("b", here, Write(b"1"))] == Changed(Outcome("done", 1))
+    assert net.answers[net.ask("b", here, Write(b"1"))] == WriteResult(Outcome("done", 1))
     assert not any(net.wires.values())
-    net.machines["b"].cache.home_in_reach("a")
+    net.machines["b"].cache.mark_home_reachable("a")
     again = net.ask("b", other, Write(b"3"))
     net.flow()
-    assert net.answers[again] == Changed(Outcome("done", 1))
+    assert net.answers[again] == WriteResult(Outcome("done", 1))
 
 
 def test_who_waits_when_the_connection_breaks_is_told_whether_anything_may_have_happened() -> None:
@@ -48,7 +48,7 @@ def test_who_waits_when_the_connection_breaks_is_told_whether_anything_may_have_
         True,
         True,
     ]
-    net.machines["b"].cache.home_in_reach("a")
+    net.machines["b"].cache.mark_home_reachable("a")
     net.flow()
     late = net.ask("b", owned)
     net.flow()
@@ -88,7 +88,7 @@ def test_a_home_without_room_refuses_changes_for_good_and_goes_on_reading() -> N
     owned, other = net.key_of("a"), net.key_of("a", 1)
     net.ask("b", owned, Write(b"1"))
     net.flow()
-    net.machines["a"].directory.no_room = "the disk is full"
+    net.machines["a"].directory.write_block_reason = "the disk is full"
     calls = [net.ask("b", key, Write(b"2")) for key in (owned, other)]
     copies = list(net.wires["b", "a"])
     net.flow()
@@ -96,7 +96,7 @@ def test_a_home_without_room_refuses_changes_for_good_and_goes_on_reading() -> N
     read = net.ask("b", owned)
     net.flow()
     assert net.answers[read] == Found(b"1", 1, "E", False)
-    net.machines["a"].directory.no_room = ""
+    net.machines["a"].directory.write_block_reason = ""
     for message in copies:
         net.receive("b", "a", message)
     net.flow()
@@ -105,7 +105,7 @@ def test_a_home_without_room_refuses_changes_for_good_and_goes_on_reading() -> N
 
 def test_a_home_without_room_refuses_nothing_before_it_knows_the_keys_past() -> None:
     net = LittleNet("a", "b")
-    net.machines["a"].directory.no_room = "the disk is full"
+    net.machines["a"].directory.write_block_reason = "the disk is full"
     net.store_fails = "its former home has not handed it over"
     call = net.ask("b", net.key_of("a"), Write(b"1"))
     net.flow()

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from mesi_cache.core.messages import BackupAck, Grant, HandedOver, Hello, Message, RenewAck
+from mesi_cache.core.messages import BackupAck, Grant, HandoverComplete, Hello, Message, RenewAck
 from mesi_cache.core.records import Outcome, Record
-from mesi_cache.core.step import Answer, Changed, Found, Logged, Missing, Step, Unavailable
+from mesi_cache.core.step import Found, LogEntry, Missing, Response, Step, Unavailable, WriteResult
 from mesi_cache.node.commit_queue import MOST, PATIENCE_MS, CommitQueue, instead, tellable
 
 
-def step(now_ms: float, *answers: Answer, logs: bool = False) -> Step:
+def step(now_ms: float, *answers: Response, logs: bool = False) -> Step:
     made = Step(now_ms, 0.0)
-    made.answers = list(enumerate(answers))
+    made.responses = list(enumerate(answers))
     made.send = [("peer", Hello())]
     if logs:
-        made.log = [Logged("k", Record(b"1", 1))]
+        made.log = [LogEntry("k", Record(b"1", 1))]
     return made
 
 
@@ -31,7 +31,7 @@ def test_steps_come_out_in_order_once_the_log_has_come_so_far() -> None:
 
 def test_an_answer_that_waits_too_long_is_given_without_what_must_not_be_told() -> None:
     commit_queue = CommitQueue()
-    late = step(0.0, Found(b"1", 1, "S", False), Changed(Outcome("done", 1)), Missing())
+    late = step(0.0, Found(b"1", 1, "S", False), WriteResult(Outcome("done", 1)), Missing())
     commit_queue.add(1, late)
     commit_queue.add(1, step(500.0, Missing()))
     assert commit_queue.overdue(PATIENCE_MS - 1) == []
@@ -43,20 +43,20 @@ def test_an_answer_that_waits_too_long_is_given_without_what_must_not_be_told() 
     ]
     assert commit_queue.overdue(PATIENCE_MS + 2) == []  # each is told once
     assert late.send  # what it has for others still goes out when it may
-    assert late.answers == []
+    assert late.responses == []
 
 
 def test_that_there_is_no_answer_need_not_wait() -> None:
     held = step(0.0, Unavailable(True, "late"), Missing())
     assert tellable(held) == [(0, Unavailable(True, "late"))]
-    assert held.answers == [(1, Missing())]
+    assert held.responses == [(1, Missing())]
 
 
 def test_what_is_not_logged_is_dropped_like_a_lost_message_when_there_is_no_room() -> None:
     commit_queue = CommitQueue()
     for _ in range(MOST):
         commit_queue.add(1, step(0.0))
-    refused = step(0.0, Changed(Outcome("mismatch", 3)))
+    refused = step(0.0, WriteResult(Outcome("mismatch", 3)))
     assert not commit_queue.add(1, refused)
     assert instead(refused)[0][1].definite is False
     assert commit_queue.add(1, step(0.0, logs=True))  # what is logged must be told of
@@ -73,13 +73,13 @@ def test_behind_a_stalled_log_only_what_tells_of_its_changes_waits() -> None:
         grant("k"),
         grant("new"),
         BackupAck("k", 1, 1, Outcome("done", 1)),
-        HandedOver(1),
+        HandoverComplete(1),
     ]
     later = step(1.0, Missing())
-    later.log = [Logged("new", Record(b"1", 1))]
+    later.log = [LogEntry("new", Record(b"1", 1))]
     later.send = [("peer", each) for each in (*held, *free)]
     ahead = commit_queue.overtaking(later)
-    assert ([each for _, each in ahead.send], ahead.answers) == (free, [(0, Missing())])
-    assert ([each for _, each in later.send], later.answers) == (held, [])
+    assert ([each for _, each in ahead.send], ahead.responses) == (free, [(0, Missing())])
+    assert ([each for _, each in later.send], later.responses) == (held, [])
     list(commit_queue.committed(1))
     assert commit_queue.overtaking(later).send == [("peer", held[0]), ("peer", held[2])]

@@ -17,13 +17,13 @@ from testkit.cluster import free_port
 
 @pytest.fixture(autouse=True)
 def few_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slots, "AT_ONCE", 7)
-    monkeypatch.setattr(inspection, "AT_ONCE", 7)
+    monkeypatch.setattr(slots, "SORT_CHUNK_SIZE", 7)
+    monkeypatch.setattr(inspection, "SORT_CHUNK_SIZE", 7)
 
 
 @pytest.mark.parametrize("policy", ["lru", "s3fifo"])
 def test_each_line_is_listed_once_whatever_happens_between_the_steps(policy: slots.Policy) -> None:
-    held, session, rng = slots.slots(policy, 100), Session(1), Random(1)
+    held, session, rng = slots.create_slots(policy, 100), Session(1), Random(1)
     for number in range(100):
         held.add(Line(f"k{number}", "home", session))
     before, untouched, listed = list(held), set(held), []
@@ -33,7 +33,7 @@ def test_each_line_is_listed_once_whatever_happens_between_the_steps(policy: slo
             key = rng.choice(list(held))
             untouched.discard(key)
             held.touch(key)
-            held[key].used = slots.next_use()
+            held[key].last_used = slots.next_use()
             held.remove(held.victim())
             held.add(Line(f"new{number}", "home", session))
     assert sorted(listed) == sorted(before)

@@ -16,8 +16,8 @@ import pytest
 
 from mesi_cache import config
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.core.records import Incr, Once, Outcome, Record
-from mesi_cache.core.step import Logged
+from mesi_cache.core.records import IdempotencyKey, Incr, Outcome, Record
+from mesi_cache.core.step import LogEntry
 from mesi_cache.storage import main_memory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.sqlite_store import SqliteFile
@@ -26,8 +26,8 @@ from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.system import files
 
 
-def _line(number: int, key: str = "k") -> Logged:
-    return Logged(key, Record(b"%d" % number, number), "a", number, 0, Outcome("done", number))
+def _line(number: int, key: str = "k") -> LogEntry:
+    return LogEntry(key, Record(b"%d" % number, number), "a", number, 0, Outcome("done", number))
 
 
 def _config(directory: Path, *flags: str) -> Config:
@@ -257,10 +257,10 @@ async def test_a_named_change_is_remembered_whether_it_is_in_the_log_or_stored(
     record: Record | None, tmp_path: Path
 ) -> None:
     settings = _config(tmp_path)
-    once, outcome = Once.of("mine", "k", Incr(1)), Outcome("done", 1, b"1")
+    once, outcome = IdempotencyKey.for_operation("mine", "k", Incr(1)), Outcome("done", 1, b"1")
     until_ms = int(time.time() * 1000) + 60_000
-    line = Logged("k", record, "a", 7, 0, outcome, once, until_ms)
-    row = ("mine", once.print, until_ms, outcome)
+    line = LogEntry("k", record, "a", 7, 0, outcome, once, until_ms)
+    row = ("mine", once.fingerprint, until_ms, outcome)
     first = Running(settings)
     first.memory.append([line])
     await first.crash()
@@ -307,9 +307,12 @@ async def test_a_death_at_any_step_of_a_checkpoint_loses_nothing_and_brings_noth
     memory = first.memory
     for task in memory._tasks:
         task.cancel()  # this test says when
-    once, until_ms = Once.of("mine", "k", Incr(1)), int(time.time() * 1000) + 60_000
+    once, until_ms = (
+        IdempotencyKey.for_operation("mine", "k", Incr(1)),
+        int(time.time() * 1000) + 60_000,
+    )
     refused = Outcome("mismatch", 1)
-    named = Logged("k", None, "a", 9, 0, refused, once, until_ms)
+    named = LogEntry("k", None, "a", 9, 0, refused, once, until_ms)
     memory.append([_line(1), _line(1, "other"), named])
     await memory._checkpoint()
     memory.append([_line(2)])
@@ -338,7 +341,7 @@ async def test_a_death_at_any_step_of_a_checkpoint_loses_nothing_and_brings_noth
         again = Running(settings)
         assert await again.load("k") == Record(b"3", 3)
         assert await again.load("other") == Record(b"1", 1)
-        assert again.memory.restored.retries[-1] == ("mine", once.print, until_ms, refused)
+        assert again.memory.restored.retries[-1] == ("mine", once.fingerprint, until_ms, refused)
         await again.crash()
 
 
