@@ -19,24 +19,26 @@ from mesi_cache.core.cache.slots import Policy
 from mesi_cache.vendor.nodekit.config import settings
 from mesi_cache.vendor.nodekit.config.addresses import (
     Address,
-    read_address,
-    read_reachable,
-    read_url,
-    read_urls,
-    unlinked,
+    parse_address,
+    parse_advertised_address,
+    parse_url,
+    parse_urls,
+    strip_markdown_links,
 )
 from mesi_cache.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     ConfigError,
-    TlsFiles,
+    NodeConfig,
     one_of,
-    positive,
+    positive_int,
     setting,
-    whole,
     yes_or_no,
 )
+from mesi_cache.vendor.nodekit.config.settings import (
+    parse as whole,
+)
 
-__all__ = ["Address", "Config", "ConfigError", "TlsFiles", "parse"]
+__all__ = ["Address", "Config", "ConfigError", "NodeConfig", "parse"]
 
 log = logging.getLogger(__name__)
 
@@ -46,19 +48,19 @@ _NO_SUCH = "expected memory, sqlite:PATH, redis://… or http(s)://…, got {!r}
 def _members(text: str) -> tuple[str, ...]:
     """URLs of members. The seed's own manual names a node among its own peers: that is ignored."""
     try:
-        return read_urls(text)
+        return parse_urls(text)
     except ValueError as e:
         raise ValueError(str(e).replace("an address twice", "a member twice")) from None
 
 
 def _dialled(text: str) -> tuple[str, str]:
     member, _, where = text.partition("=")
-    return read_url(member), read_url(where)
+    return parse_url(member), parse_url(where)
 
 
 def _store(text: str) -> str:
     """Checked as far as that goes without asking it."""
-    text = unlinked(text)
+    text = strip_markdown_links(text)
     if text in ("", "memory"):
         return text
     if text.startswith(("redis://", "rediss://", "http://", "https://")):
@@ -96,12 +98,12 @@ def _check_store_url(store: str) -> None:
 class Config(settings.Node):
     """One node's settings."""
 
-    addr: Address = setting(read_address, "host:port for clients and peers")
+    addr: Address = setting(parse_address, "host:port for clients and peers")
     advertise_addr: Address | None = setting(
-        read_reachable,
+        parse_advertised_address,
         "where others reach --addr, if that is elsewhere (NAT, published ports)",
         default=None,
-        shown="--addr",
+        default_text="--addr",
     )
     peers: tuple[str, ...] = setting(
         _members,
@@ -115,9 +117,9 @@ class Config(settings.Node):
         "directory is empty",
         default=(),
     )
-    capacity: int = setting(positive, "lines in the cache", default=1024)
+    capacity: int = setting(positive_int, "lines in the cache", default=1024)
     capacity_bytes: int = setting(
-        positive,
+        positive_int,
         "most bytes of values in the cache; one that is larger has it for itself",
         default=256 << 20,
     )
@@ -126,17 +128,17 @@ class Config(settings.Node):
         "main memory: sqlite:PATH, memory (forgets at a restart), redis://HOST:PORT/DB, or "
         "the URL of an HTTP origin",
         default="",
-        shown="SQLite in --data_dir",
+        default_text="SQLite in --data_dir",
     )
     lease_ms: int = setting(
         whole(100, 600_000),
         "how long a copy lives without a word from its home: a writer waits "
         "for an unreachable sharer at most so long",
         default=2000,
-        in_class=9000,
+        classroom_default=9000,
     )
     flush_ms: int = setting(
-        positive, "how often the write log is synced: what a power cut may cost", default=200
+        positive_int, "how often the write log is synced: what a power cut may cost", default=200
     )
     fsync: str = setting(
         one_of("interval", "always"),
@@ -184,7 +186,7 @@ class Config(settings.Node):
     @property
     def url(self) -> str:
         """Where others reach this node."""
-        return f"{self.scheme}://{self.advertise_addr or self.addr}"
+        return f"{self.check_cluster_secret}://{self.advertise_addr or self.addr}"
 
     @property
     def dial(self) -> Mapping[str, str]:
@@ -219,11 +221,11 @@ def warn(config: Config) -> None:
             config.addr,
         )
     for url in (*config.peers, *config.join):
-        if not url.startswith(f"{config.scheme}:"):
+        if not url.startswith(f"{config.check_cluster_secret}:"):
             log.warning(
                 "%s is named, but this node speaks %s: do all have --tls_cert, or none?",
                 url,
-                config.scheme,
+                config.check_cluster_secret,
             )
     if config.addr.is_wildcard and not config.advertise_addr and (config.peers or config.join):
         log.warning("others cannot dial %s: name this node by --advertise_addr", config.addr)

@@ -13,27 +13,27 @@ import msgspec
 
 from ..formats.json_codec import decode_exactly, encode
 
-PATIENCE_S = 10.0
-READY_WITHIN_S = 3.0
-MAX_CONNECT_S = 2.0
+REQUEST_TIMEOUT_S = 10.0
+READY_TIMEOUT_S = 3.0
+CONNECT_TIMEOUT_S = 2.0
 MAX_REDIRECTS = 5
 
 
-class NoAnswer(Exception):
+class UnavailableError(Exception):
     """No node is reachable or able to serve the request. The message gives each node's reason."""
 
 
-class Refused(Exception):
+class RejectedError(Exception):
     """A node rejected the request. `status` and `body` come from its response."""
 
     def __init__(self, status: int, body: Mapping[str, Any]) -> None:
-        told = (body.get("error", status), body.get("field"), body.get("detail"))
-        super().__init__(": ".join(str(each) for each in told if each))
+        parts = (body.get("error", status), body.get("field"), body.get("detail"))
+        super().__init__(": ".join(str(part) for part in parts if part))
         self.status = status
         self.body = body
 
 
-async def ask(
+async def request(
     urls: Sequence[str],
     method: str,
     path: str,
@@ -53,42 +53,51 @@ async def ask(
         RejectedError: A node responded with an error other than 502, 503 or 504.
     """
     data = None if body is None else encode(body)
-    sent = dict(headers or {})
+    request_headers = dict(headers or {})
     if token is not None:
-        sent["Authorization"] = f"Bearer {token}"
-    timeout = aiohttp.ClientTimeout(total=PATIENCE_S, sock_connect=MAX_CONNECT_S)
-    trouble = []
-    left = deque(urls)
+        request_headers["Authorization"] = f"Bearer {token}"
+    timeout = aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
+    failures = []
+    remaining = deque(urls)
     redirects = 0
     connector = aiohttp.TCPConnector(ssl=tls or True)
     async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
-        while left:
-            url = left.popleft()
+        while remaining:
+            url = remaining.popleft()
             try:
                 async with session.request(
-                    method, url + path, params=query, data=data, headers=sent, allow_redirects=False
-                ) as answer:
-                    said = _decoded(await answer.read())
+                    method,
+                    url + path,
+                    params=query,
+                    data=data,
+                    headers=request_headers,
+                    allow_redirects=False,
+                ) as response:
+                    result = _decode_or_none(await response.read())
             except (aiohttp.ClientError, OSError) as e:
-                trouble.append(f"{url}: {_why(e)}")
+                failures.append(f"{url}: {_describe_error(e)}")
                 continue
-            if answer.status == 307:  # Follow redirects here, because aiohttp would drop the token.
-                leader = urlsplit(answer.headers.get("Location", ""))
-                trouble.append(f"{url}: not the leader")
+            if (
+                response.status == 307
+            ):  # Follow redirects here, because aiohttp would drop the token.
+                leader = urlsplit(response.headers.get("Location", ""))
+                failures.append(f"{url}: not the leader")
                 redirects += 1
-                if redirects <= MAX_REDIRECTS and leader.scheme in ("https", answer.url.scheme):
-                    left.appendleft(f"{leader.scheme}://{leader.netloc}")
+                if redirects <= MAX_REDIRECTS and leader.scheme in ("https", response.url.scheme):
+                    remaining.appendleft(f"{leader.scheme}://{leader.netloc}")
                 continue
-            if answer.status < 300:
-                return said
-            fields = said if isinstance(said, dict) else {}
-            if answer.status not in (502, 503, 504):
-                raise Refused(answer.status, fields)
-            trouble.append(f"{url}: {fields.get('reason') or fields.get('error') or answer.status}")
-    raise NoAnswer("; ".join(trouble))
+            if response.status < 300:
+                return result
+            fields = result if isinstance(result, dict) else {}
+            if response.status not in (502, 503, 504):
+                raise RejectedError(response.status, fields)
+            failures.append(
+                f"{url}: {fields.get('reason') or fields.get('error') or response.status}"
+            )
+    raise UnavailableError("; ".join(failures))
 
 
-async def listed(
+async def list_all(
     urls: Sequence[str], name: str, token: str | None, tls: ssl.SSLContext | None = None
 ) -> list[Any]:
     """Fetch all pages of `GET /<name>` and return their rows.
@@ -98,38 +107,38 @@ async def listed(
     rows: list[Any] = []
     query: dict[str, str] = {}
     while True:
-        page = await ask(urls, "GET", f"/{name}", query=query, token=token, tls=tls)
+        page = await request(urls, "GET", f"/{name}", query=query, token=token, tls=tls)
         rows += page[name]
         if page.get("next") is None:
             return rows
         query = {"after": page["next"]}
 
 
-async def why_not_ready(session: aiohttp.ClientSession, url: str) -> str | None:
+async def not_ready_reason(session: aiohttp.ClientSession, url: str) -> str | None:
     """Return why the node at `url` cannot serve requests, or None if it is ready.
 
     The certificate is not verified, because this request contains no credentials.
     """
-    timeout = aiohttp.ClientTimeout(total=READY_WITHIN_S)
+    timeout = aiohttp.ClientTimeout(total=READY_TIMEOUT_S)
     try:
-        async with session.get(f"{url}/readyz", ssl=False, timeout=timeout) as answer:
-            if answer.status == 200:
+        async with session.get(f"{url}/readyz", ssl=False, timeout=timeout) as response:
+            if response.status == 200:
                 return None
-            said = _decoded(await answer.read())
+            result = _decode_or_none(await response.read())
     except (aiohttp.ClientError, OSError) as e:
-        return _why(e)
-    fields = said if isinstance(said, dict) else {}
-    return str(fields.get("reason") or fields.get("error") or f"HTTP status {answer.status}")
+        return _describe_error(e)
+    fields = result if isinstance(result, dict) else {}
+    return str(fields.get("reason") or fields.get("error") or f"HTTP status {response.status}")
 
 
-def _decoded(body: bytes) -> Any:
+def _decode_or_none(body: bytes) -> Any:
     try:
         return decode_exactly(body)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None  # Probably a proxy's error page. The status code is enough.
 
 
-def _why(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return "timed out"
     if isinstance(error, aiohttp.ClientConnectorError):

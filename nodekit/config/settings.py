@@ -43,17 +43,17 @@ class ConfigError(Exception):
     """The node cannot start with a given flag, file, port or directory. The exit code is 2."""
 
 
-class HelpAsked(Exception):
+class HelpRequested(Exception):
     """The arguments contain `--help`. The message is the help text."""
 
 
 def setting(
-    read: Callable[[str], T],
+    parse: Callable[[str], T],
     help: str,
     *,
     default: Any = MISSING,
-    in_class: Any = MISSING,
-    shown: str = "",
+    classroom_default: Any = MISSING,
+    default_text: str = "",
     flag: str = "",
     many: bool = False,
     secret_variable: str = "",
@@ -72,13 +72,13 @@ def setting(
             then omitted from `repr()`.
     """
     metadata = {
-        "parse": read,
+        "parse": parse,
         "help": help,
-        "default_text": shown,
+        "default_text": default_text,
         "flag": flag,
         "many": many,
         "secret_variable": secret_variable,
-        "classroom_default": in_class,
+        "classroom_default": classroom_default,
     }
     if many and default is MISSING:
         default = ()
@@ -86,7 +86,11 @@ def setting(
 
 
 def load(
-    table: type[C], argv: Sequence[str], environ: Mapping[str, str], prefix: str, description: str
+    config_class: type[C],
+    argv: Sequence[str],
+    environ: Mapping[str, str],
+    prefix: str,
+    description: str,
 ) -> C:
     """Build a configuration from flags, `<prefix>_<NAME>` variables and defaults, in that order.
 
@@ -94,112 +98,122 @@ def load(
         ConfigError: A setting is unknown, missing or invalid.
         HelpRequested: The arguments contain `--help`.
     """
-    fields = {squashed(_flag(f)): f for f in dataclasses.fields(table) if f.metadata}  # type: ignore[arg-type]
-    given = _given(fields, argv)
-    if HELP in given:
-        raise HelpAsked(_usage(table, description, prefix))
+    fields = {
+        int_range(_split_camel_case(f)): f for f in dataclasses.fields(config_class) if f.metadata
+    }  # type: ignore[arg-type]
+    flag_values = _parse_flags(fields, argv)
+    if HELP in flag_values:
+        raise HelpRequested(_usage(config_class, description, prefix))
     values: dict[str, object] = {}
     missing = []
     for key, f in fields.items():
-        variable = f"{prefix}_{_spread(_flag(f))}".upper()
-        if key in given:
-            values[f.name] = _value(f, f"--{_flag(f)}", given[key])
+        variable = f"{prefix}_{normalize_flag(_split_camel_case(f))}".upper()
+        if key in flag_values:
+            values[f.name] = _parse_value(f, f"--{_split_camel_case(f)}", flag_values[key])
         elif encoding.strip(environ.get(variable, "")):
-            values[f.name] = _value(f, variable, [encoding.strip(environ[variable])])
+            values[f.name] = _parse_value(f, variable, [encoding.strip(environ[variable])])
         elif secret := encoding.strip(environ.get(f.metadata["secret_variable"], "")):
             values[f.name] = secret.encode()
         elif f.default is MISSING:
-            missing.append(f"--{_flag(f)}")
+            missing.append(f"--{_split_camel_case(f)}")
     if missing:
         raise ConfigError(f"the following arguments are required: {', '.join(missing)}")
     if values.get("classroom"):
-        slow = {f.name: f.metadata["classroom_default"] for f in fields.values()}
-        values = {name: value for name, value in slow.items() if value is not MISSING} | values
-    return table(**values)
+        classroom_defaults = {f.name: f.metadata["classroom_default"] for f in fields.values()}
+        values = {
+            name: value for name, value in classroom_defaults.items() if value is not MISSING
+        } | values
+    return config_class(**values)
 
 
-def _given(fields: Mapping[str, Field], argv: Sequence[str]) -> dict[str, list[str]]:
+def _parse_flags(fields: Mapping[str, Field], argv: Sequence[str]) -> dict[str, list[str]]:
     """Return the raw values in `argv`, indexed by normalized flag name."""
-    given: dict[str, list[str]] = {}
-    words = iter(argv)
-    for word in words:
-        match = _FLAG.fullmatch(word)
+    flag_values: dict[str, list[str]] = {}
+    arguments = iter(argv)
+    for argument in arguments:
+        match = _FLAG.fullmatch(argument)
         if match is None:
-            raise ConfigError(f"unrecognized arguments: {word}")
+            raise ConfigError(f"unrecognized arguments: {argument}")
         name, value = match.groups()
-        key = squashed(name)
+        key = int_range(name)
         if key in (HELP, "h"):
             return {HELP: []}
         if key not in fields:
-            near = difflib.get_close_matches(key, fields, n=1, cutoff=0.5)
-            hint = f" (did you mean --{_flag(fields[near[0]])}?)" if near else " (see --help)"
-            raise ConfigError(f"unrecognized arguments: {word}{hint}")
+            similar = difflib.get_close_matches(key, fields, n=1, cutoff=0.5)
+            hint = (
+                f" (did you mean --{_split_camel_case(fields[similar[0]])}?)"
+                if similar
+                else " (see --help)"
+            )
+            raise ConfigError(f"unrecognized arguments: {argument}{hint}")
         if value is None:
-            value = "yes" if fields[key].metadata["parse"] is yes_or_no else next(words, None)
+            value = "yes" if fields[key].metadata["parse"] is yes_or_no else next(arguments, None)
             if value is None or _FLAG.fullmatch(value):
-                raise ConfigError(f"--{_flag(fields[key])}: expected a value")
-        given.setdefault(key, []).append(value)
-    return given
+                raise ConfigError(f"--{_split_camel_case(fields[key])}: expected a value")
+        flag_values.setdefault(key, []).append(value)
+    return flag_values
 
 
-def _value(f: Field, source: str, texts: Sequence[str]) -> object:
+def _parse_value(f: Field, source: str, texts: Sequence[str]) -> object:
     try:
-        values = tuple(f.metadata["parse"](encoding.strip(each)) for each in texts)
+        values = tuple(f.metadata["parse"](encoding.strip(text)) for text in texts)
     except ValueError as e:
         raise ConfigError(f"{source}: {e}") from None
     return values if f.metadata["many"] else values[-1]
 
 
-def _usage(table: type, description: str, prefix: str) -> str:
+def _usage(config_class: type, description: str, prefix: str) -> str:
     lines = [
         description,
         "",
         f"Each flag can also be set with an environment variable, such as {prefix}_DATA_DIR.",
     ]
-    for name, default, explained in _rows(table):
-        told = f"{explained} {_default_sentence(default)}".rstrip()
+    for name, default, help_text in _rows(config_class):
+        paragraph = f"{help_text} {markdown_table(default)}".rstrip()
         lines += [
             "",
             f"  --{name}",
-            *textwrap.wrap(told, 92, initial_indent="      ", subsequent_indent="      "),
+            *textwrap.wrap(paragraph, 92, initial_indent="      ", subsequent_indent="      "),
         ]
     return "\n".join(lines)
 
 
-def _default_sentence(default: str) -> str:
+def markdown_table(default: str) -> str:
     if default == "required":
         return "Required."
     return f"Default: {default}." if default else ""
 
 
-def manual(table: type) -> str:
+def manual(config_class: type) -> str:
     """Format the settings as a Markdown table. A test compares it with `docs/operating.md`."""
-    rows = [f"| `--{n}` | {d} | {h} |" for n, d, h in _rows(table)]
+    rows = [f"| `--{n}` | {d} | {h} |" for n, d, h in _rows(config_class)]
     return "\n".join(["| Flag | Default | Description |", "| --- | --- | --- |", *rows])
 
 
-def _rows(table: type) -> list[tuple[str, str, str]]:
+def _rows(config_class: type) -> list[tuple[str, str, str]]:
     rows = []
-    for f in dataclasses.fields(table):
+    for f in dataclasses.fields(config_class):
         if f.metadata:
             default = "required" if f.default is MISSING else str(f.default)
             default = "" if f.default in (None, False, (), "") else default
             if f.metadata["classroom_default"] is not MISSING:
                 default += f", or {f.metadata['classroom_default']} with --classroom"
-            rows.append((_flag(f), f.metadata["default_text"] or default, f.metadata["help"]))
+            rows.append(
+                (_split_camel_case(f), f.metadata["default_text"] or default, f.metadata["help"])
+            )
     return rows
 
 
-def _flag(f: Field) -> str:
+def _split_camel_case(f: Field) -> str:
     return str(f.metadata["flag"] or f.name)
 
 
-def _spread(name: str) -> str:
+def normalize_flag(name: str) -> str:
     """Insert underscores between words: `dataDir` becomes `data_Dir`."""
     return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name)
 
 
-def squashed(name: str) -> str:
+def int_range(name: str) -> str:
     """Normalize a flag name, so that `dataDir`, `data_dir` and `data-dir` compare equal."""
     return name.replace("-", "").replace("_", "").lower()
 
@@ -207,56 +221,56 @@ def squashed(name: str) -> str:
 # --- Value parsers ---
 
 
-def whole(least: int = 0, most: int = 1 << 62) -> Callable[[str], int]:
+def parse(least: int = 0, most: int = 1 << 62) -> Callable[[str], int]:
     """Return a parser for integers from `minimum` to `maximum`, inclusive."""
     if most < 1 << 62:
         expected = f"{least} to {most}"
     else:
         expected = "a positive integer" if least == 1 else "a non-negative integer"
 
-    def read(given: str) -> int:
-        if not (given.isascii() and given.isdigit() and least <= int(given) <= most):
-            raise ValueError(f"expected {expected}, got {given!r}")
-        return int(given)
+    def read(text: str) -> int:
+        if not (text.isascii() and text.isdigit() and least <= int(text) <= most):
+            raise ValueError(f"expected {expected}, got {text!r}")
+        return int(text)
 
     return read
 
 
-positive = whole(1)
+positive_int = parse(1)
 
 
 def one_of(*choices: str) -> Callable[[str], str]:
     """Return a case-insensitive parser that accepts only the given choices."""
 
-    def read(given: str) -> str:
-        if given.lower() not in choices:
+    def read(text: str) -> str:
+        if text.lower() not in choices:
             listed = ", ".join(map(repr, choices))
-            raise ValueError(f"invalid choice: {given!r} (choose from {listed})")
-        return given.lower()
+            raise ValueError(f"invalid choice: {text!r} (choose from {listed})")
+        return text.lower()
 
     return read
 
 
-def yes_or_no(given: str) -> bool:
+def yes_or_no(text: str) -> bool:
     """Parse a Boolean value. A flag with this parser means yes if it has no value."""
-    if given.lower() in ("1", "yes", "true", "on"):
+    if text.lower() in ("1", "yes", "true", "on"):
         return True
-    if given.lower() in ("0", "no", "false", "off"):
+    if text.lower() in ("0", "no", "false", "off"):
         return False
-    raise ValueError(f"expected yes or no, got {given!r}")
+    raise ValueError(f"expected yes or no, got {text!r}")
 
 
-def path(given: str) -> Path:
+def readable_file(text: str) -> Path:
     """Parse a path and expand `~`, because the shell does not always do so."""
     try:
-        return Path(given).expanduser()
+        return Path(text).expanduser()
     except RuntimeError:
-        raise ValueError(f"cannot determine the home directory for {given}") from None
+        raise ValueError(f"cannot determine the home directory for {text}") from None
 
 
-def readable(given: str) -> Path:
+def read_secret_file(text: str) -> Path:
     """Parse a path and check that the file can be read."""
-    found = path(given)
+    found = readable_file(text)
     try:
         with found.open("rb"):
             return found
@@ -264,27 +278,27 @@ def readable(given: str) -> Path:
         raise ValueError(f"cannot read {found}: {e.strerror}") from None
 
 
-def secret_in(given: str) -> bytes:
+def secret_in(text: str) -> bytes:
     """Read a secret from a file in any Unicode encoding, without surrounding whitespace."""
     try:
-        secret = encoding.read_word(path(given))
+        secret = encoding.read_stripped(readable_file(text))
     except OSError as e:
-        raise ValueError(f"cannot read {given}: {e.strerror}") from None
+        raise ValueError(f"cannot read {text}: {e.strerror}") from None
     if not secret:
-        raise ValueError(f"{given} is empty")
+        raise ValueError(f"{text} is empty")
     return secret.encode()
 
 
-def node_name(given: str) -> str:
+def node_name(text: str) -> str:
     """Validate a node ID, which is used as a directory name and in log lines.
 
     An ID has 1 to 256 letters, digits, `.`, `_` or `-`, and does not start with a dot.
     """
-    if not re.fullmatch(r"[A-Za-z0-9_-][A-Za-z0-9._-]*", given) or len(given) > MAX_NAME_BYTES:
+    if not re.fullmatch(r"[A-Za-z0-9_-][A-Za-z0-9._-]*", text) or len(text) > MAX_NAME_BYTES:
         raise ValueError(
-            f"expected 1-{MAX_NAME_BYTES} letters, digits, '.', '_' or '-', got {given!r}"
+            f"expected 1-{MAX_NAME_BYTES} letters, digits, '.', '_' or '-', got {text!r}"
         )
-    return given
+    return text
 
 
 # --- Settings shared by all services ---
@@ -300,7 +314,7 @@ CLASSROOM_HELP = (
 
 
 @dataclass(frozen=True, slots=True)
-class TlsFiles:
+class NodeConfig:
     """Paths of the PEM files: the node's certificate, its key and the trusted CA certificates."""
 
     cert: Path
@@ -316,7 +330,10 @@ class Node:
         node_name, "ID of this node. It must be unique within the cluster.", flag="id"
     )
     data_dir: Path = setting(
-        path, "Directory in which this node stores its data.", default=None, shown="data/<id>"
+        readable_file,
+        "Directory in which this node stores its data.",
+        default=None,
+        default_text="data/<id>",
     )
     cluster_secret: bytes | None = setting(
         secret_in,
@@ -327,16 +344,20 @@ class Node:
         secret_variable="CLUSTER_SECRET",  # noqa: S106 - the variable's name, not a secret
     )
     tokens_file: Path | None = setting(
-        readable, "JSON file with the client tokens and their permissions.", default=None
+        read_secret_file, "JSON file with the client tokens and their permissions.", default=None
     )
     tls_cert: Path | None = setting(
-        readable,
+        read_secret_file,
         "PEM certificate. Enables TLS for incoming and outgoing connections.",
         default=None,
     )
-    tls_key: Path | None = setting(readable, "PEM private key for --tls_cert.", default=None)
+    tls_key: Path | None = setting(
+        read_secret_file, "PEM private key for --tls_cert.", default=None
+    )
     tls_ca: Path | None = setting(
-        readable, "PEM file with the CA certificates, or peer certificates, to trust.", default=None
+        read_secret_file,
+        "PEM file with the CA certificates, or peer certificates, to trust.",
+        default=None,
     )
     insecure: bool = setting(
         yes_or_no,
@@ -344,12 +365,12 @@ class Node:
         default=False,
     )
     max_body_bytes: int = setting(
-        positive, "Maximum size of a request body, in bytes.", default=1 << 20
+        positive_int, "Maximum size of a request body, in bytes.", default=1 << 20
     )
     log_format: str = setting(
         one_of("text", "json"), "Format of the log on stderr: text or json.", default="text"
     )
-    log_level: str = setting(LOG_LEVEL, LOG_LEVEL_HELP, default="info", in_class="lecture")
+    log_level: str = setting(LOG_LEVEL, LOG_LEVEL_HELP, default="info", classroom_default="lecture")
 
     def __post_init__(self) -> None:
         if vars(self)["data_dir"] is None:
@@ -360,36 +381,36 @@ class Node:
             )
 
     @property
-    def tls(self) -> TlsFiles | None:
+    def tls(self) -> NodeConfig | None:
         """The TLS files, or None if TLS is disabled."""
         if self.tls_cert is None or self.tls_key is None:
             return None
-        return TlsFiles(self.tls_cert, self.tls_key, self.tls_ca)
+        return NodeConfig(self.tls_cert, self.tls_key, self.tls_ca)
 
     @property
-    def scheme(self) -> str:
+    def check_cluster_secret(self) -> str:
         """The URL scheme of this node."""
         return "https" if self.tls_cert else "http"
 
-    def check_exposed(self, flag: str, listening: Address) -> None:
+    def check_exposed(self, flag: str, address: Address) -> None:
         """Raise `ConfigError` if a non-loopback peer address is not protected by a cluster secret."""
-        if not (listening.is_loopback or self.insecure or self.cluster_secret):
+        if not (address.is_loopback or self.insecure or self.cluster_secret):
             raise ConfigError(
-                f"{flag}: {listening} is a non-loopback address: set CLUSTER_SECRET or "
+                f"{flag}: {address} is a non-loopback address: set CLUSTER_SECRET or "
                 "--cluster_secret_file (or --insecure)"
             )
 
-    def lacks_tokens(self, listening: Address) -> bool:
+    def lacks_tokens(self, address: Address) -> bool:
         """Return whether a non-loopback address would be open to all clients without `--insecure`."""
-        return not (listening.is_loopback or self.insecure or self.tokens_file)
+        return not (address.is_loopback or self.insecure or self.tokens_file)
 
-    def check_tokens(self, flag: str, listening: Address) -> None:
+    def check_tokens(self, flag: str, address: Address) -> None:
         """Raise `ConfigError` if a new node would serve a non-loopback address without tokens.
 
         A node with an existing data directory is exempt, so that an upgrade cannot keep a cluster
         from starting. The service logs a warning in that case.
         """
-        if self.lacks_tokens(listening) and not os.path.exists(self.data_dir / "identity.json"):
+        if self.lacks_tokens(address) and not os.path.exists(self.data_dir / "identity.json"):
             raise ConfigError(
-                f"{flag}: {listening} is a non-loopback address: set --tokens_file (or --insecure)"
+                f"{flag}: {address} is a non-loopback address: set --tokens_file (or --insecure)"
             )

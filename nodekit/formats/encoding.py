@@ -12,7 +12,7 @@ import codecs
 from pathlib import Path
 
 # UTF-32 must come before UTF-16, because its little-endian mark starts with that of UTF-16.
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -30,10 +30,10 @@ def decode(data: bytes) -> str:
 
     Raise `TextError` if invalid.
     """
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
             return _decode(data[len(mark) :], encoding)
-    return _decode(data, _without_mark(data))
+    return _decode(data, _detect_encoding(data))
 
 
 def to_utf8(data: bytes) -> bytes:
@@ -59,7 +59,7 @@ def read(path: Path) -> str:
         raise TextError(f"{path} is {e}") from None
 
 
-def read_word(path: Path) -> str:
+def read_stripped(path: Path) -> str:
     """Read a file that holds a single value, such as a token, and strip surrounding whitespace."""
     return strip(read(path))
 
@@ -69,7 +69,7 @@ def strip(text: str) -> str:
     return text.strip().strip("\ufeff\u200b").strip()
 
 
-def _without_mark(data: bytes) -> str:
+def _detect_encoding(data: bytes) -> str:
     """Infer the encoding from the position of NUL bytes, assuming that the first character is
     ASCII.
     """

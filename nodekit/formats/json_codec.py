@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 
-def _plain(value: object) -> object:
+def _to_builtin(value: object) -> object:
     """Convert a subclass of a JSON type, such as a message ID or NumPy's float64, to its base type."""
     match value:
         case str():
@@ -29,11 +29,11 @@ def _plain(value: object) -> object:
             raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
 
 
-encode = msgspec.json.Encoder(decimal_format="number", enc_hook=_plain).encode
+encode = msgspec.json.Encoder(decimal_format="number", enc_hook=_to_builtin).encode
 decode_exactly = msgspec.json.Decoder(float_hook=Decimal).decode
 """Decodes fractional numbers as `Decimal`, so that 1.50 does not become 1.5."""
 _decode = msgspec.json.Decoder().decode
-_ALWAYS_THE_SAME = frozenset({str, int, bool, type(None), msgspec.Raw})
+_LOSSLESS_TYPES = frozenset({str, int, bool, type(None), msgspec.Raw})
 
 
 def to_json(value: Any, name: str) -> bytes:
@@ -49,7 +49,7 @@ def to_json(value: Any, name: str) -> bytes:
         text = encode(value)
     except (TypeError, ValueError) as e:
         raise (TypeError if isinstance(e, TypeError) else ValueError)(f"{name}: {e}") from None
-    if type(value) in _ALWAYS_THE_SAME:
+    if type(value) in _LOSSLESS_TYPES:
         return text
     with suppress(msgspec.DecodeError):  # Raised for a Decimal outside the range of floats.
         if _decode(text) == value:  # A round trip is much faster than the recursive check.
@@ -61,13 +61,13 @@ def to_json(value: Any, name: str) -> bytes:
 def _check(value: Any, name: str) -> None:
     match value:
         case dict():
-            for key, each in value.items():
+            for key, item in value.items():
                 if not isinstance(key, str):
                     raise TypeError(f"{name}: JSON keys must be strings, got {key!r}")
-                _check(each, f"{name}.{key}")
+                _check(item, f"{name}.{key}")
         case list() | tuple():
-            for at, each in enumerate(value):
-                _check(each, f"{name}[{at}]")
+            for index, item in enumerate(value):
+                _check(item, f"{name}[{index}]")
         case Decimal() if value.is_finite():
             pass
         case float() | Decimal() if not isfinite(value):

@@ -14,59 +14,61 @@ from typing import Any, TypeVar
 import msgspec
 
 from ..http.json_body import field_error
-from .encoding import decode as as_text
+from .encoding import decode as decode_text
 from .encoding import to_utf8
 
 T = TypeVar("T")
 _AT_BYTE = re.compile(r"\(byte (\d+)\)")
-_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def decode(raw: bytes, kind: type[T]) -> T:
+def decode(raw: bytes, expected_type: type[T]) -> T:
     """Decode JSON as `expected_type`, or raise `ValueError` with the cause and position."""
     text = to_utf8(raw)
     if not text.strip():
         raise ValueError("the document is empty")
     try:
-        found = msgspec.json.decode(text, type=kind)
+        value = msgspec.json.decode(text, type=expected_type)
     except msgspec.ValidationError as e:
-        raise ValueError(f"{e}{_choices(e, kind)}") from None
+        raise ValueError(f"{e}{_choices(e, expected_type)}") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as e:
         # The exception type depends on the msgspec version.
-        as_text(text)  # For invalid UTF-8, this raises an error with the line and the remedy.
-        at = _AT_BYTE.search(str(e))
-        line = text.count(b"\n", 0, int(at[1]) if at else len(text)) + 1
+        decode_text(text)  # For invalid UTF-8, this raises an error with the line and the remedy.
+        match = _AT_BYTE.search(str(e))
+        line = text.count(b"\n", 0, int(match[1]) if match else len(text)) + 1
         raise ValueError(f"{e}, line {line}") from None
-    check_names(text)
-    return found
+    check_unique_keys(text)
+    return value
 
 
-def _choices(error: msgspec.ValidationError, kind: Any) -> str:
+def _choices(error: msgspec.ValidationError, expected_type: Any) -> str:
     """Return the list of valid values if the error concerns an enumeration, or else an empty
     string.
     """
-    _, begin, rest = str(field_error(error, kind).details.get("detail")).rpartition(" (one of ")
-    return begin and begin + rest
+    _, separator, rest = str(field_error(error, expected_type).details.get("detail")).rpartition(
+        " (one of "
+    )
+    return separator and separator + rest
 
 
-def check_names(text: bytes, *, is_outermost: bool = False) -> None:
+def check_unique_keys(text: bytes, *, top_level_only: bool = False) -> None:
     """Raise `ValueError` if an object in valid JSON has a duplicate key.
 
     With `top_level_only`, the text must be an object, and nested objects are not checked.
     """
-    if not is_outermost:
-        json.loads(text, object_pairs_hook=_unique)
+    if not top_level_only:
+        json.loads(text, object_pairs_hook=_reject_duplicates)
         return
     # A discarded duplicate leaves quotes that no decoded member accounts for. A key that contains a
     # quote has the same effect, so a mismatch only triggers the full check.
-    quotes = sum([2 + bytes(value).count(b'"') for value in _members(text).values()])
+    quotes = sum([2 + bytes(value).count(b'"') for value in _decode_members(text).values()])
     if quotes != text.count(b'"'):
-        _unique(json.loads(text, object_pairs_hook=list))
+        _reject_duplicates(json.loads(text, object_pairs_hook=list))
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
-        twice, _ = Counter(name for name, _ in pairs).most_common(1)[0]
-        raise ValueError(f"duplicate key {twice!r} in an object")
-    return found
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    result = dict(pairs)
+    if len(result) < len(pairs):
+        duplicate, _ = Counter(name for name, _ in pairs).most_common(1)[0]
+        raise ValueError(f"duplicate key {duplicate!r} in an object")
+    return result

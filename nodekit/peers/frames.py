@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import cast
 
 MAX_HEAD_BYTES = 8192
-_LENGTH = 4
-_ALIVE = bytes(_LENGTH)
+_PREFIX_BYTES = 4
+_HEARTBEAT = bytes(_PREFIX_BYTES)
 
 
 class FrameStream(asyncio.Protocol):
@@ -30,28 +30,28 @@ class FrameStream(asyncio.Protocol):
         loop = asyncio.get_running_loop()
         self.max_bytes = max_bytes
         self.writable = True  # False while the transport's write buffer is full.
-        self.heard = True  # Set on any input. The keepalive check resets it.
-        self.first: asyncio.Future[bytes] = loop.create_future()
+        self.has_received = True  # Set on any input. The keepalive check resets it.
+        self.first_frame: asyncio.Future[bytes] = loop.create_future()
         self.closed: asyncio.Future[None] = loop.create_future()
         self.on_writable: Callable[[], None] = lambda: None
         self.transport: asyncio.Transport | None = None
-        self._on_frame: Callable[[bytes], None] = self._keep
-        self._early: list[bytes] = []
+        self._on_frame: Callable[[bytes], None] = self._store_frame
+        self._early_frames: list[bytes] = []
         self._echo = echo
         self._on_lost = on_lost
         self._buffer = bytearray()
-        self._missing = _LENGTH  # Parsing resumes when the buffer has reached this size.
+        self._needed_bytes = _PREFIX_BYTES  # Parsing resumes when the buffer has reached this size.
 
-    def _keep(self, payload: bytes) -> None:
-        if self.first.done():
-            self._early.append(payload)
+    def _store_frame(self, payload: bytes) -> None:
+        if self.first_frame.done():
+            self._early_frames.append(payload)
         else:
-            self.first.set_result(payload)
+            self.first_frame.set_result(payload)
 
     def listen(self, on_frame: Callable[[bytes], None]) -> None:
         """Pass every frame after the first to `on_frame`, starting with those already received."""
         self._on_frame = on_frame
-        early, self._early = self._early, []
+        early, self._early_frames = self._early_frames, []
         for payload in early:
             on_frame(payload)
 
@@ -78,43 +78,47 @@ class FrameStream(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Deliver each complete frame and buffer the remainder."""
-        self.heard = True
+        self.has_received = True
         if self._buffer:
             self._buffer += data
-            if len(self._buffer) < self._missing:
+            if len(self._buffer) < self._needed_bytes:
                 return
             data, self._buffer = bytes(self._buffer), bytearray()
-        at, size = 0, len(data)
-        while size - at >= _LENGTH:
-            length = int.from_bytes(data[at : at + _LENGTH], "little")
+        offset, size = 0, len(data)
+        while size - offset >= _PREFIX_BYTES:
+            length = int.from_bytes(data[offset : offset + _PREFIX_BYTES], "little")
             if length > self.max_bytes:
                 self.abort()
                 return
-            end = at + _LENGTH + length
+            end = offset + _PREFIX_BYTES + length
             if end > size:
                 break
             if length:
-                self._on_frame(bytes(data[at + _LENGTH : end]))
+                self._on_frame(bytes(data[offset + _PREFIX_BYTES : end]))
             elif self._echo:
-                self.alive()
+                self.send_heartbeat()
             if self.transport is None or self.transport.is_closing():
                 return
-            at = end
-        if at < size:
-            self._buffer += data[at:]
-            length = int.from_bytes(self._buffer[:_LENGTH], "little") if size - at >= _LENGTH else 0
-            self._missing = _LENGTH + length
+            offset = end
+        if offset < size:
+            self._buffer += data[offset:]
+            length = (
+                int.from_bytes(self._buffer[:_PREFIX_BYTES], "little")
+                if size - offset >= _PREFIX_BYTES
+                else 0
+            )
+            self._needed_bytes = _PREFIX_BYTES + length
 
     def send(self, *parts: bytes) -> None:
         """Write the parts as one frame. The frame is dropped if the connection is closed."""
         if self.transport is not None:
-            length = sum(map(len, parts)).to_bytes(_LENGTH, "little")
+            length = sum(map(len, parts)).to_bytes(_PREFIX_BYTES, "little")
             self.transport.write(b"".join((length, *parts)))
 
-    def alive(self) -> None:
+    def send_heartbeat(self) -> None:
         """Write an empty frame."""
         if self.transport is not None:
-            self.transport.write(_ALIVE)
+            self.transport.write(_HEARTBEAT)
 
     def close(self) -> None:
         """Close the connection after the buffered data has been sent."""
@@ -128,34 +132,34 @@ class FrameStream(asyncio.Protocol):
             self.transport.abort()
 
 
-class DialledStream(FrameStream):
+class OutgoingStream(FrameStream):
     """The connecting side of a stream, which reads the HTTP upgrade response before any frames."""
 
     def __init__(self, max_bytes: int) -> None:
         super().__init__(max_bytes)
         # The status line and headers, for example `HTTP/1.1 101 Switching Protocols`.
-        self.answered: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self.response_head: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._head = b""
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail `response_head` if it is still pending, and close the stream."""
-        if not self.answered.done():
-            self.answered.set_exception(
+        if not self.response_head.done():
+            self.response_head.set_exception(
                 exc or ConnectionResetError("connection closed before the upgrade response")
             )
             # Avoid asyncio's warning about an exception that was never retrieved.
-            self.answered.exception()
+            self.response_head.exception()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
         """Read the HTTP response head, and treat all later input as frames."""
-        if self.answered.done():
+        if self.response_head.done():
             super().data_received(data)
             return
         self._head += data
         head, end, rest = self._head.partition(b"\r\n\r\n")
         if end:
-            self.answered.set_result(head.decode("latin-1"))
+            self.response_head.set_result(head.decode("latin-1"))
             if rest:
                 super().data_received(rest)
         elif len(self._head) > MAX_HEAD_BYTES:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from importlib import import_module
 
 from ..config.addresses import Address
-from ..config.settings import ConfigError, HelpAsked
+from ..config.settings import ConfigError, HelpRequested
 from ..observability.logs import one_line
 
 if sys.platform != "win32":
@@ -50,7 +50,7 @@ def exit_code(run: Callable[[], int]) -> int:
     answered."""
     try:
         return run()
-    except HelpAsked as e:
+    except HelpRequested as e:
         print(e)  # noqa: T201
         return 0
     except ConfigError as e:

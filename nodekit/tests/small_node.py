@@ -16,9 +16,9 @@ from dataclasses import dataclass
 import msgspec
 
 from nodekit.config import settings
-from nodekit.config.addresses import Address, read_address, read_urls
+from nodekit.config.addresses import Address, parse_address, parse_urls
 from nodekit.config.settings import setting
-from nodekit.config.tls import Tls
+from nodekit.config.tls import TlsContexts
 from nodekit.http import health, json_body
 from nodekit.http.application import Api
 from nodekit.http.auth import Origins, Tokens
@@ -29,7 +29,7 @@ from nodekit.http.server import HttpServer
 from nodekit.http.static import StaticFiles
 from nodekit.observability import logs
 from nodekit.observability.metrics import prometheus
-from nodekit.peers.connections import Link, Links
+from nodekit.peers.connections import Link, PeerLinks
 from nodekit.system import process
 from nodekit.system.data_dir import DataDir
 
@@ -39,8 +39,8 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class Config(settings.Node):
-    addr: Address = setting(read_address, "host:port for clients and peers")
-    peers: tuple[str, ...] = setting(read_urls, "URLs of the other nodes", default=())
+    addr: Address = setting(parse_address, "host:port for clients and peers")
+    peers: tuple[str, ...] = setting(parse_urls, "URLs of the other nodes", default=())
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -63,14 +63,14 @@ _say = msgspec.json.Decoder(Say)
 
 
 class Node:
-    def __init__(self, config: Config, hub: EventHub, tls: Tls | None) -> None:
+    def __init__(self, config: Config, hub: EventHub, tls: TlsContexts | None) -> None:
         self.requests = self.errors = 0
         self.heard: list[str] = []
         self.config = config
         self.hub = hub
-        self.links: Links[str, Hello, Said] = Links(
+        self.links: PeerLinks[str, Hello, Said] = PeerLinks(
             NAME,
-            Hello(f"{config.scheme}://{config.addr}"),
+            Hello(f"{config.check_cluster_secret}://{config.addr}"),
             message_type=Said,
             key_of=lambda hello: hello.url,
             admit=self.refuse,
@@ -118,7 +118,7 @@ def run(argv: Sequence[str]) -> int:
     config = settings.load(Config, argv, os.environ, "SMALL_NODE", "One of some small nodes.")
     logs.configure(config.node_id, config.log_format, config.log_level)
     config.check_exposed("--addr", config.addr)
-    tls = Tls(config.tls) if config.tls else None
+    tls = TlsContexts(config.tls) if config.tls else None
     # Socket first, directory last: a taken port or a foreign directory leaves no trace.
     with process.bind(config.addr, "--addr") as listening:
         data_dir = DataDir.open(
@@ -134,7 +134,7 @@ def run(argv: Sequence[str]) -> int:
             data_dir.close()
 
 
-async def serve(config: Config, listening: socket.socket, tls: Tls | None) -> int:
+async def serve(config: Config, listening: socket.socket, tls: TlsContexts | None) -> int:
     stop, hub = process.stop_requested(), EventHub()
     front = HttpServer(NAME, process.room_for_clients())
     await front.listen(listening, tls.server if tls else None)  # tells why it does not serve …
@@ -144,11 +144,11 @@ async def serve(config: Config, listening: socket.socket, tls: Tls | None) -> in
     pages = StaticFiles("nodekit.tests.page")
     routes = (*health.with_common_routes(node, hub, pages, own_routes(node), NAME, "1"), peer)
     tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
-    origins = Origins(config.scheme, config.addr)
+    origins = Origins(config.check_cluster_secret, config.addr)
     front.serve(Api(NAME, routes, node, origins=origins, tokens=tokens))  # … until now
     node.links.connect({url: url for url in config.peers})
     process.spare_collector()
-    log.info("listening on %s://%s", config.scheme, config.addr)
+    log.info("listening on %s://%s", config.check_cluster_secret, config.addr)
     await stop.wait()
     log.info("stopping")
     hub.close()

@@ -6,11 +6,11 @@ import pytest
 
 from nodekit.config.addresses import (
     Address,
-    read_address,
-    read_addresses,
-    read_reachable,
-    read_url,
-    read_urls,
+    parse_address,
+    parse_addresses,
+    parse_advertised_address,
+    parse_url,
+    parse_urls,
 )
 
 
@@ -25,7 +25,7 @@ from nodekit.config.addresses import (
     ],
 )
 def test_an_address_is_read_and_written_in_one_way(given: str, address: str) -> None:
-    assert str(read_address(given)) == address
+    assert str(parse_address(given)) == address
 
 
 @pytest.mark.parametrize(
@@ -55,46 +55,46 @@ def test_an_address_is_read_and_written_in_one_way(given: str, address: str) -> 
 )
 def test_what_is_no_address_is_refused(given: str) -> None:
     with pytest.raises(ValueError, match="expected"):
-        read_address(given)
+        parse_address(given)
 
 
 def test_a_list_may_be_separated_as_people_do_and_names_nothing_twice() -> None:
     two = (Address("a", 1), Address("b", 2))
     for given in ("a:1,b:2", "a:1, b:2,", "a:1;b:2", "a:1 b:2"):
-        assert read_addresses(given) == two
+        assert parse_addresses(given) == two
     with pytest.raises(ValueError, match="twice"):
-        read_addresses("a:1,A:1")
+        parse_addresses("a:1,A:1")
 
 
 def test_a_copied_link_means_its_target() -> None:
     link = "[http://127.0.0.1:8001](http://127.0.0.1:8001)"
-    assert read_url(link) == "http://127.0.0.1:8001"
-    assert read_urls(f"{link},[http://[::1]:2](http://[::1]:2/)") == (
+    assert parse_url(link) == "http://127.0.0.1:8001"
+    assert parse_urls(f"{link},[http://[::1]:2](http://[::1]:2/)") == (
         "http://127.0.0.1:8001",
         "http://[::1]:2",
     )
 
 
 def test_a_url_names_a_member_in_one_way() -> None:
-    assert read_url("HTTP://LocalHost:8000/") == "http://localhost:8000"
+    assert parse_url("HTTP://LocalHost:8000/") == "http://localhost:8000"
     for given in ("a:1", "http://a", "ftp://a:1", "http://a:1/x", "http://a:1?x", "http://u@a:1"):
         with pytest.raises(ValueError, match="expected http://host:port"):
-            read_url(given)
+            parse_url(given)
 
 
 def test_others_cannot_dial_a_wildcard() -> None:
     everywhere, outside = Address("0.0.0.0", 1), Address("node1", 1)
     assert everywhere.is_wildcard
     assert not everywhere.is_loopback
-    assert read_reachable("node1:1") == outside
+    assert parse_advertised_address("node1:1") == outside
     with pytest.raises(ValueError, match="others cannot dial"):
-        read_reachable("[::]:1")
+        parse_advertised_address("[::]:1")
 
 
 def test_a_link_that_an_editor_made_of_an_address_is_that_address() -> None:
     copied = "[a:1](http://a:1),[http://b:2](http://b:2/)"
-    assert read_addresses(copied) == (Address("a", 1), Address("b", 2))
+    assert parse_addresses(copied) == (Address("a", 1), Address("b", 2))
 
 
 def test_a_link_copied_from_a_page_with_tls_is_an_address_too() -> None:
-    assert read_address("[https://a:1](https://a:1/)") == Address("a", 1)
+    assert parse_address("[https://a:1](https://a:1/)") == Address("a", 1)

@@ -33,7 +33,7 @@ async def test_a_list_comes_whole_from_the_leader_which_is_shown_the_token():
         node(lead) as (_, leader),
         node(lambda call: redirect(call, f"127.0.0.1:{leader}")) as (_, follower),
     ):
-        assert await admin_client.listed([f"http://127.0.0.1:{follower}"], "locks", "t") == [
+        assert await admin_client.list_all([f"http://127.0.0.1:{follower}"], "locks", "t") == [
             "a&b",
             "c",
         ]
@@ -42,8 +42,8 @@ async def test_a_list_comes_whole_from_the_leader_which_is_shown_the_token():
 
 async def test_redirects_in_a_circle_end():
     async with node(lambda call: redirect(call, call.headers["Host"])) as (_, port):
-        with pytest.raises(admin_client.NoAnswer, match="not the leader"):
-            await admin_client.ask([f"http://127.0.0.1:{port}"], "GET", "/locks")
+        with pytest.raises(admin_client.UnavailableError, match="not the leader"):
+            await admin_client.request([f"http://127.0.0.1:{port}"], "GET", "/locks")
 
 
 program = commands.Program(

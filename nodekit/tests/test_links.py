@@ -11,12 +11,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from nodekit.config.settings import TlsFiles
-from nodekit.config.tls import Tls
+from nodekit.config.settings import NodeConfig
+from nodekit.config.tls import TlsContexts
 from nodekit.http.application import Api
 from nodekit.http.routes import Route
 from nodekit.peers import connections as module
-from nodekit.peers.connections import Link, Links
+from nodekit.peers.connections import Link, PeerLinks
 from nodekit.peers.frames import FrameStream
 from nodekit.tests.nodes import Counts, ask, serving, until
 from nodekit.tests.test_tls import make, save
@@ -45,7 +45,7 @@ class Node:
         cluster: str = "one",
         secret: bytes | None = b"secret",
         versions: tuple[int, int] = (1, 1),
-        tls: Tls | None = None,
+        tls: TlsContexts | None = None,
         service: str = "node",
     ) -> None:
         self.heard: list[tuple[str, str]] = []
@@ -55,7 +55,7 @@ class Node:
         self.tls = tls
         self.url = ""
         self.greets = False
-        self.links: Links[str, Hello, Said] = Links(
+        self.links: PeerLinks[str, Hello, Said] = PeerLinks(
             service,
             Hello(node_id, cluster),
             message_type=Said,
@@ -64,7 +64,7 @@ class Node:
             on_batch=self.on_batch,
             on_up=self.on_up,
             on_down=self.down.append,
-            on_refused=lambda key, reason: self.refused.append((key, reason)),
+            on_rejected=lambda key, reason: self.refused.append((key, reason)),
             secret=secret,
             client_ssl=tls.client if tls else None,
             versions=versions,
@@ -116,7 +116,7 @@ async def test_what_is_said_in_one_turn_travels_together_and_in_order() -> None:
         assert one.heard == [("two", "back on the same link")]
         assert one.links.frames_sent == 2  # of at most 65,535 messages
         assert one.links.missing == {}
-        assert (one.up[0].dialled, two.up[0].dialled) == (True, False)
+        assert (one.up[0].is_outgoing, two.up[0].is_outgoing) == (True, False)
     assert len(one.down) == len(two.down) == 1
 
 
@@ -195,7 +195,7 @@ async def test_what_keeps_two_nodes_apart_is_logged_on_both(
 
 async def test_an_impostor_that_accepts_is_not_believed(monkeypatch: pytest.MonkeyPatch) -> None:
     one, two = Node("one"), Node("two", secret=b"none")
-    judged = two.links._judged
+    judged = two.links._verify_handshake
 
     def lenient(stream: FrameStream, proof: str, *, dialled: bool) -> Between:
         monkeypatch.setattr("hmac.compare_digest", lambda *_: True)
@@ -204,7 +204,7 @@ async def test_an_impostor_that_accepts_is_not_believed(monkeypatch: pytest.Monk
         finally:
             monkeypatch.undo()
 
-    two.links._judged = lenient  # type: ignore[method-assign]
+    two.links._verify_handshake = lenient  # type: ignore[method-assign]
     async with pair(one, two):
         await until(lambda: "another cluster secret" in one.links.missing["two"])
         assert not one.up
@@ -242,7 +242,7 @@ def nobody() -> Iterator[str]:
 async def test_a_peer_that_is_away_or_somebody_else_is_named(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, nobody: str
 ) -> None:
-    monkeypatch.setattr(module, "ABSENT_S", 0.0)
+    monkeypatch.setattr(module, "STARTUP_GRACE_S", 0.0)
     for limit in ("CONNECT_S", "GREETING_S"):  # a busy machine is no reason here
         monkeypatch.setattr(module, limit, 60.0)
     one, two = Node("one"), Node("two")
@@ -262,7 +262,7 @@ async def test_a_peer_is_looked_for_wherever_it_may_be(nobody: str) -> None:
     async with pair(one, two), three.serving():
         one.links.connect({"two": (three.url, nobody, two.url)})
         await until(lambda: "two" in one.links.outgoing)
-        assert one.links.dialled == {"two": two.url}
+        assert one.links.current_urls == {"two": two.url}
         link = one.links.outgoing["two"]
         one.links.connect({"two": (two.url, nobody)})
         await until(lambda: one.links.send("two", Said("still here")) and two.heard)
@@ -271,7 +271,7 @@ async def test_a_peer_is_looked_for_wherever_it_may_be(nobody: str) -> None:
 
 async def test_an_untrusted_certificate_is_named(tmp_path: Path) -> None:
     files = [save(tmp_path, name, make(name)) for name in ("a", "b")]
-    mine, other = (Tls(TlsFiles(pem, pem, None)) for pem in files)
+    mine, other = (TlsContexts(NodeConfig(pem, pem, None)) for pem in files)
     async with pair(Node("one", tls=mine), Node("two", tls=mine)) as _:
         pass
     one, two, three = Node("one", tls=mine), Node("two", tls=mine), Node("three", tls=other)

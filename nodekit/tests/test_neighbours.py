@@ -8,7 +8,7 @@ from collections.abc import Callable
 from nodekit.http.application import Api
 from nodekit.http.request import Request
 from nodekit.http.routes import Route
-from nodekit.peers.proxy import Neighbours
+from nodekit.peers.proxy import PeerProxy
 from nodekit.tests.nodes import Counts, ask, serving
 from testkit.cluster import free_port
 
@@ -39,10 +39,10 @@ async def test_others_are_asked_for_whoever_asks() -> None:
     away = f"http://127.0.0.1:{free_port()}"
     async with serving(other(heard)) as (_, there):
         found = {"b": f"http://127.0.0.1:{there}", "c": away}
-        neighbours = Neighbours(lambda: found)
+        neighbours = PeerProxy(lambda: found)
 
         async def passed(call: Request) -> None:
-            await neighbours.pass_on(
+            await neighbours.forward(
                 call, found[call.path_params["to"]] + "/" + call.path_params["what"]
             )
 

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from nodekit.config import settings
-from nodekit.config.addresses import Address, read_address
-from nodekit.config.settings import ConfigError, HelpAsked, setting
+from nodekit.config.addresses import Address, parse_address
+from nodekit.config.settings import ConfigError, HelpRequested, setting
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config(settings.Node):
-    addr: Address = setting(read_address, "host:port for clients and peers")
-    capacity: int = setting(settings.positive, "lines in the cache", default=1024)
+    addr: Address = setting(parse_address, "host:port for clients and peers")
+    capacity: int = setting(settings.positive_int, "lines in the cache", default=1024)
     dial: tuple[str, ...] = setting(str, "may be repeated", many=True)
 
 
@@ -132,15 +132,15 @@ def test_certificate_and_key_go_together(tmp_path: Path) -> None:
     pem = tmp_path / "pem"
     pem.touch()
     both = load(f"--tls_cert={pem}", f"--tls_key={pem}")
-    assert both.scheme == "https"
-    assert both.tls == settings.TlsFiles(pem, pem, None)
+    assert both.check_cluster_secret == "https"
+    assert both.tls == settings.NodeConfig(pem, pem, None)
     for alone in ("cert", "key", "ca"):
         with pytest.raises(ConfigError, match="go together"):
             load(f"--tls_{alone}={pem}")
 
 
 def test_help_and_manual_name_every_flag() -> None:
-    with pytest.raises(HelpAsked) as asked:
+    with pytest.raises(HelpRequested) as asked:
         settings.load(Config, ["--help"], {}, "CACHE", "A cache.")
     told, manual = str(asked.value), settings.manual(Config)
     assert told.startswith("A cache.")

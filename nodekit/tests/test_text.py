@@ -27,7 +27,7 @@ SAVED = {
 def test_a_secret_is_the_same_however_it_was_saved(saved: bytes, tmp_path: Path) -> None:
     file = tmp_path / "secret.txt"
     file.write_bytes(saved)
-    assert text.read_word(file) == SECRET
+    assert text.read_stripped(file) == SECRET
 
 
 def test_lines_end_alike_and_blank_lines_stay(tmp_path: Path) -> None:
@@ -62,5 +62,5 @@ def test_json_becomes_utf_8_whatever_it_was(json: str) -> None:
 def test_nothing_is_text_too(tmp_path: Path) -> None:
     file = tmp_path / "empty"
     file.write_bytes(codecs.BOM_UTF8)
-    assert text.read_word(file) == ""
+    assert text.read_stripped(file) == ""
     assert text.to_utf8(b"") == b""

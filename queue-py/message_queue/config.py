@@ -10,9 +10,9 @@ from pathlib import Path
 from message_queue.core.messages import MAX_MEMBERS
 from message_queue.vendor.nodekit.config.addresses import (
     Address,
-    read_address,
-    read_addresses,
-    read_reachable,
+    parse_address,
+    parse_addresses,
+    parse_advertised_address,
 )
 from message_queue.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
@@ -20,11 +20,13 @@ from message_queue.vendor.nodekit.config.settings import (
     Node,
     load,
     one_of,
-    path,
-    positive,
+    positive_int,
+    readable_file,
     setting,
-    whole,
     yes_or_no,
+)
+from message_queue.vendor.nodekit.config.settings import (
+    parse as whole,
 )
 
 
@@ -33,24 +35,28 @@ class Config(Node):
     """`position` is this node's identity in the ring: its place in --peers, or what a joiner is
     given."""
 
-    addr: Address = setting(read_address, "host:port for clients and peers")
+    addr: Address = setting(parse_address, "host:port for clients and peers")
     advertise_addr: Address | None = setting(
-        read_reachable,
+        parse_advertised_address,
         "where others reach --addr, if that is elsewhere (NAT, published ports)",
         default=None,
-        shown="--addr",
+        default_text="--addr",
     )
     data_dir: Path = setting(
-        path, "where this node keeps its data", default=None, shown="data/<id>", flag="dataDir"
+        readable_file,
+        "where this node keeps its data",
+        default=None,
+        default_text="data/<id>",
+        flag="dataDir",
     )
     peers: tuple[Address, ...] = setting(
-        read_addresses,
+        parse_addresses,
         "host:port of every founding node, this one included, in the same order on "
         "every node; a stored ring overrides it",
         default=(),
     )
     join: tuple[Address, ...] = setting(
-        read_addresses,
+        parse_addresses,
         "host:port of any member (or several, by commas): become one too instead "
         "of founding a cluster",
         default=(),
@@ -62,7 +68,10 @@ class Config(Node):
         default=False,
     )
     replication_factor: int = setting(
-        whole(1, 1 << 20), "nodes that hold each message", default=3, shown="3, or all if fewer"
+        whole(1, 1 << 20),
+        "nodes that hold each message",
+        default=3,
+        default_text="3, or all if fewer",
     )
     virtual_nodes: int = setting(whole(1, 4096), "points of each node on the ring", default=128)
     fsync: str = setting(
@@ -72,10 +81,16 @@ class Config(Node):
         default="always",
     )
     segment_bytes: int = setting(
-        whole(64 << 10, 1 << 31), "size of one file of the log", default=64 << 20, shown="64 MiB"
+        whole(64 << 10, 1 << 31),
+        "size of one file of the log",
+        default=64 << 20,
+        default_text="64 MiB",
     )
     memory_bytes: int = setting(
-        positive, "bodies beyond this stay on disk only", default=128 << 20, shown="128 MiB"
+        positive_int,
+        "bodies beyond this stay on disk only",
+        default=128 << 20,
+        default_text="128 MiB",
     )
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     position: int = -1

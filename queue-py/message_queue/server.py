@@ -27,13 +27,13 @@ from message_queue.storage.data_dir import open_data_dir
 from message_queue.storage.log import make_room_to_start
 from message_queue.transport.peers import LINK_PATH, Hello, Links
 from message_queue.vendor.nodekit.config.settings import ConfigError
-from message_queue.vendor.nodekit.config.tls import Tls
+from message_queue.vendor.nodekit.config.tls import TlsContexts
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.server import HttpServer
 from message_queue.vendor.nodekit.observability import logs
-from message_queue.vendor.nodekit.peers.proxy import Neighbours
+from message_queue.vendor.nodekit.peers.proxy import PeerProxy
 from message_queue.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
@@ -63,13 +63,13 @@ def run(config: Config) -> int:
         process.bind(config.addr, "--addr") as listening,
         asyncio.Runner(loop_factory=process.loop_factory()) as runner,
     ):
-        tls = Tls(config.tls) if config.tls else None
+        tls = TlsContexts(config.tls) if config.tls else None
         tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
         return runner.run(live(config, listening, tls, tokens))
 
 
 async def live(
-    config: Config, listening: socket.socket, tls: Tls | None, tokens: Tokens | None
+    config: Config, listening: socket.socket, tls: TlsContexts | None, tokens: Tokens | None
 ) -> int:
     """From the first explanation of why the node does not serve yet to its end."""
     front = HttpServer(NAME, process.room_for_clients())
@@ -109,7 +109,7 @@ async def serve(
     cluster: str,
     front: HttpServer,
     listening: socket.socket,
-    tls: Tls | None,
+    tls: TlsContexts | None,
     tokens: Tokens | None,
 ) -> int:
     config, client_ssl = node.config, tls.client if tls else None
@@ -142,18 +142,18 @@ async def serve(
         Route("GET", LINK_PATH, links.accept, "Hold a link", None, streams=True),
         bootstrap.route(config.cluster_secret, node.membership.admit),
         # SQS's clients sign instead of showing a token: where one is asked for they have no way in.
-        *sqs.routes(service, config.scheme, tokens),
+        *sqs.routes(service, config.check_cluster_secret, tokens),
     )
 
     def others() -> dict[str, str]:
         found = cast("list[dict[str, Any]]", service.ring("")["nodes"])
         return {
-            each["id"] or each["addr"]: f"{config.scheme}://{each['addr']}"
+            each["id"] or each["addr"]: f"{config.check_cluster_secret}://{each['addr']}"
             for each in found
             if each["position"] != config.position
         }
 
-    neighbours = Neighbours(others, client_ssl)
+    neighbours = PeerProxy(others, client_ssl)
     front.serve(
         api(
             service,
@@ -173,7 +173,7 @@ async def serve(
     node.start()
     links.start()
     node.spawn(node.membership.seek(client_ssl))
-    log.info("listening on %s://%s", config.scheme, config.addr)
+    log.info("listening on %s://%s", config.check_cluster_secret, config.addr)
     if config.lacks_tokens(config.addr):
         log.warning("--addr: whoever reaches %s may use it: see --tokens_file", config.addr)
     if config.public_addr.is_wildcard and (config.join or len(config.peers) > 1):

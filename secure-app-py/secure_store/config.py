@@ -19,9 +19,9 @@ from secure_store.vendor.nodekit.config.settings import (
     LOG_LEVEL,
     LOG_LEVEL_HELP,
     one_of,
-    path,
-    positive,
-    readable,
+    positive_int,
+    read_secret_file,
+    readable_file,
     setting,
     yes_or_no,
 )
@@ -55,7 +55,7 @@ def _name(text: str) -> str:
 def _url(text: str) -> str:
     """`https://host:port`, nothing more."""
     try:
-        url = addresses.read_url(text)
+        url = addresses.parse_url(text)
     except ValueError as e:
         raise ValueError(str(e).replace("http://", "https://")) from None
     if not url.startswith("https://"):
@@ -66,7 +66,7 @@ def _url(text: str) -> str:
 @dataclass(frozen=True, kw_only=True)
 class Config:
     node_id: str = setting(_name, "name of this node, unique in the pair", flag="id")
-    addr: Address = setting(addresses.read_address, "host:port for clients and for the other node")
+    addr: Address = setting(addresses.parse_address, "host:port for clients and for the other node")
     replica: str | None = setting(
         _url, "https://host:port of the replica: this node is the primary", default=None
     )
@@ -81,23 +81,25 @@ class Config:
         "while the replica is away: go on alone and say so (available), or refuse writes (strict)",
         flag="replication",
         default=None,
-        shown="what the pair runs already, at first available",
+        default_text="what the pair runs already, at first available",
     )
     cert: Path = setting(
-        path,
+        readable_file,
         "PEM certificate; made at start on loopback if absent",
         default=None,
-        shown=DEFAULT_CERT,
+        default_text=DEFAULT_CERT,
     )
-    key: Path = setting(path, "PEM private key of --cert", default=None, shown=DEFAULT_KEY)
+    key: Path = setting(
+        readable_file, "PEM private key of --cert", default=None, default_text=DEFAULT_KEY
+    )
     make_cert: bool = False  # it may be made at start if both files are absent
     peer_certs: tuple[Path, ...] = setting(
-        path,
+        readable_file,
         "certificate that the other node may present; many times, so that old and new "
         "overlap during a rotation",
         flag="peer_cert",
         many=True,
-        shown="this node's own",
+        default_text="this node's own",
     )
     tls_min: str = setting(
         one_of("1.2", "1.3"),
@@ -106,28 +108,28 @@ class Config:
         default="1.2",
     )
     tokens_file: Path | None = setting(
-        readable, "JSON list of static tokens; turns the demo tokens off", default=None
+        read_secret_file, "JSON list of static tokens; turns the demo tokens off", default=None
     )
     policies_file: Path | None = setting(
-        readable,
+        read_secret_file,
         "JSON object: role -> rules, used until a policy of that role is put",
         default=None,
     )
     master_key_file: Path | None = setting(
-        readable,
+        read_secret_file,
         "base64 of 32 bytes, mode 0600; made at first start on loopback if not given",
         default=None,
-        shown="<data_dir>/master.key",
+        default_text="<data_dir>/master.key",
     )
     data_dir: Path = setting(
-        path, "where this node keeps its data", default=None, shown="data/<id>"
+        readable_file, "where this node keeps its data", default=None, default_text="data/<id>"
     )
     audit_files: tuple[Path, ...] = setting(
-        path,
+        readable_file,
         "audit log; many times for copies",
         flag="audit_file",
         many=True,
-        shown="<data_dir>/audit/audit.log",
+        default_text="<data_dir>/audit/audit.log",
     )
     audit_keys: str = setting(
         one_of("plain", "hmac"), "how key names stand in the audit log", default="plain"
@@ -137,11 +139,11 @@ class Config:
         "https://host:port at which the other node reaches this one",
         flag="advertise_url",
         default="",
-        shown="https://<addr>",
+        default_text="https://<addr>",
     )
-    max_body_bytes: int = setting(positive, "largest request body", default=2 << 20)
+    max_body_bytes: int = setting(positive_int, "largest request body", default=2 << 20)
     log_format: str = setting(one_of("text", "json"), "lines on stderr", default="text")
-    log_level: str = setting(LOG_LEVEL, LOG_LEVEL_HELP, default="info", in_class="lecture")
+    log_level: str = setting(LOG_LEVEL, LOG_LEVEL_HELP, default="info", classroom_default="lecture")
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
 
     def __post_init__(self) -> None:

@@ -32,7 +32,7 @@ from mesi_cache.errors import (
 )
 from mesi_cache.validation import check_key, decode, encode, milliseconds
 from mesi_cache.vendor.nodekit.client import admin_client
-from mesi_cache.vendor.nodekit.config.addresses import unlinked
+from mesi_cache.vendor.nodekit.config.addresses import strip_markdown_links
 
 MAX_BATCH = 1000
 BATCH_BYTES = 1 << 19  # half of what a node takes by default
@@ -74,16 +74,18 @@ class CacheClient:
         *,
         token: str | None = None,
         tls: ssl.SSLContext | None = None,
-        timeout_s: float = admin_client.PATIENCE_S,
+        timeout_s: float = admin_client.REQUEST_TIMEOUT_S,
     ) -> None:
-        named = unlinked(urls if isinstance(urls, str) else ",".join(urls)).replace(",", " ")
+        named = strip_markdown_links(urls if isinstance(urls, str) else ",".join(urls)).replace(
+            ",", " "
+        )
         self._urls = [(u if "://" in u else f"http://{u}").rstrip("/") for u in named.split()]
         if not self._urls or not all(u.startswith(("http://", "https://")) for u in self._urls):
             raise ValueError(f"urls: expected http://host:port, got {urls!r}")
         self._headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         self._tls = tls
         self._timeout = aiohttp.ClientTimeout(
-            total=timeout_s, sock_connect=admin_client.MAX_CONNECT_S
+            total=timeout_s, sock_connect=admin_client.CONNECT_TIMEOUT_S
         )
         self._session: aiohttp.ClientSession | None = None
         self._opened_in: tuple[int, asyncio.AbstractEventLoop] | None = None

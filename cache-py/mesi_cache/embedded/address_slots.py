@@ -23,7 +23,7 @@ from mesi_cache.api.routes import CLUSTER_SECRET, check_secret
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.embedded.address_list import as_they_begin, put_away, was_here
 from mesi_cache.node.member import Member, Opened, PlaceTaken, bind, open_member
-from mesi_cache.vendor.nodekit.config.tls import Tls
+from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Route
 
@@ -73,7 +73,7 @@ def _close_after_all(opening: asyncio.Future[Opened]) -> None:
 async def _ask_for(place: Config) -> None:
     """If somebody only stands in there, it leaves."""
     secret = (place.cluster_secret or b"").decode("latin-1")
-    context = Tls(place.tls).client if place.tls else True
+    context = TlsContexts(place.tls).client if place.tls else True
     try:
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(ASK_AGAIN_S)) as http,

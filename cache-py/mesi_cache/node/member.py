@@ -21,7 +21,7 @@ from mesi_cache.storage.data_dir import DataDir, DirectoryInUse, Identity, open_
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.members_file import fingerprint
 from mesi_cache.transport.peers import LINK_PATH, Hello, Peers
-from mesi_cache.vendor.nodekit.config.tls import Tls
+from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http import health
 from mesi_cache.vendor.nodekit.http.application import Api
 from mesi_cache.vendor.nodekit.http.auth import Origins, Tokens
@@ -109,7 +109,7 @@ class Member:
         if len(memory.roster.members.names) > 1:
             await memory.outlive_epoch()
         counted, hub = Metrics(), EventHub()
-        tls = Tls(config.tls) if config.tls else None
+        tls = TlsContexts(config.tls) if config.tls else None
         node = Node(config, memory, counted, hub, halted, transitions_at=transitions_at)
         kept = memory.roster.kept
         me = Hello(kept.me, config.node_id, kept.cluster, memory.epoch, config.url)
@@ -118,7 +118,9 @@ class Member:
         if replaced:
             peers.on_out_of_reach = _told_later(peers, config.addr.host)
         front = HttpServer(NAME, most_connections)
-        handlers = Handlers(node, counted, config.scheme, config.cluster_secret, offloads=offloads)
+        handlers = Handlers(
+            node, counted, config.check_cluster_secret, config.cluster_secret, offloads=offloads
+        )
         own = (*handlers.routes(), *routes)
         front.serve(
             Api(
@@ -132,7 +134,9 @@ class Member:
                     Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True),
                 ),
                 counted,
-                origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
+                origins=Origins(
+                    config.check_cluster_secret, config.addr, config.advertise_addr or config.addr
+                ),
                 tokens=Tokens.load(config.tokens_file, NAME) if config.tokens_file else None,
                 max_body_bytes=config.max_body_bytes,
             )

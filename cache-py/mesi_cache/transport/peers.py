@@ -14,7 +14,7 @@ from typing import Protocol
 import msgspec
 
 from mesi_cache.transport.wire import Anew, Wire
-from mesi_cache.vendor.nodekit.peers.connections import Link, Links
+from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
 
 LINK_PATH = "/peer/link"
 OTHER_MEMBERS = "was started with other --peers than this node"
@@ -80,7 +80,7 @@ class Peers:
         self.places: dict[str, str] = {}
         self.looked_around = asyncio.Event()  # every member has been dialled once
         self.on_out_of_reach: Callable[[str, str], None] = node.on_out_of_reach
-        self.links: Links[str, Hello, Wire] = Links(
+        self.links: PeerLinks[str, Hello, Wire] = PeerLinks(
             "mesi-cache",
             me,
             path=LINK_PATH,
@@ -90,8 +90,8 @@ class Peers:
             on_batch=self._batch,
             on_up=self._up,
             on_down=self._down,
-            on_refused=self._refused,
-            on_missing=self._missing,
+            on_rejected=self._refused,
+            on_connect_failed=self._missing,
             secret=secret,
             client_ssl=client_ssl,
             versions=PROTOCOL,
@@ -181,7 +181,7 @@ class Peers:
 
     def _up(self, link: PeerLink) -> None:
         name = link.key
-        if not link.dialled:
+        if not link.is_outgoing:
             # It has come by itself, so it is there.
             if self._out_of_reach.pop(name, None) is not None:
                 self._node.on_in_reach(name)
@@ -191,7 +191,7 @@ class Peers:
         self._node.on_up(link.hello)
 
     def _down(self, link: PeerLink) -> None:
-        if link.dialled:
+        if link.is_outgoing:
             self._node.on_down(link.key)
 
     def _refused(self, name: str, reason: str) -> None:

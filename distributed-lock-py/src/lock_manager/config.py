@@ -13,17 +13,19 @@ from dataclasses import dataclass, field
 from lock_manager.vendor.nodekit.config import settings
 from lock_manager.vendor.nodekit.config.addresses import (
     Address,
-    read_address,
-    read_addresses,
-    read_reachable,
+    parse_address,
+    parse_addresses,
+    parse_advertised_address,
 )
 from lock_manager.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     ConfigError,
-    positive,
+    positive_int,
     setting,
-    whole,
     yes_or_no,
+)
+from lock_manager.vendor.nodekit.config.settings import (
+    parse as whole,
 )
 
 
@@ -31,27 +33,27 @@ from lock_manager.vendor.nodekit.config.settings import (
 class Config(settings.Node):
     """`position`, from 1, is the node's place in `peers` and its name in Raft."""
 
-    raft_addr: Address = setting(read_address, "host:port for the other nodes")
-    http_addr: Address = setting(read_address, "host:port for clients")
+    raft_addr: Address = setting(parse_address, "host:port for the other nodes")
+    http_addr: Address = setting(parse_address, "host:port for clients")
     peers: tuple[Address, ...] = setting(
-        read_addresses,
+        parse_addresses,
         "raft_addr of every node, this one included, comma-separated and in the "
         "same order on every node: the place in the list is the node's identity",
     )
     peer_http_addrs: tuple[Address, ...] = setting(
-        read_addresses, "http_addr of every node, in the order of --peers"
+        parse_addresses, "http_addr of every node, in the order of --peers"
     )
     advertise_raft_addr: Address | None = setting(
-        read_reachable,
+        parse_advertised_address,
         "where the other nodes reach --raft_addr, if that is elsewhere (NAT, published ports)",
         default=None,
-        shown="--raft_addr",
+        default_text="--raft_addr",
     )
     advertise_http_addr: Address | None = setting(
-        read_reachable,
+        parse_advertised_address,
         "where clients reach --http_addr, if that is elsewhere",
         default=None,
-        shown="--http_addr",
+        default_text="--http_addr",
     )
     join: bool = setting(
         yes_or_no,
@@ -60,18 +62,20 @@ class Config(settings.Node):
         default=False,
     )
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
-    heartbeat_ms: int = setting(positive, "a leader's sign of life", default=50, in_class=2000)
+    heartbeat_ms: int = setting(
+        positive_int, "a leader's sign of life", default=50, classroom_default=2000
+    )
     election_timeout_ms: int = setting(
-        positive,
+        positive_int,
         "silence after which a follower asks for votes, drawn from [this, 2 x this)",
         default=300,
-        in_class=6000,
+        classroom_default=6000,
     )
     lock_delay_ms: int = setting(
         whole(), "how long a lock stays free after a lease on it expired", default=0
     )
     snapshot_entries: int = setting(
-        positive, "log entries after which a snapshot takes their place", default=20_000
+        positive_int, "log entries after which a snapshot takes their place", default=20_000
     )
     position: int = field(init=False, default=0)
 

@@ -22,7 +22,7 @@ from lock_manager.node.node import Node
 from lock_manager.storage import Owner, Store, StoreError
 from lock_manager.transport.peers import LINK_PATH, Peers
 from lock_manager.vendor.nodekit.config.settings import ConfigError
-from lock_manager.vendor.nodekit.config.tls import Tls
+from lock_manager.vendor.nodekit.config.tls import TlsContexts
 from lock_manager.vendor.nodekit.http import health
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.auth import Origins, Tokens
@@ -31,7 +31,7 @@ from lock_manager.vendor.nodekit.http.routes import Route
 from lock_manager.vendor.nodekit.http.server import HttpServer
 from lock_manager.vendor.nodekit.http.static import StaticFiles
 from lock_manager.vendor.nodekit.observability import logs
-from lock_manager.vendor.nodekit.peers.proxy import Neighbours
+from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
 from lock_manager.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ def run(config: Config) -> int:
         process.bind(config.raft_addr, "--raft_addr") as raft,
         process.bind(config.http_addr, "--http_addr") as http,
     ):
-        tls = Tls(config.tls) if config.tls else None
+        tls = TlsContexts(config.tls) if config.tls else None
         tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
         owner = Owner(
             config.node_id,
@@ -79,7 +79,7 @@ async def serve(
     config: Config,
     store: Store,
     sockets: tuple[socket.socket, socket.socket],
-    tls: Tls | None,
+    tls: TlsContexts | None,
     tokens: Tokens | None,
 ) -> int:
     raft, http = sockets
@@ -97,11 +97,13 @@ async def serve(
     )
     stop = process.stop_requested()
     connections = process.room_for_clients()
-    neighbours = Neighbours(node.others, tls.client if tls else None)
+    neighbours = PeerProxy(node.others, tls.client if tls else None)
     own = (
         *routes(node, connections - connections // WAITING_ONE_IN, neighbours),
         neighbours.route(
-            config.node_id, f"{config.scheme}://{config.public_http_addr}", node.status
+            config.node_id,
+            f"{config.check_cluster_secret}://{config.public_http_addr}",
+            node.status,
         ),
     )
     pages = StaticFiles("lock_manager.dashboard")
@@ -112,7 +114,7 @@ async def serve(
             NAME,
             health.with_common_routes(node, events, pages, own, "Lock manager", __version__),
             metrics,
-            origins=Origins(config.scheme, config.http_addr, config.public_http_addr),
+            origins=Origins(config.check_cluster_secret, config.http_addr, config.public_http_addr),
             tokens=tokens,
             max_body_bytes=config.max_body_bytes,
         )
@@ -123,7 +125,7 @@ async def serve(
     for front, listening in ((peers, raft), (clients, http)):
         await front.listen(listening, tls.server if tls else None)
     process.spare_collector()
-    log.info("serving clients on %s://%s", config.scheme, config.http_addr)
+    log.info("serving clients on %s://%s", config.check_cluster_secret, config.http_addr)
     log.info("serving peers on %s (position %d)", config.raft_addr, config.position)
     for doubt in doubts(config, raft.getsockname()[0], http.getsockname()[0]):
         log.warning("%s", doubt)

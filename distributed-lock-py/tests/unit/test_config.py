@@ -32,7 +32,7 @@ def test_the_seeds_flags_give_the_seeds_defaults() -> None:
     assert config.data_dir.parts == ("data", "node2")
     assert config.peers[2] == Address("127.0.0.1", 7002)
     assert not config.join
-    assert config.scheme == "http"
+    assert config.check_cluster_secret == "http"
     assert config.cluster_secret is None
 
 

@@ -21,7 +21,7 @@ from message_queue.api.response_schemas import Size
 from message_queue.api.schemas import read_query
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
-from message_queue.vendor.nodekit.peers.proxy import Neighbours, NoAnswer
+from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
 
 AT_ONCE = 100  # queues in a turn of the loop
 COUNTED_AFTER_S = 1.0  # messages a second are counted over this time at least
@@ -78,7 +78,7 @@ class Overviews:
     """`figures()`: of the queues that this node leads, as GET /queues has them."""
 
     def __init__(
-        self, name: str, figures: Callable[[], Iterable[dict[str, Any]]], neighbours: Neighbours
+        self, name: str, figures: Callable[[], Iterable[dict[str, Any]]], neighbours: PeerProxy
     ) -> None:
         self._name = name
         self._figures = figures
@@ -105,8 +105,8 @@ class Overviews:
         if not query.here:
             asked = {"search": query.search, "by": query.by, "most": query.most, "here": "true"}
             target = f"/overview?{urlencode(asked)}"
-            for name, _, said in await self._neighbours.ask_all(call, target, LOOKED_THROUGH_S):
-                if isinstance(said, NoAnswer):
+            for name, _, said in await self._neighbours.query_all(call, target, LOOKED_THROUGH_S):
+                if isinstance(said, PeerQueryError):
                     found.missing[name] = str(said)
                     continue
                 theirs = msgspec.convert(said, Overview)

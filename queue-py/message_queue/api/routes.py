@@ -67,7 +67,7 @@ from message_queue.api.stream import Streams
 from message_queue.config import Config
 from message_queue.core.operations import Answer, Consume, Operation, Peek, Purge
 from message_queue.metrics import Metrics
-from message_queue.vendor.nodekit.config.addresses import read_address
+from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http import health
 from message_queue.vendor.nodekit.http.application import Api, run_handler
 from message_queue.vendor.nodekit.http.auth import Origins, Tokens
@@ -76,7 +76,7 @@ from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.static import StaticFiles
-from message_queue.vendor.nodekit.peers.proxy import Neighbours
+from message_queue.vendor.nodekit.peers.proxy import PeerProxy
 
 _settings = msgspec.json.Decoder(SettingsBody)
 _redrive: msgspec.json.Decoder[RedriveBody | None] = msgspec.json.Decoder(RedriveBody | None)
@@ -207,7 +207,7 @@ class Handlers:
         body = decode_json(call.body, _ring)
         read_query(call.target, NoQuery)
         try:
-            addr = str(read_address(body.addr))
+            addr = str(parse_address(body.addr))
         except ValueError as e:
             raise ApiError(400, "Invalid address", field="addr", detail=str(e)) from e
         respond(await self._service.change_ring(join, addr), call)
@@ -257,20 +257,20 @@ def api(
     streams: Streams,
     tokens: Tokens | None = None,
     peer_routes: Sequence[Route] = (),
-    neighbours: Neighbours | None = None,
+    neighbours: PeerProxy | None = None,
 ) -> Api:
     """What the node's front answers by. `tokens`: who may do what (None: everybody everything);
     `peer_routes`: what only nodes ask; `neighbours`: the others, asked for the page."""
     own = _table(Handlers(service, metrics, streams))
     if neighbours is not None:
-        url = f"{config.scheme}://{config.public_addr}"
+        url = f"{config.check_cluster_secret}://{config.public_addr}"
         own += (
             Overviews(config.node_id, service.queues_here, neighbours).route(),
             neighbours.route(config.node_id, url, service.status),
         )
     pages = StaticFiles("message_queue.dashboard")
     common = health.with_common_routes(service, events, pages, own, "Message queue", __version__)
-    origins = Origins(config.scheme, config.addr, config.public_addr)
+    origins = Origins(config.check_cluster_secret, config.addr, config.public_addr)
     return Api(
         NAME,
         (*common, *peer_routes),

@@ -44,7 +44,7 @@ from message_queue.core.replication import (
 )
 from message_queue.node.bootstrap import JoinRequest, Place, asking, keep_ring, place_from
 from message_queue.transport.peers import Hello, Links
-from message_queue.vendor.nodekit.config.addresses import read_address
+from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http.events import EventHub
 
 log = logging.getLogger(__name__)
@@ -115,7 +115,10 @@ class ClusterMembership:
     def urls(self) -> dict[int, str]:
         """Return the base URLs of the other members, by position."""
         config = self._node.config
-        found = {p: f"{config.scheme}://{m.addr}" for p, m in nodes(self._place.ring).items()}
+        found = {
+            p: f"{config.check_cluster_secret}://{m.addr}"
+            for p, m in nodes(self._place.ring).items()
+        }
         found |= {p: self._dialled(p, url) for p, url in found.items()}
         found.pop(self._place.position, None)
         return found
@@ -129,7 +132,7 @@ class ClusterMembership:
             and self._place.position < founders
             and config.peers[self._place.position] in (config.public_addr, config.addr)
         ):
-            return f"{config.scheme}://{config.peers[position]}"
+            return f"{config.check_cluster_secret}://{config.peers[position]}"
         return url
 
     # --- Announcements ----------------------------------------------------------------------------
@@ -176,7 +179,7 @@ class ClusterMembership:
         """Try to reach a disconnected member at `addr`, alternating with its address in `--peers`."""
         node = self._node
         if position in nodes(self.ring) and position not in node.links.connected:
-            there = f"{node.config.scheme}://{addr}"
+            there = f"{node.config.check_cluster_secret}://{addr}"
             node.links.move(position, there, self._dialled(position, there))
 
     def _moved(self, asked: JoinRequest) -> Place | Answer:
@@ -202,7 +205,7 @@ class ClusterMembership:
             if position not in node.addresses:
                 node.addresses[position] = member.addr
                 node.ids.setdefault(position, member.id)
-                url = f"{node.config.scheme}://{member.addr}"
+                url = f"{node.config.check_cluster_secret}://{member.addr}"
                 node.links.add(position, self._dialled(position, url))
         if departed(ring, node.config.position):
             self.leave("the ring change has finished")
@@ -365,7 +368,7 @@ class ClusterMembership:
     async def admit(self, asked: JoinRequest) -> Place | Answer:
         """Handle `POST /peer/join`: admit a new node, or record a member's new address."""
         try:
-            addr = str(read_address(asked.addr))
+            addr = str(parse_address(asked.addr))
         except ValueError as e:
             return refusal(400, str(e), field="addr")
         if asked.position >= 0:

@@ -88,7 +88,7 @@ class Links(Generic[M]):
         self._known_ids: dict[int, str] = {me.position: me.node_id}
         self._together = False
         self._dials = False
-        self._links: connections.Links[int, Hello, M] = connections.Links(
+        self._links: connections.PeerLinks[int, Hello, M] = connections.PeerLinks(
             "message_queue",
             me,
             path=LINK_PATH,
@@ -207,10 +207,10 @@ class Links(Generic[M]):
         self._on_batch(link.key, link.hello.incarnation, messages)
 
     def _up(self, link: connections.Link[int, Hello, M]) -> None:
-        (self._on_up if link.dialled else self._on_dialled)(link.hello)
+        (self._on_up if link.is_outgoing else self._on_dialled)(link.hello)
 
     def _down(self, link: connections.Link[int, Hello, M]) -> None:
-        if link.dialled:
+        if link.is_outgoing:
             self._on_down(link.key)
 
     def _refusal(self, hello: Hello) -> str | None:

@@ -18,7 +18,7 @@ from secure_store.api.request import Answer, Asked, Handler, Stream
 from secure_store.api.routes import ROUTES
 from secure_store.api.service import Service
 from secure_store.config import Config
-from secure_store.vendor.nodekit.config.addresses import read_address
+from secure_store.vendor.nodekit.config.addresses import parse_address
 from secure_store.vendor.nodekit.http import routes as table
 from secure_store.vendor.nodekit.http.application import Api
 from secure_store.vendor.nodekit.http.application import make_response as for_aiohttp
@@ -39,7 +39,7 @@ class SecureApi(Api):
     def __init__(self, service: Service, config: Config, peer_routes: Sequence[Route]) -> None:
         """`peer_routes` are the transport's."""
         rows = (*ROUTES, *peer_routes)
-        own = (config.addr, read_address(config.url.removeprefix("https://")))
+        own = (config.addr, parse_address(config.url.removeprefix("https://")))
         super().__init__(
             "secure-store",
             [self._row(row) for row in rows],

@@ -111,7 +111,7 @@ def read_token(path: str | None) -> str:
         missing_message = f"a token is required: use --token_file or set {TOKEN_VARIABLE}"
     else:
         try:
-            token = _read_stdin_line() if path == "-" else encoding.read_word(expand_path(path))
+            token = _read_stdin_line() if path == "-" else encoding.read_stripped(expand_path(path))
         except (OSError, ValueError) as e:
             reason = getattr(e, "strerror", None) or e
             raise ConfigError(f"--token_file: {path}: {reason}") from None

@@ -34,7 +34,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from secure_store.config import ConfigError
 from secure_store.core.kv import Damaged
-from secure_store.vendor.nodekit.formats.encoding import read_word
+from secure_store.vendor.nodekit.formats.encoding import read_stripped
 from secure_store.vendor.nodekit.system.files import (
     is_private,
     replace,
@@ -209,7 +209,7 @@ def _wrap(cipher: AESGCM, name: str, raw: bytes) -> bytes:
 def read_master_key(path: Path) -> bytes:
     """The 32 bytes in a master key file; raises ConfigError, naming what is wrong."""
     try:
-        text = read_word(path)
+        text = read_stripped(path)
         private = is_private(path)
     except FileNotFoundError:
         raise ConfigError(f"master key missing: {path} does not exist") from None

@@ -27,7 +27,7 @@ from secure_store.core.audit import Checkpoint
 from secure_store.core.messages import DISK_FULL, Hello, Message, Welcome
 from secure_store.node.link_monitor import Apart
 from secure_store.transport.tls import Tls
-from secure_store.vendor.nodekit.config.addresses import Address, read_address
+from secure_store.vendor.nodekit.config.addresses import Address, parse_address
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.peers import connections
 
@@ -106,18 +106,20 @@ class Links:
         self._on_up = on_up
         self._on_down = on_down
         self._on_frame = on_frame
-        self._links: connections.Links[str | None, _Life, Wire | _Closing] = connections.Links(
-            "secure-store",
-            self._life,
-            path=PEER_PATH,
-            message_type=Wire | _Closing,
-            key_of=lambda life: life.name,
-            admit=self._admit,
-            client_ssl=lambda: tls.client,
-            on_up=self._up,
-            on_down=self._down,
-            on_batch=self._take,
-            diagnose=self._diagnose,
+        self._links: connections.PeerLinks[str | None, _Life, Wire | _Closing] = (
+            connections.PeerLinks(
+                "secure-store",
+                self._life,
+                path=PEER_PATH,
+                message_type=Wire | _Closing,
+                key_of=lambda life: life.name,
+                admit=self._admit,
+                client_ssl=lambda: tls.client,
+                on_up=self._up,
+                on_down=self._down,
+                on_batch=self._take,
+                diagnose=self._diagnose,
+            )
         )
         self.flush = self._links.flush
         self._open: dict[_Link, _Open] = {}
@@ -203,17 +205,17 @@ class Links:
 
     def _up(self, link: _Link) -> None:
         peer = link.stream.transport and link.stream.transport.get_extra_info("peername")
-        other = self._target if link.dialled else peer and peer[0]
+        other = self._target if link.is_outgoing else peer and peer[0]
         self.made += 1
         self._open[link] = _Open(self.made, other or "")
         self._usable[self.made] = link
-        self._on_up(self.made, link.dialled)
+        self._on_up(self.made, link.is_outgoing)
 
     def _take(self, link: _Link, messages: Sequence[Wire | _Closing]) -> None:
         known = self._open.get(link)
         if known is None or known.why:
             return
-        if not link.dialled and self._is_full():
+        if not link.is_outgoing and self._is_full():
             self.close(known.number, DISK_FULL)
             return
         taken: list[Wire] = []
@@ -253,7 +255,7 @@ class Links:
     async def _ask(self, url: str) -> _Refusal:
         try:
             async with (
-                asyncio.timeout(connections.CONNECT_S),
+                asyncio.timeout(connections.CONNECT_TIMEOUT_S),
                 aiohttp.ClientSession() as session,
                 session.get(url, ssl=self._tls.stranger, allow_redirects=False) as response,
             ):
@@ -286,9 +288,11 @@ class Links:
 def _send_alert(url: str, context: ssl.SSLContext) -> None:
     """Refuse a node's certificate once more, on a blocking socket: the event loop hangs up without
     sending the alert of TLS, by which that node learns of it."""
-    where = read_address(url.removeprefix("https://"))
+    where = parse_address(url.removeprefix("https://"))
     try:
-        with socket.create_connection((where.host, where.port), connections.CONNECT_S) as plain:
+        with socket.create_connection(
+            (where.host, where.port), connections.CONNECT_TIMEOUT_S
+        ) as plain:
             with suppress(ssl.SSLCertVerificationError):
                 context.wrap_socket(plain.dup()).close()
             plain.shutdown(socket.SHUT_WR)
@@ -302,9 +306,9 @@ def reachable(url: str, other: str) -> str:
     (or on its own loopback, behind something that forwards) does not know how it looks from here:
     it is at the URL that was dialed, or at that port of the host that it came from (`other`)."""
     try:
-        said = read_address(url.removeprefix("https://"))
+        said = parse_address(url.removeprefix("https://"))
         if other.startswith("https://"):
-            seen = read_address(other.removeprefix("https://"))
+            seen = parse_address(other.removeprefix("https://"))
         else:
             seen = Address(_plain(other), said.port)
     except ValueError:
@@ -322,13 +326,13 @@ def _plain(host: str) -> str:
 def _why(e: Exception) -> str:
     """Why a node is not reached, in words; "" if it can only be asked."""
     match e:
-        case connections.NotUpgraded(status="403"):
+        case connections.UpgradeError(status="403"):
             return ""
-        case connections.NotUpgraded(status="400"):
+        case connections.UpgradeError(status="400"):
             return "it speaks the protocol of another release"
-        case connections.NotUpgraded():
+        case connections.UpgradeError():
             return f"no node of this store answers there (HTTP {e.status})"
-        case connections.Refused() if str(e) == ITSELF:
+        case connections.HandshakeError() if str(e) == ITSELF:
             return "that is this node itself (--replica, or --advertise_url on the other one)"
         case ssl.SSLCertVerificationError():
             return f"its certificate is refused here: {e.verify_message} (--peer_cert)"

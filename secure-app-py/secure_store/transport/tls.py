@@ -28,7 +28,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID as EKU
 from cryptography.x509.oid import NameOID
 
 from secure_store.config import Config, ConfigError, typed
-from secure_store.vendor.nodekit.config.tls import load_certificate, plain_pem, reason
+from secure_store.vendor.nodekit.config.tls import (
+    describe_load_error,
+    load_certificate,
+    normalize_pem,
+)
 from secure_store.vendor.nodekit.system.files import FileLock, is_private, unlink, write_private
 
 VALID_DAYS = 825
@@ -139,7 +143,7 @@ def _take(context: ssl.SSLContext, cert: Path, key: Path) -> str:
         return f"the key is encrypted: openssl pkey -in {key} -out <a file of mode 0600>"
     except OSError as e:
         is_another = isinstance(e, ssl.SSLError) and e.reason in _ANOTHER_KEY
-        return "the key is not this certificate's" if is_another else reason(e)
+        return "the key is not this certificate's" if is_another else describe_load_error(e)
     return ""
 
 
@@ -150,7 +154,7 @@ def _pins(config: Config) -> dict[bytes, bytes]:
     pins = {}
     for path in config.peer_certs or (config.cert,):
         try:
-            found = x509.load_pem_x509_certificates(plain_pem(path.read_bytes()))
+            found = x509.load_pem_x509_certificates(normalize_pem(path.read_bytes()))
         except OSError as e:
             raise ConfigError(f"certificate {path}: {e.strerror}") from None
         except ValueError:
@@ -175,7 +179,7 @@ def _has_signed(authority: x509.Certificate, other: x509.Certificate) -> bool:
 
 def _first(path: Path) -> x509.Certificate:
     """The first certificate of a PEM file; raises OSError, ValueError."""
-    return x509.load_pem_x509_certificates(plain_pem(path.read_bytes()))[0]
+    return x509.load_pem_x509_certificates(normalize_pem(path.read_bytes()))[0]
 
 
 def ensure_certificate(config: Config) -> bool:

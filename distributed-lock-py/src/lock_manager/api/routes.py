@@ -41,14 +41,14 @@ from lock_manager.core.locks.commands import Command, ForceRelease, ReleaseAll
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Reply
 from lock_manager.core.locks.views import LockView
-from lock_manager.vendor.nodekit.config.addresses import read_address
+from lock_manager.vendor.nodekit.config.addresses import parse_address
 from lock_manager.vendor.nodekit.config.settings import node_name
 from lock_manager.vendor.nodekit.http import json_body
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.http.routes import Handler, Route
 from lock_manager.vendor.nodekit.observability.logs import Sparing
-from lock_manager.vendor.nodekit.peers.proxy import Neighbours
+from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
 
 log = logging.getLogger(__name__)
 
@@ -172,7 +172,7 @@ def refuse(call: Request, error: BaseException) -> None:
 class Handlers:
     """`most_waiting`: so many clients may wait for locks at once."""
 
-    def __init__(self, service: Service, most_waiting: int, neighbours: Neighbours | None) -> None:
+    def __init__(self, service: Service, most_waiting: int, neighbours: PeerProxy | None) -> None:
         self._service = service
         self._neighbours = neighbours
         self._crowd = Crowd(most_waiting)
@@ -216,7 +216,7 @@ class Handlers:
             )
         except NotLeader as e:
             if e.leader and self._neighbours and _query(call, ForwardQuery).forward:
-                return self._neighbours.pass_on(call, e.leader + call.target.partition("?")[0])
+                return self._neighbours.forward(call, e.leader + call.target.partition("?")[0])
             refuse(call, e)
         return None
 
@@ -308,8 +308,8 @@ class Handlers:
             status, position = "removed", await operators.remove(body.id)
         else:
             name = _checked("id", node_name, body.id)
-            raft_addr = _checked("raft_addr", read_address, body.raft_addr)
-            http_addr = _checked("http_addr", read_address, body.http_addr)
+            raft_addr = _checked("raft_addr", parse_address, body.raft_addr)
+            http_addr = _checked("http_addr", parse_address, body.http_addr)
             status, position = "added", await operators.add(name, str(raft_addr), str(http_addr))
         call.respond(_encode({"status": status, "id": body.id, "position": position}))
 
@@ -362,7 +362,7 @@ def _answers(more: dict[int, str]) -> dict[int, str]:
 
 
 def routes(
-    service: Service, most_waiting: int, neighbours: Neighbours | None = None
+    service: Service, most_waiting: int, neighbours: PeerProxy | None = None
 ) -> tuple[Route, ...]:
     """The service's own; every node has some more."""
     on = Handlers(service, most_waiting, neighbours)

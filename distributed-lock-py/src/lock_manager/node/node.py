@@ -527,7 +527,7 @@ class Node:
         members = [m for m in self._core.configuration.members if m.node_id != self.me.position]
         return {
             self._directory.name(member.node_id)
-            or f"node {member.node_id}": f"{self._config.scheme}://{self._directory.http_addr(member)}"
+            or f"node {member.node_id}": f"{self._config.check_cluster_secret}://{self._directory.http_addr(member)}"
             for member in members
         }
 

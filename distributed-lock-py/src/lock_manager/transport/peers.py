@@ -17,7 +17,7 @@ from lock_manager.core.peer_registry import Hello
 from lock_manager.core.raft import Message
 from lock_manager.metrics import Metrics
 from lock_manager.vendor.nodekit.http.errors import ApiError
-from lock_manager.vendor.nodekit.peers.connections import UPGRADE, Link, Links
+from lock_manager.vendor.nodekit.peers.connections import UPGRADE, Link, PeerLinks
 
 log = logging.getLogger(__name__)
 
@@ -62,7 +62,7 @@ class Peers:
         self._leaving: dict[int, asyncio.TimerHandle] = {}
         self._missed_since_s: dict[int, float] = {}
         self._stopped = False
-        self._links: Links[int, Hello, Message] = Links(
+        self._links: PeerLinks[int, Hello, Message] = PeerLinks(
             "lock_manager",
             me,
             path=LINK_PATH,
@@ -113,7 +113,7 @@ class Peers:
     def missing(self) -> dict[int, str]:
         """Positions whose outgoing link is down: where they are looked for, and why in vain."""
         return {
-            position: f"{self._links.dialled[position].partition('://')[2]} ({why})"
+            position: f"{self._links.current_urls[position].partition('://')[2]} ({why})"
             for position, why in sorted(self._links.missing.items())
             if position not in self._leaving
         }

@@ -8,10 +8,10 @@ import msgspec
 
 from message_queue.api.overview import Overview, Overviews
 from message_queue.vendor.nodekit.http.request import NO_HEADERS, Request
-from message_queue.vendor.nodekit.peers.proxy import Neighbours, NoAnswer
+from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
 
 
-class Others(Neighbours):
+class Others(PeerProxy):
     """One that answers, and one that does not."""
 
     def __init__(self, theirs: Overview) -> None:
@@ -19,11 +19,14 @@ class Others(Neighbours):
         self.theirs = msgspec.to_builtins(theirs)
         self.asked = ""
 
-    async def ask_all(
+    async def query_all(
         self, call: Request, target: str, within_s: float = 1.0
     ) -> list[tuple[str, str, Any]]:
         self.asked = target
-        return [("b", "http://b", self.theirs), ("c", "http://c", NoAnswer("no answer in time"))]
+        return [
+            ("b", "http://b", self.theirs),
+            ("c", "http://c", PeerQueryError("no answer in time")),
+        ]
 
 
 def figures(queue: str, ready: int, age_ms: int | None) -> dict[str, Any]:
