@@ -1,7 +1,7 @@
-"""An algorithm at work, told in the words of its paper, and slowly enough to be followed by eye.
+"""Step-by-step explanations of the algorithms, and the message delay for classroom mode.
 
-What a busy node does all the time is told at --log_level=lecture only; what is rare (a vote, a new
-leader) always. Whoever listens to /events gets the same lines.
+Routine steps are logged only with `--log_level=lecture`. Rare events, such as a vote or a new
+leader, are logged at info level. Both are also published to `/events`.
 """
 
 from __future__ import annotations
@@ -15,11 +15,14 @@ from time import monotonic
 from .logs import LECTURE, Sparing
 
 MOST_A_SECOND = 20
-MESSAGE_S = 0.4  # how long a message between two nodes is on its way in class
+MESSAGE_S = 0.4  # Simulated network latency in classroom mode.
 
 
 class Lecture:
-    """Tells what was decided, and why. `publish` feeds the event stream."""
+    """A logger for an algorithm's decisions.
+
+    `publish` sends each explanation to the event stream.
+    """
 
     def __init__(self, log: logging.Logger, publish: Callable[..., None]) -> None:
         self._log = log
@@ -27,16 +30,16 @@ class Lecture:
         self._sparing = Sparing()
         self._since_s, self._told = 0.0, 0
         self.on = log.isEnabledFor(LECTURE)
-        """Whether `step` tells anything: ask before making a text."""
+        """Whether `step` has any effect. Check this before formatting a message."""
 
     def step(self, text: str) -> None:
-        """Something that happens all the time."""
+        """Explain a routine step, if the log level is `lecture` or lower."""
         if self.on:
             self._log.log(LECTURE, "%s", text)
             self._publish("lecture", text=text)
 
     def event(self, text: str) -> None:
-        """Something rare. What repeats itself is told once a minute, unless everything is."""
+        """Explain a rare event. Repeats are logged once per minute, unless `enabled` is true."""
         told = text if self.on else self._sparingly(text, monotonic())
         if told is not None:
             self._log.info("%s", told)
@@ -53,7 +56,7 @@ class Lecture:
 
 
 class SlowMotion:
-    """Keeps back what arrives for a moment, in order."""
+    """A queue that delays callbacks by a fixed time and preserves their order."""
 
     def __init__(self, delay_s: float = MESSAGE_S) -> None:
         self._delay_s = delay_s
@@ -61,15 +64,15 @@ class SlowMotion:
         self._waiting: deque[Callable[[], None]] = deque()
 
     def later(self, take: Callable[[], None]) -> None:
-        """Call `take` when its time has come."""
+        """Call `callback` after the delay."""
         self._waiting.append(take)
         self._loop.call_later(self._delay_s, self._next)
 
     def _next(self) -> None:
-        # Not each timer its own: two of the same moment may come in any order.
+        # Timers with equal deadlines may fire in any order, so each timer runs the oldest callback.
         if self._waiting:
             self._waiting.popleft()()
 
     def stop(self) -> None:
-        """Forget what is still on its way."""
+        """Discard all pending callbacks."""
         self._waiting.clear()

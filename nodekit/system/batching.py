@@ -1,9 +1,11 @@
-"""Under load, the next batch waits while each turn of the event loop brings more requests.
+"""Adaptive batching: delay a batch while each event loop iteration brings more requests.
 
-When a batch is answered, its clients come back within a millisecond. Without this, those who
-came first make a batch of their own, and the clients fall into two halves that take turns: twice
-the messages and syncs. No time is waited for: a turn that brings nothing, or the last of TURNS,
-lets the batch go. After a batch of one nothing is waited for at all.
+When a batch completes, its clients send their next requests within about a millisecond. If the
+earliest requests formed a batch immediately, the clients would split into two alternating groups,
+which doubles the number of messages and disk syncs.
+
+No timer is involved. A batch is released after the first iteration without new requests, or after
+`MAX_ITERATIONS`. If the previous batch had only one request, there is no delay.
 """
 
 from __future__ import annotations
@@ -15,7 +17,10 @@ TURNS = 6
 
 
 class Batching:
-    """`waiting()` says how many requests wait; `go()` is called when they shall leave."""
+    """A scheduler that decides when to release the next batch.
+
+    `pending_count()` returns the number of waiting requests. `release()` is called to submit them.
+    """
 
     def __init__(
         self,
@@ -26,18 +31,21 @@ class Batching:
         self._loop = loop
         self._waiting = waiting
         self._go = go
-        self._last_batch = 0  # its commands
+        self._last_batch = 0
         self._seen = 0
-        self._turns = 0  # 0: not begun
+        self._turns = 0  # 0 while no batch is being collected.
         self._done = False
 
     def proposed(self, commands: int) -> None:
-        """A batch left; the next one gathers anew."""
+        """Record that a batch with this number of commands was submitted."""
         self._last_batch = commands
         self._done = False
 
     def is_over(self) -> bool:
-        """Whether the next batch may leave now; if not, `go` follows within TURNS turns."""
+        """Return whether the next batch may be submitted now.
+
+        If not, `release` is called within `MAX_ITERATIONS` loop iterations.
+        """
         if self._done or self._last_batch <= 1:
             return True
         if not self._turns:
@@ -46,8 +54,12 @@ class Batching:
         return False
 
     def begin(self) -> None:
-        """For who does not ask `is_over`: the first request of a batch has come, and `go` follows
-        at the end of this turn or within TURNS more."""
+        """Start collecting a batch when its first request arrives.
+
+        This is an alternative to `is_ready`.
+
+        `release` is called after this loop iteration, or at most `MAX_ITERATIONS` iterations later.
+        """
         self._turns, self._seen = 0 if self._last_batch > 1 else TURNS, 0
         self._loop.call_soon(self._look)
 

@@ -1,7 +1,7 @@
-"""Files that survive: a crash, a power cut, a virus scanner, and other people's eyes.
+"""Portable file operations for durability, private files and locking.
 
-Everything here blocks for as long as the disk does (and up to PATIENCE_S where Windows refuses):
-call it before the event loop runs, or in a thread.
+All functions block on disk I/O, and on Windows they may retry for up to `RETRY_TIMEOUT_S`. Call
+them in a thread or before the event loop starts.
 """
 
 from __future__ import annotations
@@ -22,22 +22,25 @@ if sys.platform != "win32":
 T = TypeVar("T")
 
 PATIENCE_S = 2.0
-SHORT_PATIENCE_S = 0.05  # elsewhere a refusal is nearly always meant
-# Access denied, sharing violation, lock violation: somebody else has the file open for a moment.
+SHORT_PATIENCE_S = 0.05  # Outside Windows, such errors are rarely transient.
+# Access denied, sharing violation and lock violation. Another process has the file open briefly.
 _HELD_BY_ANOTHER = frozenset({5, 32, 33})
-# What a file system says that has no F_FULLFSYNC (network drives, some external ones).
+# Errors from file systems without F_FULLFSYNC, such as network drives and some external disks.
 _NOT_SUPPORTED = frozenset({errno.ENOTSUP, errno.EINVAL, errno.ENOTTY, errno.ENOSYS})
 _NEW = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | getattr(os, "O_BINARY", 0)
 _FULL_SYNC: int | None = None if sys.platform == "win32" else getattr(fcntl, "F_FULLFSYNC", None)
 
 
-# --- names ---------------------------------------------------------------------------------------
+# --- Renaming and deleting ---
 
 
 def patiently(action: Callable[[], T]) -> T:
-    """`action()`, tried again for PATIENCE_S while Windows says that another process has the file:
-    virus scanners, the indexer and OneDrive open what was just written. Network drives and folders
-    that are synchronised refuse a moment on other systems, too. Raises the last OSError."""
+    """Call `action`, and retry while another process is holding the file.
+
+    On Windows, virus scanners, the search indexer and OneDrive open files that were just written.
+    Network drives and synchronized directories can fail briefly on other systems too. After the
+    timeout, the last `OSError` is raised.
+    """
     began_s = time.monotonic()
     pause_s = 0.001
     while True:
@@ -51,7 +54,7 @@ def patiently(action: Callable[[], T]) -> T:
 
 
 def _patience_s(error: OSError) -> float:
-    """How long it is worth trying again; below 0: not at all."""
+    """Return how long to retry after this error. A negative value means no retry."""
     if getattr(error, "winerror", None) in _HELD_BY_ANOTHER:
         return PATIENCE_S
     refused = isinstance(error, PermissionError) or error.errno == errno.EBUSY
@@ -59,21 +62,21 @@ def _patience_s(error: OSError) -> float:
 
 
 def replace(source: Path, target: Path) -> None:
-    """Rename `source` to `target`, whatever was there."""
+    """Rename `source` to `target`, replacing any existing file."""
     patiently(lambda: source.replace(target))
 
 
 def rename(source: Path, target: Path) -> None:
-    """Rename `source` to `target`. Raises FileExistsError if there is such a file."""
+    """Rename `source` to `target`, or raise `FileExistsError` if the target exists."""
     if sys.platform == "win32":
         patiently(lambda: source.rename(target))
         return
-    try:  # rename(2) would replace it
+    try:  # Use link(2), because rename(2) would overwrite the target.
         os.link(source, target)
     except OSError as e:
         if e.errno not in (errno.EPERM, *_NOT_SUPPORTED):
             raise
-        target.open("xb").close()  # no hard links here (exFAT): take the name first
+        target.open("xb").close()  # Without hard links (exFAT), reserve the name first.
         replace(source, target)
     else:
         unlink(source)
@@ -84,16 +87,19 @@ def unlink(path: Path, *, missing_ok: bool = False) -> None:
     patiently(lambda: path.unlink(missing_ok=missing_ok))
 
 
-# --- durability ----------------------------------------------------------------------------------
+# --- Durability ---
 
 
 def sync(descriptor: int) -> None:
-    """Return once the file's data and size are on the medium. After an OSError, treat what was not
-    synced before as lost: a second try may report success about pages that were dropped."""
+    """Flush a file's data and size to stable storage.
+
+    After an `OSError`, treat all unsynced data as lost. A second attempt may report success
+    although the kernel has dropped the dirty pages.
+    """
     if sys.platform == "win32":
         os.fsync(descriptor)
         return
-    if _FULL_SYNC is not None:  # macOS: fsync reaches the drive's cache only
+    if _FULL_SYNC is not None:  # On macOS, fsync only reaches the drive's cache.
         try:
             fcntl.fcntl(descriptor, _FULL_SYNC)
         except OSError as e:
@@ -105,7 +111,7 @@ def sync(descriptor: int) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Make created, renamed and removed names in `path` durable (Windows does so by itself)."""
+    """Make changes to a directory's entries durable. Windows does not need this."""
     if sys.platform == "win32":
         return
     descriptor = os.open(path, os.O_RDONLY)
@@ -118,13 +124,22 @@ def sync_directory(path: Path) -> None:
 def write_durably(
     path: Path, content: bytes, *, like: Path | None = None, is_secret: bool = False
 ) -> None:
-    """Replace `path` by `content` atomically: after a crash either the old or the new is there, and
-    after an error the old one. Mode and owner stay (a new file takes them from `like`), and a link
-    goes on pointing there. `is_secret`: on Windows, which has no modes, it is its owner's alone."""
+    """Replace the content of a file atomically and durably.
+
+    After a crash, the file has either its old or its new content. An existing file keeps its mode
+    and owner, and symbolic links to it stay valid. If writing fails, the old content is unchanged.
+
+    Args:
+        path: The file to write.
+        content: The new content.
+        like: A file whose mode and owner are copied if `path` does not exist yet.
+        is_secret: Whether to restrict access to the owner on Windows, which has no file modes.
+    """
     path = path.resolve()
     scratch = path.with_name(path.name + ".new")
     model = path if path.exists() else like
-    descriptor = os.open(scratch, _NEW, 0o666 if model is None else 0o600)  # it may hold a secret
+    # The content may be secret.
+    descriptor = os.open(scratch, _NEW, 0o666 if model is None else 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:
             if is_secret:
@@ -142,22 +157,23 @@ def write_durably(
 
 
 def take_after(descriptor: int, like: os.stat_result) -> None:
-    """Give an open file the owner, as far as this user may, and the mode of the one that it takes
-    the place of."""
+    """Apply another file's mode to an open file, and also its owner if that is permitted."""
     if sys.platform == "win32":
         return
     if (like.st_uid, like.st_gid) != (os.geteuid(), os.getegid()):
-        with suppress(PermissionError):  # only root gives files away
+        with suppress(PermissionError):  # Only root may change the owner.
             os.fchown(descriptor, like.st_uid, like.st_gid)
     os.fchmod(descriptor, stat.S_IMODE(like.st_mode))
 
 
-# --- privacy -------------------------------------------------------------------------------------
+# --- Private files ---
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Make a new file that only its owner (on Windows administrators too) can open; whole or not at
-    all, durable. Raises FileExistsError."""
+    """Atomically and durably create a file that only its owner can open.
+
+    On Windows, administrators can open it too. Raise `FileExistsError` if the file exists.
+    """
     scratch = path.with_name(f".{path.name}.{os.getpid()}.new")
     descriptor = os.open(scratch, _NEW, 0o600)
     try:
@@ -173,8 +189,11 @@ def write_private(path: Path, content: bytes) -> None:
 
 
 def is_private(path: Path) -> bool:
-    """Whether a secret's file is its owner's alone. If that is root, its group may read it too:
-    that is how Kubernetes mounts secrets, and nobody else could change it. (PostgreSQL's rule.)"""
+    """Return whether only its owner can access a file.
+
+    A file that root owns may also be group-readable. Kubernetes mounts secrets this way, and the
+    node's user cannot change that. PostgreSQL applies the same rule.
+    """
     if sys.platform == "win32":
         return True
     found = path.stat()
@@ -182,8 +201,10 @@ def is_private(path: Path) -> bool:
 
 
 def private_directory(path: Path) -> None:
-    """Make `path`, and what leads to it, unless it is there; only its owner can look into a new
-    one."""
+    """Create a directory that only its owner can access, unless it exists.
+
+    Parents are created too.
+    """
     if not path.is_dir():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.mkdir(mode=0o700, exist_ok=True)
@@ -191,7 +212,7 @@ def private_directory(path: Path) -> None:
 
 
 def make_private(path: Path) -> None:
-    """Shut a file or folder for everybody but its owner (and, on Windows, administrators)."""
+    """Restrict a file or directory to its owner and, on Windows, to administrators."""
     if sys.platform == "win32":
         _restrict(path)
     else:
@@ -201,8 +222,10 @@ def make_private(path: Path) -> None:
 if sys.platform == "win32":
 
     def _restrict(path: Path) -> None:
-        """A protected list (nothing inherited): full access for owner, administrators and system,
-        as os.mkdir(mode=0o700) sets it since Python 3.11.10 and 3.12.4."""
+        """Set a non-inheriting ACL that grants full access to the owner, administrators and SYSTEM.
+
+        `os.mkdir(mode=0o700)` sets the same ACL since Python 3.11.10 and 3.12.4.
+        """
         import ctypes
 
         api = ctypes.WinDLL("advapi32", use_last_error=True)
@@ -215,26 +238,29 @@ if sys.platform == "win32":
         if not convert(rights, 1, ctypes.byref(made), None):
             raise ctypes.WinError(ctypes.get_last_error())
         try:
-            of_access, protected = 0x4, 0x8000_0000  # …_SECURITY_INFORMATION
+            # DACL_SECURITY_INFORMATION and its PROTECTED_ variant.
+            of_access, protected = 0x4, 0x8000_0000
             if not api.SetFileSecurityW(str(path), ctypes.c_uint32(of_access | protected), made):
                 raise ctypes.WinError(ctypes.get_last_error())
         finally:
             free(made)
 
 
-# --- locks ---------------------------------------------------------------------------------------
+# --- File locks ---
 
 
 def try_lock(file: IO[bytes]) -> bool:
-    """Take `file` for this process alone; False if another one has it. Closing the file, or the
-    process's death, lets it go."""
+    """Try to lock a file exclusively. Return False if another process holds the lock.
+
+    The lock is released when the file is closed or the process exits.
+    """
     if sys.platform == "win32":
         import msvcrt
 
         file.seek(0)
         try:
             msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
-        except OSError:  # there is one reason, and several codes for it
+        except OSError:  # Windows uses several error codes for a file that is already locked.
             return False
         return True
     try:
@@ -245,7 +271,7 @@ def try_lock(file: IO[bytes]) -> bool:
 
 
 class FileLock:
-    """An exclusive lock on a file for as long as the block runs; waits for other holders."""
+    """A context manager that holds an exclusive lock on a file, waiting for it if necessary."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
