@@ -19,8 +19,8 @@ from message_queue.api.stream import Streams
 from message_queue.config import Config
 from message_queue.metrics import Metrics
 from message_queue.node import bootstrap
-from message_queue.node.memory_budget import keep_freed_memory
-from message_queue.node.node import AnyMessage, Node
+from message_queue.node.memory_budget import retain_freed_memory
+from message_queue.node.node import AnyMessage, QueueNode
 from message_queue.node.service import NodeService
 from message_queue.sqs import dispatch as sqs
 from message_queue.storage.data_dir import open_data_dir
@@ -79,11 +79,11 @@ async def live(
         front.serve_not_ready(reason)
         await front.listen(listening, tls.server if tls else None)
 
-    place = bootstrap.place_at_start(config)
+    place = bootstrap.initial_assignment(config)
     if place is None:
         log.info("asking to be let into the ring")
         await explain("waiting to be admitted to the ring")
-        place = await bootstrap.admitted(config, client_ssl, process.stop_requested())
+        place = await bootstrap.wait_for_admission(config, client_ssl, process.stop_requested())
         if place is None:
             await front.stop(EXPLAINED_WITHIN_S)
             return 0
@@ -93,8 +93,10 @@ async def live(
         make_room_to_start(config.data_dir / "log")
         metrics, events = Metrics(), EventHub()
         try:
-            bootstrap.keep_ring(config.data_dir, place.ring)
-            opening = asyncio.ensure_future(Node.open(config, place, metrics, events, data_dir))
+            bootstrap.save_ring(config.data_dir, place.ring)
+            opening = asyncio.ensure_future(
+                QueueNode.open(config, place, metrics, events, data_dir)
+            )
             if not (await asyncio.wait({opening}, timeout=LONG_START_S))[0]:
                 await explain("reading its log")
             node = await opening
@@ -105,7 +107,7 @@ async def live(
 
 
 async def serve(
-    node: Node,
+    node: QueueNode,
     cluster: str,
     front: HttpServer,
     listening: socket.socket,
@@ -128,16 +130,16 @@ async def serve(
         on_down=node.on_down,
         secret=config.cluster_secret,
         client_ssl=client_ssl,
-        on_left=node.membership.dismissed,
+        on_left=node.membership.on_rejected_as_departed,
         has_left=node.membership.has_left,
         may_be_new=node.membership.may_be_new,
-        on_dialled=node.membership.dialled_by,
-        turn=node.turn,
+        on_dialled=node.membership.on_inbound_connection,
+        turn=node.scheduler,
         slow_motion=config.classroom,
     )
     node.attach(links)
     service = NodeService(node)
-    streams = Streams(service, node.metrics, config.max_body_bytes, node.turn)
+    streams = Streams(service, node.metrics, config.max_body_bytes, node.scheduler)
     peer_routes = (
         Route("GET", LINK_PATH, links.accept, "Hold a link", None, streams=True),
         bootstrap.route(config.cluster_secret, node.membership.admit),
@@ -169,10 +171,10 @@ async def serve(
     await front.listen(listening, tls.server if tls else None)
     stop = asyncio.ensure_future(process.stop_requested().wait())
     process.spare_collector()
-    keep_freed_memory()
+    retain_freed_memory()
     node.start()
     links.start()
-    node.spawn(node.membership.seek(client_ssl))
+    node.spawn(node.membership.discover_peers(client_ssl))
     log.info("listening on %s://%s", config.check_cluster_secret, config.addr)
     if config.lacks_tokens(config.addr):
         log.warning("--addr: whoever reaches %s may use it: see --tokens_file", config.addr)

@@ -11,7 +11,7 @@ import msgspec
 from message_queue.core.delivery.message import Entry
 from message_queue.core.ids import delivery_text, id_bytes, ids_of
 from message_queue.core.operations import MAX_RUNS
-from message_queue.node.step_scheduler import in_turns
+from message_queue.node.step_scheduler import iter_chunks
 
 _json = msgspec.json.Encoder()
 
@@ -123,4 +123,4 @@ def _tail(its: Slice, receipt: bool) -> bytes:
 
 async def json_list(items: Iterable[object]) -> bytes:
     """Of any length, without holding the loop."""
-    return b"[%b]" % b",".join([_json.encode(some)[1:-1] async for some in in_turns(items)])
+    return b"[%b]" % b",".join([_json.encode(some)[1:-1] async for some in iter_chunks(items)])

@@ -109,7 +109,7 @@ class Handlers:
         self._service.begin(extend_of(call.body), partial(_tell, call), read_forward(call))
 
     async def _ask(self, operation: Operation, call: Request, *, forward: bool) -> None:
-        respond(await self._service.ask(operation, forward), call)
+        respond(await self._service.execute(operation, forward), call)
 
     def consume(self, call: Request) -> Coroutine[Any, Any, None] | None:
         short = len(call.target) <= MAX_REMEMBERED_BYTES
@@ -162,7 +162,7 @@ class Handlers:
 
     async def queue(self, call: Request) -> None:
         read_query(call.target, NoQuery)
-        respond(await self._service.show(queue_name(call)), call)
+        respond(await self._service.describe_queue(queue_name(call)), call)
 
     async def configure(self, call: Request) -> None:
         body = decode_json(call.body, _settings)
@@ -265,7 +265,7 @@ def api(
     if neighbours is not None:
         url = f"{config.check_cluster_secret}://{config.public_addr}"
         own += (
-            Overviews(config.node_id, service.queues_here, neighbours).route(),
+            Overviews(config.node_id, service.local_queue_stats, neighbours).route(),
             neighbours.route(config.node_id, url, service.status),
         )
     pages = StaticFiles("message_queue.dashboard")

@@ -14,7 +14,7 @@ from message_queue.vendor.nodekit.http.health import MonitoredNode
 class Service(MonitoredNode, Protocol):
     """The operations that a node offers to request handlers."""
 
-    async def ask(self, operation: Operation, forward: bool = True) -> Answer:
+    async def execute(self, operation: Operation, forward: bool = True) -> Answer:
         """Run an operation on its leader and return the response.
 
         The status is 503 if there is no leader. It is 421 if another node is the leader and
@@ -39,19 +39,19 @@ class Service(MonitoredNode, Protocol):
     async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Answer:
         """Change a queue's settings, unless the change would create a dead-letter cycle."""
 
-    async def redrive(self, queue: str, most: int | None, forward: bool = True) -> Answer:
+    async def redrive(self, queue: str, limit: int | None, forward: bool = True) -> Answer:
         """Move a queue's dead letters back, or empty it if it is itself a dead-letter queue."""
 
-    def settings_here(self, queue: str) -> Settings | None:
+    def local_settings(self, queue: str) -> Settings | None:
         """Return a queue's settings if it exists and this node leads it."""
 
-    async def show(self, queue: str) -> Answer:
+    async def describe_queue(self, queue: str) -> Answer:
         """Return a queue's statistics, including its number of dead letters."""
 
-    async def queues(self, after: str = "", most: int | None = None) -> dict[str, Any]:
+    async def queues(self, after: str = "", limit: int | None = None) -> dict[str, Any]:
         """Return up to `limit` queues of all reachable leaders whose names sort after `after`."""
 
-    def queues_here(self) -> Iterator[dict[str, Any]]:
+    def local_queue_stats(self) -> Iterator[dict[str, Any]]:
         """Yield the statistics of each queue that this node leads."""
 
     async def change_ring(self, join: bool, addr: str) -> Answer:

@@ -54,7 +54,7 @@ from message_queue.core.operations import (
     Produce,
 )
 from message_queue.metrics import Metrics
-from message_queue.node.step_scheduler import Turn
+from message_queue.node.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)
@@ -81,7 +81,9 @@ _OK = Answer(200, b'{"status":"ok"}')
 class Streams:
     """All streams of a node."""
 
-    def __init__(self, service: Service, metrics: Metrics, max_bytes: int, turn: Turn) -> None:
+    def __init__(
+        self, service: Service, metrics: Metrics, max_bytes: int, turn: StepScheduler
+    ) -> None:
         """`max_bytes`: of a client's frame."""
         self.turn = turn
         self.service = service

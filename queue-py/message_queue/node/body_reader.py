@@ -18,27 +18,27 @@ from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.messages import Copy
 from message_queue.core.replication import Read
 from message_queue.core.sequence_sets import Spans
-from message_queue.node.memory_budget import MessageMemory
+from message_queue.node.memory_budget import MemoryBudget
 from message_queue.storage.store import Store
 
 log = logging.getLogger(__name__)
 
-AHEAD = 8192
+READ_AHEAD_MESSAGES = 8192
 """Maximum number of a queue's message bodies to load from disk before they are delivered."""
-AHEAD_BYTES = 4 << 20
-AT_ONCE = 1024
+READ_AHEAD_BYTES = 4 << 20
+FETCH_BATCH_SIZE = 1024
 """Maximum number of messages in one fetch.
 
 A full fetch occupies the event loop for a few milliseconds.
 """
-MAX_QUEUES = 1000
-_CHUNK_LOW = 1023
+MAX_TRACKED_QUEUES = 1000
+_CHUNK_OFFSET_MASK = 1023
 StoredPuts = dict[int, tuple[bytes, bytes]]
 """A mapping from LSN to (encoded metadata, body)."""
 Spawn = Callable[[Coroutine[Any, Any, None]], None]
 
 
-class Reader:
+class BodyReader:
     """Loader of message bodies for one partition that this node leads.
 
     `report_damage` is called with the records that turn out to be unreadable.
@@ -47,26 +47,26 @@ class Reader:
     def __init__(
         self, machine: PartitionMachine, store: Store, report_damage: Callable[[int, Spans], None]
     ) -> None:
-        self.at_hand = True
+        self.bodies_in_memory = True
         """Whether the most recent lookup found all its bodies in memory."""
         self.machine = machine
         self._store = store
         self._report_damage = report_damage
 
-    def slices_now(self, taken: Sequence[Taken]) -> list[Slice] | None:
+    def slices_from_memory(self, taken: Sequence[Taken]) -> list[Slice] | None:
         """Return leased messages as slices for rendering, or None if a body is only on disk."""
         slices: list[Slice] = []
-        for its in taken:
-            if type(its) is InFlightBatch:
-                meta, bodies = its.meta, its.bodies
+        for item in taken:
+            if type(item) is InFlightBatch:
+                meta, bodies = item.meta, item.bodies
                 if meta is None or bodies is None:
-                    self.at_hand = False
+                    self.bodies_in_memory = False
                     return None
                 slices.append(
                     Slice(
-                        its.first,
-                        its.queue,
-                        its.epoch,
+                        item.first,
+                        item.queue,
+                        item.epoch,
                         1,
                         1,
                         meta.wall_ms,
@@ -75,12 +75,12 @@ class Reader:
                         bodies,
                     )
                 )
-            elif its.body is None:
-                self.at_hand = False
+            elif item.body is None:
+                self.bodies_in_memory = False
                 return None
             else:
-                slices.append(slice_of(its, its.body))
-        self.at_hand = True
+                slices.append(slice_of(item, item.body))
+        self.bodies_in_memory = True
         return slices
 
     async def slices(self, taken: Sequence[Taken]) -> list[Slice] | None:
@@ -89,55 +89,55 @@ class Reader:
         Return None if a body cannot be read. If its record is corrupt, the damage has then been
         reported to the replication core.
         """
-        slices = self.slices_now(taken)
+        slices = self.slices_from_memory(taken)
         if slices is not None:
             return slices
-        read = await self._read(taken)
-        if read is None:
+        puts = await self._read_missing_bodies(taken)
+        if puts is None:
             return None
         slices = []
-        for its in taken:
-            if type(its) is Entry:
-                body = its.body
+        for item in taken:
+            if type(item) is Entry:
+                body = item.body
                 if body is None:
-                    meta, body = read[its.lsn]
-                    complete(its, meta)
-                slices.append(slice_of(its, body))
-            elif its.bodies is None:
-                slices += _of_batch(its, read)
+                    meta, body = puts[item.lsn]
+                    complete(item, meta)
+                slices.append(slice_of(item, body))
+            elif item.bodies is None:
+                slices += _batch_slices(item, puts)
             else:
-                slices += self.slices_now([its]) or []
-        self.at_hand = False
+                slices += self.slices_from_memory([item]) or []
+        self.bodies_in_memory = False
         return slices
 
     async def bodies(self, entries: Sequence[Entry]) -> list[bytes] | None:
         """Return the bodies of `entries`, or None if one of them cannot be read."""
         slices = await self.slices(entries)
-        return [its.bodies[0] for its in slices] if slices is not None else None
+        return [item.bodies[0] for item in slices] if slices is not None else None
 
-    async def _read(self, taken: Sequence[Taken]) -> StoredPuts | None:
-        wanted: list[int] = []
-        for its in taken:
-            if type(its) is InFlightBatch:
-                if its.bodies is None:
-                    wanted += range(its.first, its.first + its.count)
-            elif its.body is None:
-                wanted.append(its.lsn)
+    async def _read_missing_bodies(self, taken: Sequence[Taken]) -> StoredPuts | None:
+        lsns: list[int] = []
+        for item in taken:
+            if type(item) is InFlightBatch:
+                if item.bodies is None:
+                    lsns += range(item.first, item.first + item.count)
+            elif item.body is None:
+                lsns.append(item.lsn)
         # Also read the messages that will be delivered next, because a larger read costs little
         # more than a small one.
         queues = self.machine.queues
         ahead = {entry.lsn: entry for entry in queues.ahead(taken[0].queue)}
-        needed = set(wanted)
-        read = await self.read(needed.union(ahead))
-        for lsn in ahead.keys() & read.keys():
-            meta, body = read[lsn]
+        needed = set(lsns)
+        puts = await self.read(needed.union(ahead))
+        for lsn in ahead.keys() & puts.keys():
+            meta, body = puts[lsn]
             complete(ahead[lsn], meta)
             queues.attach(ahead[lsn], body)
-        return read if needed.issubset(read) else None
+        return puts if needed.issubset(puts) else None
 
-    async def read(self, wanted: Collection[int]) -> StoredPuts:
+    async def read(self, packed_lsns: Collection[int]) -> StoredPuts:
         """Read the given LSNs from disk, and report any unreadable records as damaged."""
-        lsns = [unpack_lsn(lsn) for lsn in wanted]
+        lsns = [unpack_lsn(lsn) for lsn in packed_lsns]
         store, partition = self._store, self.machine.partition
         try:
             found, damaged = await store.read(partition, lsns)
@@ -160,11 +160,11 @@ class ReadAhead:
     memory. When memory is short, it fetches nothing, and each delivery reads its own bodies.
     """
 
-    def __init__(self, reader: Reader, memory: MessageMemory, spawn: Spawn) -> None:
+    def __init__(self, reader: BodyReader, memory: MemoryBudget, spawn: Spawn) -> None:
         self._reader = reader
         self._memory = memory
         self._spawn = spawn
-        self._upto: dict[tuple[str, int], int] = {}
+        self._fetched_upto: dict[tuple[str, int], int] = {}
         """For each (queue, priority), the LSN up to which all bodies are in memory or being
         fetched.
         """
@@ -174,10 +174,10 @@ class ReadAhead:
 
     async def wait(self, queue: str) -> None:
         """Start a fetch for `queue` if one is useful, and wait until no fetch is running."""
-        self.soon(queue)
+        self.schedule(queue)
         await self._idle.wait()
 
-    def soon(self, queue: str) -> None:
+    def schedule(self, queue: str) -> None:
         """Start a background fetch if consumers are approaching the end of the prefetched bodies.
 
         This is cheap when there is nothing to fetch, so it can be called for every delivery.
@@ -189,61 +189,68 @@ class ReadAhead:
         if head is None:
             return
         priority, lsn, mean_bytes = head
-        window = min(AHEAD, AHEAD_BYTES // max(1, mean_bytes))
-        upto = max(self._upto.get((queue, priority), 0), lsn - 1)
+        window = min(READ_AHEAD_MESSAGES, READ_AHEAD_BYTES // max(1, mean_bytes))
+        upto = max(self._fetched_upto.get((queue, priority), 0), lsn - 1)
         # The LSN distance approximates a message count. Acks also take LSNs, so the effective
         # window is slightly smaller.
         if upto - lsn > window // 2 or window < 2:
             return
-        wanted: list[int] = []
+        lsns: list[int] = []
         size = 0
-        for first, last in queues.behind(queue, priority, upto, min(AT_ONCE, window // 2)):
+        for first, last in queues.behind(queue, priority, upto, min(FETCH_BATCH_SIZE, window // 2)):
             if queues.waiting_batches.holding(first) is None:
                 sizes = accumulate(queues.index_view.sizes(first, last - first + 1), initial=size)
                 # Apply the byte limit to the actual sizes, because they can be far above the mean.
                 # The first message is always included.
-                count = sum([before < AHEAD_BYTES for before in islice(sizes, last - first + 1)])
-                wanted += range(first, first + count)
+                count = sum(
+                    [before < READ_AHEAD_BYTES for before in islice(sizes, last - first + 1)]
+                )
+                lsns += range(first, first + count)
                 size += sum(queues.index_view.sizes(first, count)) if count else 0
                 if count < last - first + 1:
                     upto = first + count - 1
                     break
             upto = last
-        if len(self._upto) >= MAX_QUEUES:
-            self._upto.clear()
-        self._upto[queue, priority] = upto
-        if wanted:
+        if len(self._fetched_upto) >= MAX_TRACKED_QUEUES:
+            self._fetched_upto.clear()
+        self._fetched_upto[queue, priority] = upto
+        if lsns:
             self._idle.clear()
-            self._spawn(self._fetch(queue, wanted))
+            self._spawn(self._fetch(queue, lsns))
 
-    async def _fetch(self, queue: str, wanted: list[int]) -> None:
+    async def _fetch(self, queue: str, lsns: list[int]) -> None:
         try:
-            self._fill(queue, await self._reader.read(wanted))
+            self._fill(queue, await self._reader.read(lsns))
         finally:
             self._idle.set()
 
-    def _fill(self, queue: str, read: StoredPuts) -> None:
+    def _fill(self, queue: str, puts: StoredPuts) -> None:
         """Hand the fetched bodies to the backlog, in runs of consecutive LSNs with equal metadata."""
         queues = self._reader.machine.queues
-        first, raw, bodies = 0, b"", list[bytes]()
-        for lsn in [*sorted(read), 0]:
-            meta, body = read.get(lsn, (b"", b""))
-            if not bodies or lsn != first + len(bodies) or meta != raw or not lsn & _CHUNK_LOW:
+        first, raw_meta, bodies = 0, b"", list[bytes]()
+        for lsn in [*sorted(puts), 0]:
+            meta, body = puts.get(lsn, (b"", b""))
+            if (
+                not bodies
+                or lsn != first + len(bodies)
+                or meta != raw_meta
+                or not lsn & _CHUNK_OFFSET_MASK
+            ):
                 if bodies:
-                    queues.fill(queue, first, _meta(raw), bodies)
-                first, raw, bodies = lsn, meta, []
+                    queues.fill(queue, first, _decode_message_meta(raw_meta), bodies)
+                first, raw_meta, bodies = lsn, meta, []
             bodies.append(body)
-        self._reader.at_hand = True
+        self._reader.bodies_in_memory = True
 
 
-def _of_batch(batch: InFlightBatch, read: StoredPuts) -> list[Slice]:
+def _batch_slices(batch: InFlightBatch, puts: StoredPuts) -> list[Slice]:
     """Split a batch into slices, one for each run of messages that share their metadata."""
     slices: list[Slice] = []
     first = batch.first
-    of_each = (read[lsn] for lsn in range(first, first + batch.count))
-    for raw, group in groupby(of_each, lambda its: its[0]):
+    of_each = (puts[lsn] for lsn in range(first, first + batch.count))
+    for raw_meta, group in groupby(of_each, lambda item: item[0]):
         bodies = [body for _, body in group]
-        meta = _meta(raw)
+        meta = _decode_message_meta(raw_meta)
         slices.append(
             Slice(
                 first,
@@ -261,7 +268,7 @@ def _of_batch(batch: InFlightBatch, read: StoredPuts) -> list[Slice]:
     return slices
 
 
-def _meta(raw: bytes) -> MessageMeta:
+def _decode_message_meta(raw: bytes) -> MessageMeta:
     """Decode a message's metadata. Raise `msgspec.MsgspecError` if it is invalid."""
     meta = decode_meta(raw)
     if not isinstance(meta, MessageMeta):
@@ -272,10 +279,10 @@ def _meta(raw: bytes) -> MessageMeta:
 # --- Reading for a peer that is copying a partition -----------------------------------------------
 
 
-LSNS_AT_ONCE = 64
+PAGE_READ_BATCH_SIZE = 64
 
 
-async def read_page(store: Store, read: Read) -> tuple[tuple[Copy, ...], Spans]:
+async def read_page(store: Store, request: Read) -> tuple[tuple[Copy, ...], Spans]:
     """Read the first page of the puts that a peer has requested.
 
     Returns:
@@ -285,19 +292,21 @@ async def read_page(store: Store, read: Read) -> tuple[tuple[Copy, ...], Spans]:
     Raises:
         OSError: The log cannot be read.
     """
-    found: list[Copy] = []
+    copies: list[Copy] = []
     unreadable: list[tuple[int, int, int]] = []
     size = 0
-    for epoch, first, last in read.wanted:
-        for start in range(first, last + 1, LSNS_AT_ONCE):
-            lsns = [(epoch, seq) for seq in range(start, min(start + LSNS_AT_ONCE, last + 1))]
-            bodies, damaged = await store.read(read.partition, lsns)
-            found += [Copy(*body) for body in bodies]
+    for epoch, first, last in request.wanted:
+        for start in range(first, last + 1, PAGE_READ_BATCH_SIZE):
+            lsns = [
+                (epoch, seq) for seq in range(start, min(start + PAGE_READ_BATCH_SIZE, last + 1))
+            ]
+            bodies, damaged = await store.read(request.partition, lsns)
+            copies += [Copy(*body) for body in bodies]
             unreadable += [(e, s, s) for e, s in damaged]
             size += sum(len(meta) + len(body) for _, _, meta, body in bodies)
-            if size >= read.max_bytes:
+            if size >= request.max_bytes:
                 break
-        if size >= read.max_bytes:
+        if size >= request.max_bytes:
             break
-    found.sort(key=lambda copy: (copy.epoch, copy.seq))
-    return tuple(found), tuple(sorted(unreadable))
+    copies.sort(key=lambda copy: (copy.epoch, copy.seq))
+    return tuple(copies), tuple(sorted(unreadable))

@@ -39,12 +39,12 @@ from message_queue.vendor.nodekit.system.files import write_durably
 log = logging.getLogger(__name__)
 
 JOIN_PATH = "/peer/join"
-ASK_AGAIN_S = 0.5
-ASK_WITHIN_S = 5.0
-MAX_ANSWER_BYTES = 1 << 20
+JOIN_RETRY_S = 0.5
+JOIN_TIMEOUT_S = 5.0
+MAX_JOIN_RESPONSE_BYTES = 1 << 20
 
 
-class Place(msgspec.Struct, frozen=True):
+class RingAssignment(msgspec.Struct, frozen=True):
     """A node's position, the latest ring that it knows, and the fingerprint of its cluster."""
 
     position: Position
@@ -64,8 +64,8 @@ class JoinRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     position: int = -1
 
 
-_place = msgspec.json.Decoder(Place)
-_request = msgspec.json.Decoder(JoinRequest)
+_seat_decoder = msgspec.json.Decoder(RingAssignment)
+_request_decoder = msgspec.json.Decoder(JoinRequest)
 
 
 def fingerprint(config: Config) -> str:
@@ -76,11 +76,11 @@ def fingerprint(config: Config) -> str:
     differ from node to node.
     """
     copies = min(config.replication_factor, len(config.peers))
-    facts = f"{len(config.peers)} {copies} {config.virtual_nodes}"
-    return hashlib.blake2b(facts.encode(), digest_size=8).hexdigest()
+    settings = f"{len(config.peers)} {copies} {config.virtual_nodes}"
+    return hashlib.blake2b(settings.encode(), digest_size=8).hexdigest()
 
 
-def place_at_start(config: Config) -> Place | None:
+def initial_assignment(config: Config) -> RingAssignment | None:
     """Return this node's position and ring, from its data directory or its flags.
 
     Returns:
@@ -97,7 +97,7 @@ def place_at_start(config: Config) -> Place | None:
                 f"{config.data_dir}: this node has left the cluster; start with an empty "
                 "--dataDir and --join"
             )
-        return Place(stored.position, stored.cluster, ring)
+        return RingAssignment(stored.position, stored.cluster, ring)
     if config.join:
         return None
     ring = founding(
@@ -106,12 +106,12 @@ def place_at_start(config: Config) -> Place | None:
         config.replication_factor,
         (config.position, config.node_id),
     )
-    return Place(config.position, fingerprint(config), ring)
+    return RingAssignment(config.position, fingerprint(config), ring)
 
 
-def identity(config: Config, place: Place) -> Identity:
+def identity(config: Config, assignment: RingAssignment) -> Identity:
     """Return the identity that the data directory is bound to."""
-    return Identity("queue", config.node_id, place.position, place.cluster)
+    return Identity("queue", config.node_id, assignment.position, assignment.cluster)
 
 
 def read_ring(data_dir: Path) -> Membership | None:
@@ -132,7 +132,7 @@ def read_ring(data_dir: Path) -> Membership | None:
     return ring
 
 
-def keep_ring(data_dir: Path, ring: Membership) -> None:
+def save_ring(data_dir: Path, ring: Membership) -> None:
     """Store a committed ring durably, so that it overrides `--peers` from now on.
 
     Raises:
@@ -145,59 +145,63 @@ def keep_ring(data_dir: Path, ring: Membership) -> None:
 # --- The joining node -----------------------------------------------------------------------------
 
 
-async def admitted(
+async def wait_for_admission(
     config: Config, client_ssl: ssl.SSLContext | None, stop: asyncio.Event
-) -> Place | None:
+) -> RingAssignment | None:
     """Request admission until a member grants it. Return None if `stop` is set first."""
-    asking = asyncio.create_task(_ask(config, client_ssl))
-    stopping = asyncio.create_task(stop.wait())
+    join_task = asyncio.create_task(_request_admission(config, client_ssl))
+    stop_task = asyncio.create_task(stop.wait())
     try:
-        await asyncio.wait((asking, stopping), return_when=asyncio.FIRST_COMPLETED)
-        return asking.result() if asking.done() else None
+        await asyncio.wait((join_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
+        return join_task.result() if join_task.done() else None
     finally:
-        asking.cancel()
-        stopping.cancel()
-        await asyncio.gather(asking, stopping, return_exceptions=True)
+        join_task.cancel()
+        stop_task.cancel()
+        await asyncio.gather(join_task, stop_task, return_exceptions=True)
 
 
-async def _ask(config: Config, client_ssl: ssl.SSLContext | None) -> Place:
+async def _request_admission(config: Config, client_ssl: ssl.SSLContext | None) -> RingAssignment:
     request = JoinRequest(config.node_id, str(config.public_addr))
-    told = ""
-    async with asking(client_ssl) as session:
+    last_reason = ""
+    async with join_session(client_ssl) as session:
         while True:
             for member in config.join:
-                found = await place_from(session, config, str(member), request)
-                if isinstance(found, Place):
-                    log.info("admitted by %s at position %d", member, found.position)
-                    return found
-                if found != told:  # Log only when the reason changes.
-                    told = found
-                    log.warning("not admitted by %s yet: %s", member, found)
-            await asyncio.sleep(ASK_AGAIN_S)
+                result = await send_join_request(session, config, str(member), request)
+                if isinstance(result, RingAssignment):
+                    log.info("admitted by %s at position %d", member, result.position)
+                    return result
+                if result != last_reason:  # Log only when the reason changes.
+                    last_reason = result
+                    log.warning("not admitted by %s yet: %s", member, result)
+            await asyncio.sleep(JOIN_RETRY_S)
 
 
-def asking(client_ssl: ssl.SSLContext | None) -> aiohttp.ClientSession:
+def join_session(client_ssl: ssl.SSLContext | None) -> aiohttp.ClientSession:
     """Create the HTTP session for `send_join_request`."""
     connector = aiohttp.TCPConnector(ssl=client_ssl or True)
-    timeout = aiohttp.ClientTimeout(total=ASK_WITHIN_S)
+    timeout = aiohttp.ClientTimeout(total=JOIN_TIMEOUT_S)
     return aiohttp.ClientSession(connector=connector, timeout=timeout)
 
 
-async def place_from(
+async def send_join_request(
     session: aiohttp.ClientSession, config: Config, member: str, request: JoinRequest
-) -> Place | str:
+) -> RingAssignment | str:
     """Send `request` to `member`. Return its response, or a description of the failure."""
     headers = {"Content-Type": "application/json"}
     if config.cluster_secret:
         headers[SECRET_HEADER] = config.cluster_secret.decode("latin-1")
     url, body = f"{config.check_cluster_secret}://{member}{JOIN_PATH}", msgspec.json.encode(request)
     try:
-        async with session.post(url, data=body, headers=headers) as reply:
-            answer = await reply.content.read(MAX_ANSWER_BYTES)
-            if reply.status != 200:
-                return f"{reply.status} {answer[:200].decode('utf-8', 'replace')}"
-            place = _place.decode(answer)
-            return place if plausible_ring(place.ring) else "the response contains an invalid ring"
+        async with session.post(url, data=body, headers=headers) as response:
+            content = await response.content.read(MAX_JOIN_RESPONSE_BYTES)
+            if response.status != 200:
+                return f"{response.status} {content[:200].decode('utf-8', 'replace')}"
+            assignment = _seat_decoder.decode(content)
+            return (
+                assignment
+                if plausible_ring(assignment.ring)
+                else "the response contains an invalid ring"
+            )
     except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError) as e:
         return str(e) or type(e).__name__
 
@@ -205,24 +209,26 @@ async def place_from(
 # --- The admitting member -------------------------------------------------------------------------
 
 
-def route(secret: bytes | None, admit: Callable[[JoinRequest], Awaitable[Place | Answer]]) -> Route:
+def route(
+    secret: bytes | None, admit: Callable[[JoinRequest], Awaitable[RingAssignment | Answer]]
+) -> Route:
     """Return the route for `POST /peer/join`.
 
     `admit` adds the node to the ring and returns its assignment, or returns an error response.
     """
 
     async def join(call: Request) -> None:
-        given = call.headers.get(SECRET_HEADER, "").encode("latin-1", "replace")
-        if secret is not None and not hmac.compare_digest(given, secret):
+        presented_secret = call.headers.get(SECRET_HEADER, "").encode("latin-1", "replace")
+        if secret is not None and not hmac.compare_digest(presented_secret, secret):
             raise ApiError(403, "Cluster secret required")
         try:
-            asked = _request.decode(call.body)
+            join_request = _request_decoder.decode(call.body)
         except msgspec.MsgspecError as e:
             raise ApiError(400, str(e)) from None
-        found = await admit(asked)
-        if isinstance(found, Place):
-            call.respond(msgspec.json.encode(found))
+        result = await admit(join_request)
+        if isinstance(result, RingAssignment):
+            call.respond(msgspec.json.encode(result))
         else:
-            call.respond(found.body, found.status)
+            call.respond(result.body, result.status)
 
     return Route("POST", JOIN_PATH, join, "Let a node into the ring", None)

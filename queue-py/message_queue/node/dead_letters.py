@@ -31,25 +31,25 @@ from message_queue.core.delivery.message import Entry, State, Verdict
 from message_queue.core.ids import message_id
 from message_queue.core.operations import Answer, NewMessage, Operation, Produce, Redrive, refusal
 from message_queue.metrics import Metrics
-from message_queue.node.body_reader import Reader
+from message_queue.node.body_reader import BodyReader
 
 log = logging.getLogger(__name__)
 
-BURY_NOTE = "note/dead/"
+DEAD_LETTER_NOTE = "note/dead/"
 REDRIVE_NOTE = "note/redrive/"
-_RETRY_S = (0.1, 5.0)
+_RETRY_RANGE_S = (0.1, 5.0)
 """Initial and maximum delay before a rejected move is retried."""
-_AT_ONCE = 300
+_MAX_BATCH_MESSAGES = 300
 """Maximum number of messages moved in one batch.
 
 Each batch needs two consecutive syncs, so small batches would be slow on a busy machine.
 """
-_BYTES_AT_ONCE = 1 << 20
-_ANSWER_WITHIN_S = 1.2
+_MAX_BATCH_BYTES = 1 << 20
+_REDRIVE_RESPONSE_TIMEOUT_S = 1.2
 """A redrive that takes longer than this continues in the background after the response."""
-_SKIPPED_MOST = 10_000
+_MAX_SKIPPED = 10_000
 """A redrive stops after it has skipped this many messages that it is not meant to move."""
-_STORED = (200, 201)
+_STORED_STATUSES = (200, 201)
 _json = msgspec.json.Encoder()
 
 
@@ -64,7 +64,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
     group_id: str | None = None
 
 
-class Burying(msgspec.Struct, frozen=True, array_like=True):
+class DeadLetterMove(msgspec.Struct, frozen=True, array_like=True):
     """The note for messages that are being moved to a dead-letter queue.
 
     Each item of `letters` is a pair of an LSN and an attempt count.
@@ -73,7 +73,7 @@ class Burying(msgspec.Struct, frozen=True, array_like=True):
     letters: tuple[tuple[int, int], ...]
 
 
-class Redriving(msgspec.Struct, frozen=True, array_like=True):
+class RedriveTask(msgspec.Struct, frozen=True, array_like=True):
     """The note for a redrive in progress."""
 
     source: str | None
@@ -83,9 +83,9 @@ class Redriving(msgspec.Struct, frozen=True, array_like=True):
     """Maximum number of messages to move. The count restarts after a failover."""
 
 
-_origins = msgspec.json.Decoder(Origin)
-_burying = msgspec.msgpack.Decoder(Burying)
-_redriving = msgspec.msgpack.Decoder(Redriving)
+_origin_decoder = msgspec.json.Decoder(Origin)
+_move_decoder = msgspec.msgpack.Decoder(DeadLetterMove)
+_redrive_decoder = msgspec.msgpack.Decoder(RedriveTask)
 _msgpack = msgspec.msgpack.Encoder()
 
 
@@ -95,13 +95,13 @@ class MovingLeader(Protocol):
     partition: int
     ended: bool
     machine: PartitionMachine
-    reader: Reader
+    reader: BodyReader
     metrics: Metrics
 
-    def after(self) -> None:
+    def process_output(self) -> None:
         """Act on the delivery machine's pending output."""
 
-    async def keep_note(self, key: str, value: bytes) -> bool:
+    async def store_note(self, key: str, value: bytes) -> bool:
         """Store a note for the next leader, and return whether it is known to be durable."""
 
 
@@ -111,14 +111,14 @@ class MovingNode(Protocol):
     def cluster_ms(self) -> int:
         """Return the current cluster time."""
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background."""
 
-    async def ask(self, operation: Operation) -> Answer:
+    async def execute(self, operation: Operation) -> Answer:
         """Run an operation on the leader of its partition."""
 
 
-class Mover:
+class DeadLetterMover:
     """The dead-letter moves and redrives of one `PartitionLeader`.
 
     When the leadership ends, the next leader's mover finishes any incomplete moves.
@@ -137,7 +137,7 @@ class Mover:
 
     # --- Moving to the dead-letter queue ----------------------------------------------------------
 
-    def bury(self, entries: Iterable[Entry]) -> None:
+    def move_exhausted(self, entries: Iterable[Entry]) -> None:
         """Schedule messages that have reached `max_deliveries` for their dead-letter queue.
 
         The messages must already be in the `SETTLING` state.
@@ -146,18 +146,18 @@ class Mover:
             waiting = self._exhausted.get(entry.queue)
             if waiting is None:
                 waiting = self._exhausted[entry.queue] = deque()
-                self._node.spawn(self._bury_all(entry.queue, waiting))
+                self._node.spawn(self._move_all(entry.queue, waiting))
             waiting.append(entry)
 
-    async def _bury_all(self, queue: str, waiting: deque[Entry]) -> None:
+    async def _move_all(self, queue: str, waiting: deque[Entry]) -> None:
         while waiting and not self._leader.ended:
-            batch = _together(waiting, queue)
+            batch = _next_batch(waiting, queue)
             for _ in batch:
                 waiting.popleft()
-            await self._bury(queue, batch)
+            await self._move_batch(queue, batch)
         del self._exhausted[queue]
 
-    async def _bury(self, queue: str, batch: Sequence[Entry]) -> None:
+    async def _move_batch(self, queue: str, batch: Sequence[Entry]) -> None:
         """Move one batch to the dead-letter queue, retrying on failure.
 
         Retries stop when the queue no longer has a dead-letter queue, or when the leadership ends.
@@ -165,32 +165,32 @@ class Mover:
         """
         leader = self._leader
         queues = leader.machine.queues
-        key = BURY_NOTE + queue
-        retry_s, status = _RETRY_S[0], 503
-        note = _msgpack.encode(Burying(tuple((e.lsn, e.attempt) for e in batch)))
-        noted = await leader.keep_note(key, note)
+        key = DEAD_LETTER_NOTE + queue
+        retry_s, status = _RETRY_RANGE_S[0], 503
+        note = _msgpack.encode(DeadLetterMove(tuple((e.lsn, e.attempt) for e in batch)))
+        note_stored = await leader.store_note(key, note)
         # A slow consumer can still ack a message, which then must not become a dead letter.
-        while not leader.ended and (left := [e for e in batch if e.state is not State.GONE]):
+        while not leader.ended and (remaining := [e for e in batch if e.state is not State.GONE]):
             target = queues.settings(queue).dead_letter
             if target is None:
                 # The queue has no dead-letter queue, so keep delivering the messages.
                 now_ms = self._node.cluster_ms()
-                for entry in left:
+                for entry in remaining:
                     queues.unsettle(entry.lsn, now_ms)
                     queues.nack(entry.lsn, None, 0, now_ms)  # The lease has already expired.
                 break
-            if not noted:
-                noted = await leader.keep_note(key, note)
-            elif (status := await self._store_letters(target, left)) in _STORED:
-                leader.metrics.dead_lettered += len(left)
-                leader.machine.remove([entry.lsn for entry in left], key)
-                leader.after()
+            if not note_stored:
+                note_stored = await leader.store_note(key, note)
+            elif (status := await self._store_letters(target, remaining)) in _STORED_STATUSES:
+                leader.metrics.dead_lettered += len(remaining)
+                leader.machine.remove([entry.lsn for entry in remaining], key)
+                leader.process_output()
                 return
             await asyncio.sleep(retry_s)
             retry_s = next_pause_s(retry_s, status)
         if not leader.ended:
             leader.machine.keep_note(0, key, b"")
-            leader.after()
+            leader.process_output()
 
     async def _store_letters(self, target: str, entries: Sequence[Entry]) -> int:
         """Produce `entries` to `target`. Return the status, or 0 if their bodies cannot be read."""
@@ -204,21 +204,25 @@ class Mover:
             origin = Origin(
                 source_id, entry.queue, "max_deliveries", entry.seen, entry.priority, entry.group
             )
-            past = _json.encode(origin)[1:-1]
+            origin_json = _json.encode(origin)[1:-1]
             letters.append(
                 NewMessage(
-                    body, entry.headers, dedupe_id=f"dead/{source_id}", origin=past, moved=True
+                    body,
+                    entry.headers,
+                    dedupe_id=f"dead/{source_id}",
+                    origin=origin_json,
+                    moved=True,
                 )
             )
-        answer = await self._node.ask(Produce(target, tuple(letters), batch=True))
-        if answer.status not in _STORED:
+        response = await self._node.execute(Produce(target, tuple(letters), batch=True))
+        if response.status not in _STORED_STATUSES:
             log.warning(
                 "cannot store %d dead letters in %s (status %d), will retry",
                 len(letters),
                 target,
-                answer.status,
+                response.status,
             )
-        return answer.status
+        return response.status
 
     # --- Redriving --------------------------------------------------------------------------------
 
@@ -232,18 +236,23 @@ class Mover:
         if op.queue in self.redriving:
             return refusal(409, "A redrive is under way", queue=op.queue)
         self.redriving.add(op.queue)
-        task = Redriving(op.source, leader.machine.last_lsn, op.most)
-        noted = await leader.keep_note(REDRIVE_NOTE + op.queue, _msgpack.encode(task))
-        if not noted:
+        task = RedriveTask(op.source, leader.machine.last_lsn, op.most)
+        note_stored = await leader.store_note(REDRIVE_NOTE + op.queue, _msgpack.encode(task))
+        if not note_stored:
             self.redriving.discard(op.queue)
             return refusal(503, "No quorum", 1, definite=False)
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        progress = _Progress()
+        progress = _RedriveProgress()
         self._node.spawn(self._redrive(op.queue, task, progress, done))
-        await asyncio.wait({done}, timeout=_ANSWER_WITHIN_S)
-        word = "redriven" if done.done() and not leader.ended else "redriving"
-        left = leader.machine.queues.length(op.queue)
-        body = {"status": word, "queue": op.queue, "messages": progress.moved, "remaining": left}
+        await asyncio.wait({done}, timeout=_REDRIVE_RESPONSE_TIMEOUT_S)
+        status = "redriven" if done.done() and not leader.ended else "redriving"
+        remaining = leader.machine.queues.length(op.queue)
+        body = {
+            "status": status,
+            "queue": op.queue,
+            "messages": progress.moved,
+            "remaining": remaining,
+        }
         return Answer(200, _json.encode(body))
 
     def resume(self, notes: Mapping[str, bytes]) -> None:
@@ -251,13 +260,13 @@ class Mover:
         machine = self._leader.machine
         for key, value in notes.items():
             try:
-                if key.startswith(BURY_NOTE) and value:
-                    machine.exhaust(_burying.decode(value).letters)
+                if key.startswith(DEAD_LETTER_NOTE) and value:
+                    machine.exhaust(_move_decoder.decode(value).letters)
                 elif key.startswith(REDRIVE_NOTE) and value:
                     queue = key.removeprefix(REDRIVE_NOTE)
-                    task = _redriving.decode(value)
+                    task = _redrive_decoder.decode(value)
                     self.redriving.add(queue)
-                    self._node.spawn(self._redrive(queue, task, _Progress(), None))
+                    self._node.spawn(self._redrive(queue, task, _RedriveProgress(), None))
             except msgspec.MsgspecError as e:
                 log.error(
                     "partition %d: cannot decode the note %s: %s", self._leader.partition, key, e
@@ -266,29 +275,29 @@ class Mover:
     async def _redrive(
         self,
         queue: str,
-        task: Redriving,
-        progress: _Progress,
+        task: RedriveTask,
+        progress: _RedriveProgress,
         done: asyncio.Future[None] | None,
     ) -> None:
         leader = self._leader
         skipped: set[int] = set()
         while not leader.ended and (task.most is None or progress.moved < task.most):
-            moved = await self._next_letters(queue, task, progress, skipped)
+            moved = await self._redrive_batch(queue, task, progress, skipped)
             if moved is None:
                 break
             if moved:
-                progress.pause_s = _RETRY_S[0]
+                progress.pause_s = _RETRY_RANGE_S[0]
                 continue
             await asyncio.sleep(progress.pause_s)
-            progress.pause_s = next_pause_s(progress.pause_s, progress.refused)
+            progress.pause_s = next_pause_s(progress.pause_s, progress.rejection_status)
         if not leader.ended:
-            await leader.keep_note(REDRIVE_NOTE + queue, b"")
+            await leader.store_note(REDRIVE_NOTE + queue, b"")
             self.redriving.discard(queue)
         if done is not None and not done.done():
             done.set_result(None)
 
-    async def _next_letters(
-        self, queue: str, task: Redriving, progress: _Progress, skipped: set[int]
+    async def _redrive_batch(
+        self, queue: str, task: RedriveTask, progress: _RedriveProgress, skipped: set[int]
     ) -> bool | None:
         """Move the next batch of dead letters back.
 
@@ -298,19 +307,23 @@ class Mover:
         """
         leader = self._leader
         queues = leader.machine.queues
-        most = _AT_ONCE if task.most is None else min(_AT_ONCE, task.most - progress.moved)
-        found = queues.browse(queue, len(skipped) + most)
-        fresh = [e for e in found if e.lsn not in skipped and e.lsn <= task.upto]
-        skipped.update(e.lsn for e in found if e.lsn > task.upto)
-        batch = _together(fresh, queue)
-        if not batch or len(skipped) > _SKIPPED_MOST:
+        limit = (
+            _MAX_BATCH_MESSAGES
+            if task.most is None
+            else min(_MAX_BATCH_MESSAGES, task.most - progress.moved)
+        )
+        ready = queues.browse(queue, len(skipped) + limit)
+        candidates = [e for e in ready if e.lsn not in skipped and e.lsn <= task.upto]
+        skipped.update(e.lsn for e in ready if e.lsn > task.upto)
+        batch = _next_batch(candidates, queue)
+        if not batch or len(skipped) > _MAX_SKIPPED:
             return None
         bodies = await leader.reader.bodies(batch)
         if bodies is None:
             return False
         by_source: dict[str, list[tuple[Entry, NewMessage]]] = {}
         for entry, body in zip(batch, bodies, strict=True):
-            origin = _origin(entry)
+            origin = _decode_origin(entry)
             if origin is None or task.source not in (None, origin.source):
                 skipped.add(entry.lsn)
                 continue
@@ -325,12 +338,13 @@ class Mover:
             by_source.setdefault(origin.source, []).append((entry, message))
         # Try every source, so that one that rejects messages does not block the others.
         stored = [
-            await self._send_back(its, letters, progress) for its, letters in by_source.items()
+            await self._send_back(source, letters, progress)
+            for source, letters in by_source.items()
         ]
         return any(stored) or not stored
 
     async def _send_back(
-        self, source: str, letters: Sequence[tuple[Entry, NewMessage]], progress: _Progress
+        self, source: str, letters: Sequence[tuple[Entry, NewMessage]], progress: _RedriveProgress
     ) -> bool:
         """Move `letters` to `source`. Return False if the source did not store them."""
         leader = self._leader
@@ -347,9 +361,9 @@ class Mover:
         stored = False
         try:
             messages = tuple(message for _, message in taken)
-            answer = await self._node.ask(Produce(source, messages, batch=True))
-            stored = answer.status in _STORED
-            progress.refused = 0 if stored else answer.status
+            response = await self._node.execute(Produce(source, messages, batch=True))
+            stored = response.status in _STORED_STATUSES
+            progress.rejection_status = 0 if stored else response.status
         finally:
             if not leader.ended:
                 if stored:
@@ -358,18 +372,18 @@ class Mover:
                 else:
                     for entry, _ in taken:
                         queues.unsettle(entry.lsn, self._node.cluster_ms())
-                leader.after()
+                leader.process_output()
         return stored
 
 
-class _Progress:
+class _RedriveProgress:
     """The number of messages that a redrive has moved, and its backoff state."""
 
     def __init__(self) -> None:
         self.moved = 0
-        self.refused = 0
+        self.rejection_status = 0
         """HTTP status of the last rejection, or 0 after a success."""
-        self.pause_s = _RETRY_S[0]
+        self.pause_s = _RETRY_RANGE_S[0]
 
 
 def next_pause_s(pause_s: float, status: int) -> float:
@@ -378,26 +392,28 @@ def next_pause_s(pause_s: float, status: int) -> float:
     The delay doubles for persistent conditions such as a full queue or a full disk. It is reset
     after a 503, because that request has already waited for a leader.
     """
-    return _RETRY_S[0] if status == 503 else min(pause_s * 2, _RETRY_S[1])
+    return _RETRY_RANGE_S[0] if status == 503 else min(pause_s * 2, _RETRY_RANGE_S[1])
 
 
-def _together(entries: Iterable[Entry], queue: str) -> list[Entry]:
+def _next_batch(entries: Iterable[Entry], queue: str) -> list[Entry]:
     """Return the leading entries that belong to `queue`, up to the batch limits."""
     batch: list[Entry] = []
     size = 0
     for entry in entries:
         size += entry.body_bytes
-        if batch and (len(batch) >= _AT_ONCE or size > _BYTES_AT_ONCE or entry.queue != queue):
+        if batch and (
+            len(batch) >= _MAX_BATCH_MESSAGES or size > _MAX_BATCH_BYTES or entry.queue != queue
+        ):
             break
         batch.append(entry)
     return batch
 
 
-def _origin(entry: Entry) -> Origin | None:
+def _decode_origin(entry: Entry) -> Origin | None:
     """Return the origin of a dead letter, or None if a client produced the message directly."""
     if entry.origin is None:
         return None
     try:
-        return _origins.decode(b"{" + entry.origin + b"}")
+        return _origin_decoder.decode(b"{" + entry.origin + b"}")
     except msgspec.MsgspecError:
         return None

@@ -10,7 +10,7 @@ from message_queue.vendor.nodekit.http.events import EventHub
 
 log = logging.getLogger(__name__)
 
-_LOUD = frozenset(
+_WARNING_KINDS = frozenset(
     {"damaged", "disk_lost", "implausible", "origin_conflict", "outlived", "puts_lost"}
 )
 """Notifications that are logged as a warning, once per partition.
@@ -19,19 +19,23 @@ Repeats appear only in the debug log, on `/events` and in the metrics.
 """
 
 
-class Notes:
+class EventReporter:
     """The node's reporter of notifications from the replication core."""
 
     def __init__(self, metrics: Metrics, events: EventHub) -> None:
         self._metrics = metrics
         self._events = events
-        self._told: set[tuple[str, int]] = set()
+        self._reported: set[tuple[str, int]] = set()
 
-    def tell(self, note: Note) -> None:
+    def report(self, note: Note) -> None:
         """Log a notification, count it, and publish it on `/events`."""
-        told = (note.name, note.partition)
-        level = logging.WARNING if note.name in _LOUD and told not in self._told else logging.DEBUG
-        self._told.add(told)
+        key = (note.name, note.partition)
+        level = (
+            logging.WARNING
+            if note.name in _WARNING_KINDS and key not in self._reported
+            else logging.DEBUG
+        )
+        self._reported.add(key)
         log.log(
             level,
             "partition %d epoch %d: %s %s",

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from message_queue.core.replication import Committed, Note, ReplicationConfig
 from message_queue.vendor.nodekit.observability.explain import Lecture
 
-IN_CLASS = {
+CLASSROOM_TIMINGS = {
     "heartbeat_ms": 2_000,
     "lease_ms": 6_000,
     "patience_ms": 9_000,
@@ -21,16 +21,16 @@ IN_CLASS = {
 
 With these, a silent leader is replaced after about ten seconds.
 """
-SILENT_S = 3  # Longer than the heartbeat interval.
-MOST_NAMES = 3
+SILENCE_THRESHOLD_S = 3  # Longer than the heartbeat interval.
+MAX_QUEUE_NAMES = 3
 
 
-def in_slow_motion(config: ReplicationConfig) -> ReplicationConfig:
+def with_classroom_timings(config: ReplicationConfig) -> ReplicationConfig:
     """Return a copy of `config` with the timings of classroom mode."""
-    return replace(config, **IN_CLASS)
+    return replace(config, **CLASSROOM_TIMINGS)
 
 
-_STEPS = {
+_STEP_TEMPLATES = {
     "takeover_started": "{me} requests votes from the other replicas",
     "owner_elected": "a majority votes for {me}",
     "sealed": "{me} follows the new leader",
@@ -39,7 +39,7 @@ _STEPS = {
 }
 
 
-class Commentary:
+class ReplicationExplainer:
     """A logger that describes replication events in terms of queue names and node names.
 
     The core only knows partition numbers. Events in partitions without a known queue are mostly
@@ -55,82 +55,92 @@ class Commentary:
 
     def __init__(
         self,
-        lecture: Lecture,
+        explainer: Lecture,
         me: int,
         name: Callable[[int], str],
         connected: Callable[[], Collection[int]],
         queues: Callable[[int], Sequence[str]],
     ) -> None:
-        self._lecture = lecture
+        self._explainer = explainer
         self._me = me
         self._name = name
         self._connected = connected
         self._queues = queues
         self._leaders: dict[int, int] = {}
-        self._heard_s: dict[int, float] = {}
-        self._silent_s: dict[int, int] = {}
-        self.on = lecture.on
+        self._last_heard_s: dict[int, float] = {}
+        self._reported_silence_s: dict[int, int] = {}
+        self.enabled = explainer.on
 
-    def leads(self, partition: int, leader: int) -> None:
+    def observe_leader(self, partition: int, leader: int) -> None:
         """Record a partition's current leader, and explain the change if it is a new one.
 
         For example: `jobs: leader nodeA -> nodeC, nodeA is not responding`.
         """
-        before = self._leaders.get(partition)
-        if before == leader:
+        previous = self._leaders.get(partition)
+        if previous == leader:
             return
         self._leaders[partition] = leader
-        if before is None:
+        if previous is None:
             return
-        there = before == self._me or before in self._connected()
-        old = self._name(before)
-        why = f"{old} handed over" if there else f"{old} is not responding"
-        change = f"leader {old} -> {self._name(leader)}, {why}"
-        if queues := self._named(partition):
-            self._lecture.event(f"{queues}: {change}")
-        elif self.on:  # The partition may hold queues that are empty or unknown to this node.
-            self._lecture.step(f"partition {partition}: {change}")
+        reachable = previous == self._me or previous in self._connected()
+        previous_name = self._name(previous)
+        reason = (
+            f"{previous_name} handed over" if reachable else f"{previous_name} is not responding"
+        )
+        change = f"leader {previous_name} -> {self._name(leader)}, {reason}"
+        if queues := self._format_queues(partition):
+            self._explainer.event(f"{queues}: {change}")
+        elif self.enabled:  # The partition may hold queues that are empty or unknown to this node.
+            self._explainer.step(f"partition {partition}: {change}")
 
-    def heard(self, node: int, now_s: float) -> None:
+    def observe_message(self, node: int, now_s: float) -> None:
         """Record that a message arrived from `node`. Used only in classroom mode."""
-        self._heard_s[node] = now_s
-        self._silent_s.pop(node, None)
+        self._last_heard_s[node] = now_s
+        self._reported_silence_s.pop(node, None)
 
-    def count_down(self, now_s: float) -> None:
+    def report_silent_leaders(self, now_s: float) -> None:
         """Log, once per second, how long each silent leader has been silent.
 
         Used only in classroom mode.
         """
-        for node in {*self._leaders.values()} & self._heard_s.keys():
-            silent_s = int(now_s - self._heard_s[node])
-            if silent_s < SILENT_S or silent_s == self._silent_s.get(node):
+        for node in {*self._leaders.values()} & self._last_heard_s.keys():
+            silent_s = int(now_s - self._last_heard_s[node])
+            if silent_s < SILENCE_THRESHOLD_S or silent_s == self._reported_silence_s.get(node):
                 continue
-            self._silent_s[node] = silent_s
-            patience_s = IN_CLASS["patience_ms"] // 1000
+            self._reported_silence_s[node] = silent_s
+            timeout_s = CLASSROOM_TIMINGS["patience_ms"] // 1000
             led = [partition for partition, leader in self._leaders.items() if leader == node]
             name = self._name(node)
-            named = [f"{queues}: {name}, its leader" for queues in map(self._named, led) if queues]
+            subjects = [
+                f"{queues}: {name}, its leader"
+                for queues in map(self._format_queues, led)
+                if queues
+            ]
             # A follower only knows the names of queues for which it has forwarded a produce.
-            for who in named or [f"{name}, leader of {len(led)} partitions"]:
-                self._lecture.step(
-                    f"{who}, has been silent for {silent_s} s and will be replaced after "
-                    f"{patience_s} s"
+            for subject in subjects or [f"{name}, leader of {len(led)} partitions"]:
+                self._explainer.step(
+                    f"{subject}, has been silent for {silent_s} s and will be replaced after "
+                    f"{timeout_s} s"
                 )
 
-    def noted(self, note: Note) -> None:
+    def explain_election_step(self, note: Note) -> None:
         """Explain `note` if it is a step of a leader change."""
-        step = _STEPS.get(note.name)
-        if self.on and step is not None and (queues := self._named(note.partition)):
-            told = step.format(me=self._name(self._me))
-            self._lecture.step(f"{queues}: epoch {note.epoch}: {told}")
+        template = _STEP_TEMPLATES.get(note.name)
+        if (
+            self.enabled
+            and template is not None
+            and (queues := self._format_queues(note.partition))
+        ):
+            text = template.format(me=self._name(self._me))
+            self._explainer.step(f"{queues}: epoch {note.epoch}: {text}")
 
-    def committed(self, committed: Committed) -> None:
+    def explain_commit(self, committed: Committed) -> None:
         """Explain that records are on a majority, so that their requests can be confirmed."""
-        if queues := self._named(committed.partition):
+        if queues := self._format_queues(committed.partition):
             upto = f"record {committed.upto} of epoch {committed.epoch}"
-            self._lecture.step(f"{queues}: {upto} is on a majority of the replicas")
+            self._explainer.step(f"{queues}: {upto} is on a majority of the replicas")
 
-    def _named(self, partition: int) -> str:
+    def _format_queues(self, partition: int) -> str:
         names = self._queues(partition)
-        more = len(names) - MOST_NAMES
-        return ", ".join(names[:MOST_NAMES]) + (f" and {more} more" if more > 0 else "")
+        more = len(names) - MAX_QUEUE_NAMES
+        return ", ".join(names[:MAX_QUEUE_NAMES]) + (f" and {more} more" if more > 0 else "")

@@ -42,23 +42,29 @@ from message_queue.core.replication import (
     NotLeader,
     Replicator,
 )
-from message_queue.node.bootstrap import JoinRequest, Place, asking, keep_ring, place_from
+from message_queue.node.bootstrap import (
+    JoinRequest,
+    RingAssignment,
+    join_session,
+    save_ring,
+    send_join_request,
+)
 from message_queue.transport.peers import Hello, Links
 from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http.events import EventHub
 
 log = logging.getLogger(__name__)
 
-IN_FORCE_WITHIN_S = 1.6
-_HEARD_WITHIN_S = 0.5
+COMMIT_TIMEOUT_S = 1.6
+_PROPAGATION_TIMEOUT_S = 0.5
 """How long to wait for a committed ring to reach this node.
 
 A heartbeat normally delivers it sooner.
 """
-_LOOK_AGAIN_S = 0.02
-SEEK_S = 1.0
+_POLL_INTERVAL_S = 0.02
+DISCOVERY_INTERVAL_S = 1.0
 """How often to search for disconnected members, which may have a new address."""
-LAST_WORD_S = 1.0
+DISCONNECT_DELAY_S = 1.0
 """How long the connection to a departed node stays open, so that the node learns of its removal."""
 _json = msgspec.json.Encoder()
 
@@ -73,39 +79,39 @@ class MemberNode(Protocol):
     ids: dict[int, str]
     addresses: dict[int, str]
 
-    def apply(self, fx: Effects) -> None:
+    def apply(self, effects: Effects) -> None:
         """Carry out the effects of a core step."""
 
-    def wake(self) -> None:
+    def notify_change(self) -> None:
         """Wake the tasks that are waiting in `wait_for_change`."""
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background."""
 
-    async def changes(self, timeout_s: float) -> None:
+    async def wait_for_change(self, timeout_s: float) -> None:
         """Wait until a leader or the ring changes, or until the timeout expires."""
 
-    async def ask(self, operation: Operation) -> Answer:
+    async def execute(self, operation: Operation) -> Answer:
         """Run an operation on the leader of its partition."""
 
 
 class ClusterMembership:
     """One node's view of the cluster's members and their addresses."""
 
-    def __init__(self, node: MemberNode, place: Place, data_dir: Path) -> None:
+    def __init__(self, node: MemberNode, assignment: RingAssignment, data_dir: Path) -> None:
         self._node = node
-        self._place = place
+        self._assignment = assignment
         self._data_dir = data_dir
         self.departed = False
         """Whether this node has left the ring. A departed node rejects all operations."""
         config = node.config
-        self._heard = {place.position: Member(str(config.public_addr), config.node_id)}
+        self._announced = {assignment.position: Member(str(config.public_addr), config.node_id)}
         """The address and ID that each node has announced.
 
         The next ring change records them in the ring.
         """
-        self._kept = place.ring
-        self._keeping = False
+        self._saved_ring = assignment.ring
+        self._saving = False
 
     @property
     def ring(self) -> Membership:
@@ -115,37 +121,37 @@ class ClusterMembership:
     def urls(self) -> dict[int, str]:
         """Return the base URLs of the other members, by position."""
         config = self._node.config
-        found = {
+        urls = {
             p: f"{config.check_cluster_secret}://{m.addr}"
-            for p, m in nodes(self._place.ring).items()
+            for p, m in nodes(self._assignment.ring).items()
         }
-        found |= {p: self._dialled(p, url) for p, url in found.items()}
-        found.pop(self._place.position, None)
-        return found
+        urls |= {p: self._preferred_url(p, url) for p, url in urls.items()}
+        urls.pop(self._assignment.position, None)
+        return urls
 
-    def _dialled(self, position: int, url: str) -> str:
+    def _preferred_url(self, position: int, url: str) -> str:
         """Return the node's URL from `--peers` if that flag lists the initial members, else `url`."""
         config = self._node.config
-        founders = self._place.ring.founders
+        founders = self._assignment.ring.founders
         if (
             position < founders == len(config.peers)
-            and self._place.position < founders
-            and config.peers[self._place.position] in (config.public_addr, config.addr)
+            and self._assignment.position < founders
+            and config.peers[self._assignment.position] in (config.public_addr, config.addr)
         ):
             return f"{config.check_cluster_secret}://{config.peers[position]}"
         return url
 
     # --- Announcements ----------------------------------------------------------------------------
 
-    def heard(self, position: int, addr: str, node_id: str) -> None:
+    def record_announcement(self, position: int, addr: str, node_id: str) -> None:
         """Record the address and ID that a peer has announced, and save them if they are new."""
-        self._heard[position] = Member(addr, node_id)
-        if named(self.ring, self._heard) != self._kept:
-            self._node.spawn(self._keep())
+        self._announced[position] = Member(addr, node_id)
+        if named(self.ring, self._announced) != self._saved_ring:
+            self._node.spawn(self._save_ring())
 
     # --- Address changes and ring updates ---------------------------------------------------------
 
-    async def seek(self, client_ssl: ssl.SSLContext | None) -> None:
+    async def discover_peers(self, client_ssl: ssl.SSLContext | None) -> None:
         """Search for disconnected members until this node leaves the cluster.
 
         While a member is disconnected, send this node's address to every known node, and learn the
@@ -155,84 +161,89 @@ class ClusterMembership:
         """
         node, config = self._node, self._node.config
         request = JoinRequest(config.node_id, str(config.public_addr), config.position)
-        async with asking(client_ssl) as session:
+        async with join_session(client_ssl) as session:
             while not self.departed:
-                await asyncio.sleep(SEEK_S)
-                members, there = nodes(self.ring), node.links.connected
-                if len(there) >= len(members) - 1:
+                await asyncio.sleep(DISCOVERY_INTERVAL_S)
+                members, connected = nodes(self.ring), node.links.connected
+                if len(connected) >= len(members) - 1:
                     continue
                 known = {str(addr) for addr in (*config.peers, *config.join)}
-                known |= {node.addresses[position] for position in there & members.keys()}
+                known |= {node.addresses[position] for position in connected & members.keys()}
                 for addr in sorted(known - {str(config.public_addr), str(config.addr)}):
-                    found = await place_from(session, config, addr, request)
-                    if isinstance(found, Place) and found.cluster == self._place.cluster:
-                        for position, member in nodes(found.ring).items():
-                            self._found(position, member.addr)
+                    result = await send_join_request(session, config, addr, request)
+                    if (
+                        isinstance(result, RingAssignment)
+                        and result.cluster == self._assignment.cluster
+                    ):
+                        for position, member in nodes(result.ring).items():
+                            self._try_address(position, member.addr)
 
-    def dialled_by(self, hello: Hello) -> None:
+    def on_inbound_connection(self, hello: Hello) -> None:
         """Record the address of a member that has connected to this node."""
         if hello.position in nodes(self.ring):
-            self.heard(hello.position, hello.addr, hello.node_id)
-            self._found(hello.position, hello.addr)
+            self.record_announcement(hello.position, hello.addr, hello.node_id)
+            self._try_address(hello.position, hello.addr)
 
-    def _found(self, position: int, addr: str) -> None:
+    def _try_address(self, position: int, addr: str) -> None:
         """Try to reach a disconnected member at `addr`, alternating with its address in `--peers`."""
         node = self._node
         if position in nodes(self.ring) and position not in node.links.connected:
-            there = f"{node.config.check_cluster_secret}://{addr}"
-            node.links.move(position, there, self._dialled(position, there))
+            url = f"{node.config.check_cluster_secret}://{addr}"
+            node.links.move(position, url, self._preferred_url(position, url))
 
-    def _moved(self, asked: JoinRequest) -> Place | Answer:
+    def _handle_address_update(self, request: JoinRequest) -> RingAssignment | Answer:
         """Record a member's new address, and return the ring with the addresses of the others."""
-        member = nodes(self.ring).get(asked.position)
-        known = self._node.ids.get(asked.position) or (member.id if member is not None else "")
-        if member is None or known not in ("", asked.id):
+        member = nodes(self.ring).get(request.position)
+        known_id = self._node.ids.get(request.position) or (member.id if member is not None else "")
+        if member is None or known_id not in ("", request.id):
             return refusal(409, "That position belongs to another node")
-        self._found(asked.position, asked.addr)
-        ring = named(self.ring, self._heard | {asked.position: Member(asked.addr, asked.id)})
-        return Place(asked.position, self._place.cluster, ring)
+        self._try_address(request.position, request.addr)
+        ring = named(
+            self.ring, self._announced | {request.position: Member(request.addr, request.id)}
+        )
+        return RingAssignment(request.position, self._assignment.cluster, ring)
 
-    def adopted(self, ring: Membership) -> None:
+    def on_ring_committed(self, ring: Membership) -> None:
         """Save a newly committed ring, and update the peer connections to match it."""
         node = self._node
-        node.spawn(self._keep())
+        node.spawn(self._save_ring())
         members = nodes(ring)
         loop = asyncio.get_running_loop()
         for position in [p for p in node.addresses if p not in members]:
             del node.addresses[position]
-            loop.call_later(LAST_WORD_S, self._drop, position)
+            loop.call_later(DISCONNECT_DELAY_S, self._disconnect_if_departed, position)
         for position, member in members.items():
             if position not in node.addresses:
                 node.addresses[position] = member.addr
                 node.ids.setdefault(position, member.id)
                 url = f"{node.config.check_cluster_secret}://{member.addr}"
-                node.links.add(position, self._dialled(position, url))
+                node.links.add(position, self._preferred_url(position, url))
         if departed(ring, node.config.position):
             self.leave("the ring change has finished")
-        node.wake()
+        node.notify_change()
 
-    def _drop(self, position: int) -> None:
+    def _disconnect_if_departed(self, position: int) -> None:
         if departed(self.ring, position):
             self._node.links.remove(position)
 
-    async def _keep(self) -> None:
+    async def _save_ring(self) -> None:
         """Write the ring to disk in the background.
 
         No operation waits for this, because a node that loses the ring receives it again from its
         peers. Only one write runs at a time. Concurrent writes could corrupt the file, or replace a
         newer ring with an older one.
         """
-        if self._keeping:
+        if self._saving:
             return
-        self._keeping = True
+        self._saving = True
         try:
-            while (ring := named(self.ring, self._heard)) != self._kept:
-                await asyncio.to_thread(keep_ring, self._data_dir, ring)
-                self._kept = ring
+            while (ring := named(self.ring, self._announced)) != self._saved_ring:
+                await asyncio.to_thread(save_ring, self._data_dir, ring)
+                self._saved_ring = ring
         except OSError as e:
             log.error("cannot save version %d of the ring: %s", ring.version, e.strerror or e)
         finally:
-            self._keeping = False
+            self._saving = False
 
     def has_left(self, position: int) -> bool:
         """Return whether the node at `position` has permanently left the cluster."""
@@ -242,32 +253,32 @@ class ClusterMembership:
         """Return whether a ring newer than this node's could have assigned `position`."""
         return self.ring.next_position <= position < MAX_NODES
 
-    def dismissed(self, position: int) -> None:
+    def on_rejected_as_departed(self, position: int) -> None:
         """Handle a peer's rejection of the connection because this node has left the cluster."""
         self.leave(f"reported by node {position}")
 
-    def leave(self, why: str) -> None:
+    def leave(self, reason: str) -> None:
         """Stop serving, because this node is no longer a member."""
         if not self.departed:
             self.departed = True
-            log.warning("this node has left the cluster (%s) and can be stopped", why)
-            self._node.events.publish("departed", detail=why)
-            self._node.wake()
+            log.warning("this node has left the cluster (%s) and can be stopped", reason)
+            self._node.events.publish("departed", detail=reason)
+            self._node.notify_change()
             loop = asyncio.get_running_loop()
-            loop.call_later(LAST_WORD_S, self._hang_up)
+            loop.call_later(DISCONNECT_DELAY_S, self._disconnect_all)
 
-    def _hang_up(self) -> None:
-        for position in nodes(self._place.ring) | nodes(self.ring):
+    def _disconnect_all(self) -> None:
+        for position in nodes(self._assignment.ring) | nodes(self.ring):
             self._node.links.remove(position)
 
-    def told(self, note: Note) -> None:
+    def report_progress(self, note: Note) -> None:
         """Log and publish `note` if it reports the progress of a ring change."""
-        state = _STATES.get(note.name)
+        state = _CHANGE_STATES.get(note.name)
         if state is None:
             return
-        shown = self.progress() or {}
+        progress = self.progress() or {}
         log.info("ring %d: %s %s", self.ring.version, state, note.detail)
-        details = {("change" if key == "kind" else key): value for key, value in shown.items()}
+        details = {("change" if key == "kind" else key): value for key, value in progress.items()}
         self._node.events.publish("ring_change", state=state, version=self.ring.version, **details)
 
     # --- Client requests --------------------------------------------------------------------------
@@ -292,17 +303,17 @@ class ClusterMembership:
             "partitions": total,
         }
 
-    def described(self, owned: dict[int, int]) -> list[dict[str, object]]:
+    def describe_nodes(self, owned: dict[int, int]) -> list[dict[str, object]]:
         """Describe the members for `/ring`. `owned` maps each position to its partition count."""
         ring, node = self.ring, self._node
-        found: list[dict[str, object]] = []
+        descriptions: list[dict[str, object]] = []
         for position, member in sorted(nodes(ring).items()):
             state = "member"
             if position == ring.joining:
                 state = "joining"
             elif ring.leaving is not None and position == ring.leaving[0]:
                 state = "leaving"
-            found.append(
+            descriptions.append(
                 {
                     "position": position,
                     "id": node.ids.get(position) or member.id or None,
@@ -311,14 +322,14 @@ class ClusterMembership:
                     "owned": owned.get(position, 0),
                 }
             )
-        return found
+        return descriptions
 
     async def change(self, op: ChangeRing) -> Answer | None:
         """Start a join or a leave. Return None if this node does not lead the ring's partition."""
-        asked = Join(op.addr, op.id) if op.join else Leave(op.addr)
+        request = Join(op.addr, op.id) if op.join else Leave(op.addr)
         node = self._node
-        done = node.replicator.change_ring(asked, monotonic_ms(), self._heard)
-        match done:
+        result = node.replicator.change_ring(request, monotonic_ms(), self._announced)
+        match result:
             case NotLeader():
                 return None
             case Declined(status, error):
@@ -326,70 +337,72 @@ class ClusterMembership:
                 return refusal(status, error, 1 if status == 503 else 0, **details)
             case Changed(version, effects):
                 node.apply(effects)
-                if not await self._in_force(version):
+                if not await self._wait_for_version(version):
                     return unknown_outcome("No quorum")
-                return self._accepted(op)
+                return self._accepted_response(op)
             case _:
-                assert_never(done)
+                assert_never(result)
 
-    async def heard_of(self, answer: Answer, within_s: float = _HEARD_WITHIN_S) -> bool:
+    async def wait_for_ring(
+        self, response: Answer, timeout_s: float = _PROPAGATION_TIMEOUT_S
+    ) -> bool:
         """Wait until this node has the ring version named in the response to a ring change.
 
         This ensures that a client whose change this node accepted also sees the change in this
         node's `/ring`. Return False on timeout.
         """
-        version = msgspec.json.decode(answer.body, type=dict[str, object])["version"]
-        return isinstance(version, int) and await self._in_force(version, within_s)
+        version = msgspec.json.decode(response.body, type=dict[str, object])["version"]
+        return isinstance(version, int) and await self._wait_for_version(version, timeout_s)
 
-    async def _in_force(self, version: int, within_s: float = IN_FORCE_WITHIN_S) -> bool:
+    async def _wait_for_version(self, version: int, timeout_s: float = COMMIT_TIMEOUT_S) -> bool:
         """Wait until this node knows that `version` or a later ring is committed."""
-        until_s = asyncio.get_running_loop().time() + within_s
+        deadline_s = asyncio.get_running_loop().time() + timeout_s
         while self.ring.version < version:
-            if asyncio.get_running_loop().time() >= until_s:
+            if asyncio.get_running_loop().time() >= deadline_s:
                 return False
-            await self._node.changes(_LOOK_AGAIN_S)
+            await self._node.wait_for_change(_POLL_INTERVAL_S)
         return True
 
-    def _accepted(self, op: ChangeRing) -> Answer:
+    def _accepted_response(self, op: ChangeRing) -> Answer:
         ring = self.ring
         status, code, position = "left", 200, None
-        for at, member in nodes(ring).items():
+        for member_position, member in nodes(ring).items():
             if member.addr == op.addr:
-                position = at
-                if ring.leaving is not None and ring.leaving[0] == at:
+                position = member_position
+                if ring.leaving is not None and ring.leaving[0] == member_position:
                     status, code = "leaving", 202
-                elif at == ring.joining:
+                elif member_position == ring.joining:
                     status, code = "joining", 202
                 else:
                     status = "member"
         body = {"status": status, "addr": op.addr, "position": position, "version": ring.version}
         return Answer(code, _json.encode(body))
 
-    async def admit(self, asked: JoinRequest) -> Place | Answer:
+    async def admit(self, request: JoinRequest) -> RingAssignment | Answer:
         """Handle `POST /peer/join`: admit a new node, or record a member's new address."""
         try:
-            addr = str(parse_address(asked.addr))
+            addr = str(parse_address(request.addr))
         except ValueError as e:
             return refusal(400, str(e), field="addr")
-        if asked.position >= 0:
-            return self._moved(asked)
+        if request.position >= 0:
+            return self._handle_address_update(request)
         for position, member in self.ring.members:
-            if member.addr == addr and member.id == asked.id:
+            if member.addr == addr and member.id == request.id:
                 # The node is a member that has lost its disk. Admit it without a ring change,
                 # because the quorum for that change might need this very node.
-                return Place(position, self._place.cluster, self.ring)
-        answer = await self._node.ask(ChangeRing(True, addr, asked.id))
-        if answer.status not in (200, 202):
-            return answer
-        if not await self.heard_of(answer, IN_FORCE_WITHIN_S):
+                return RingAssignment(position, self._assignment.cluster, self.ring)
+        response = await self._node.execute(ChangeRing(True, addr, request.id))
+        if response.status not in (200, 202):
+            return response
+        if not await self.wait_for_ring(response, COMMIT_TIMEOUT_S):
             return certain_refusal("The ring has not arrived here yet")
         for position, member in self.ring.members:
             if member.addr == addr:
-                return Place(position, self._place.cluster, self.ring)
+                return RingAssignment(position, self._assignment.cluster, self.ring)
         return certain_refusal("It has left again")
 
 
-_STATES = {
+_CHANGE_STATES = {
     "ring_change_started": "started",
     "ring_moved": "moved",
     "ring_change_finished": "finished",

@@ -7,19 +7,19 @@ import sys
 from contextlib import suppress
 from importlib import import_module
 
-METADATA_SHARE = 2
+METADATA_FACTOR = 2
 """State that cannot be evicted may use this multiple of `--memory_bytes`, on top of the limit
 itself.
 """
-METADATA_LEAST = 256 << 20
+MIN_METADATA_BYTES = 256 << 20
 """Lower bound for that allowance, so that a small `--memory_bytes` does not limit the number of
 messages.
 """
-KEPT_BYTES = 16 << 20
+RETAINED_HEAP_BYTES = 16 << 20
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From glibc's malloc.h.
 
 
-def keep_freed_memory() -> None:
+def retain_freed_memory() -> None:
     """Configure glibc to retain `RETAINED_HEAP_BYTES` of freed memory.
 
     By default, glibc returns each batch's buffers to the operating system and faults new ones in
@@ -29,11 +29,11 @@ def keep_freed_memory() -> None:
         return
     with suppress(ImportError):  # ctypes is missing if Python was built without libffi.
         mallopt = import_module("ctypes").CDLL(None).mallopt
-        mallopt(_M_TRIM_THRESHOLD, KEPT_BYTES)
-        mallopt(_M_MMAP_THRESHOLD, KEPT_BYTES // 2)
+        mallopt(_M_TRIM_THRESHOLD, RETAINED_HEAP_BYTES)
+        mallopt(_M_MMAP_THRESHOLD, RETAINED_HEAP_BYTES // 2)
 
 
-class MessageMemory:
+class MemoryBudget:
     """The memory usage of messages as of the last `update`, and the resulting restrictions.
 
     Bodies and waiting messages stay in memory only while usage is below the limit. Leases, delays,
@@ -52,8 +52,8 @@ class MessageMemory:
         self.used = 0
         """Approximate memory usage in bytes."""
 
-    def look(self, in_play: int, index: int) -> None:
+    def update(self, message_bytes: int, index_bytes: int) -> None:
         """Record the memory used by the delivery machines, including bodies, and by the index."""
-        self.keep_bodies = in_play < self._limit
-        self.used = in_play + index
-        self.full = self.used > self._limit + max(METADATA_SHARE * self._limit, METADATA_LEAST)
+        self.keep_bodies = message_bytes < self._limit
+        self.used = message_bytes + index_bytes
+        self.full = self.used > self._limit + max(METADATA_FACTOR * self._limit, MIN_METADATA_BYTES)

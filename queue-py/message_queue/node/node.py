@@ -57,14 +57,14 @@ from message_queue.core.replication import (
 from message_queue.core.sequence_sets import Spans, joined, runs_in
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import read_page
-from message_queue.node.bootstrap import Place
-from message_queue.node.events import Notes
-from message_queue.node.explain import Commentary, in_slow_motion
+from message_queue.node.bootstrap import RingAssignment
+from message_queue.node.events import EventReporter
+from message_queue.node.explain import ReplicationExplainer, with_classroom_timings
 from message_queue.node.membership import ClusterMembership
-from message_queue.node.memory_budget import MessageMemory
+from message_queue.node.memory_budget import MemoryBudget
 from message_queue.node.partition_leader import PartitionLeader, reply_when_done
-from message_queue.node.routing import Router, Serving
-from message_queue.node.step_scheduler import Turn
+from message_queue.node.routing import ForwardHandler, Router
+from message_queue.node.step_scheduler import StepScheduler
 from message_queue.storage.data_dir import Identity
 from message_queue.storage.log import Fsync, Trouble
 from message_queue.storage.store import Store
@@ -76,7 +76,7 @@ from message_queue.vendor.nodekit.system.data_dir import DataDir
 log = logging.getLogger(__name__)
 
 AnyMessage = PeerMessage | NodeMessage
-TICK_S = 0.01
+MIN_TICK_INTERVAL_S = 0.01
 CORE_TICK_MS = 50
 BUSY_TICK_MS = 100
 """Core tick interval while timers are pending and the cluster is stable.
@@ -89,16 +89,16 @@ IDLE_TICK_MS = 200
 
 It equals the heartbeat interval. Detection of a hung peer is delayed by up to this long.
 """
-RESTLESS_MS = 2_000
-WATCH_MS = 200
-CALM_WATCH_MS = 1_000
-FOUNDING_MS = 3_000
-BATCH_BYTES = 4 << 20
-BATCHES_UNDER_WAY = 2
+SETTLING_PERIOD_MS = 2_000
+LEADER_CHECK_MS = 200
+STABLE_LEADER_CHECK_MS = 1_000
+MAJORITY_BOOTSTRAP_DELAY_MS = 3_000
+MAX_BATCH_BYTES = 4 << 20
+MAX_BATCHES_IN_FLIGHT = 2
 """Limit per partition. With two, the next batch is replicated while the first is being synced."""
 
 
-class Node:
+class QueueNode:
     """One running node of the queue.
 
     Create it with `open`, then call `attach` and `start`. Call `stop` to shut it down.
@@ -107,7 +107,7 @@ class Node:
     def __init__(
         self,
         config: Config,
-        place: Place,
+        assignment: RingAssignment,
         metrics: Metrics,
         events: EventHub,
         data_dir: DataDir[Identity],
@@ -120,12 +120,12 @@ class Node:
         self.events = events
         self.incarnation = data_dir.next_incarnation(wall_ms())
         self.leaders: dict[int, PartitionLeader] = {}
-        self.turn = Turn()
+        self.scheduler = StepScheduler()
         self.router = Router(self, slow_motion=config.classroom)
         self.halted: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.stopping = False
-        self.membership = ClusterMembership(self, place, data_dir.path)
-        members = nodes(place.ring)
+        self.membership = ClusterMembership(self, assignment, data_dir.path)
+        members = nodes(assignment.ring)
         self.ids = {n: member.id for n, member in members.items()} | {
             config.position: config.node_id
         }
@@ -144,23 +144,25 @@ class Node:
         self._proposing: list[PartitionLeader] = []
         self.leaderless_since = dict.fromkeys(range(PARTITIONS), -math.inf)
         """For each partition that had no leader at the last check, the loop time since when."""
-        self._time_matters = asyncio.Event()
-        self._timed: set[PartitionLeader] = set()
+        self._timer_added = asyncio.Event()
+        self._leaders_with_timers: set[PartitionLeader] = set()
         """Only these leaders are ticked, so an idle node does no work per partition."""
-        self._notes = Notes(metrics, events)
-        self.commentary = Commentary(
+        self._reporter = EventReporter(metrics, events)
+        self.explainer = ReplicationExplainer(
             Lecture(log, events.publish),
             config.position,
             lambda position: self.ids.get(position, f"node {position}"),
             lambda: self.links.connected,
-            lambda p: self.leaders[p].names() if p in self.leaders else self.router.passed(p),
+            lambda p: (
+                self.leaders[p].queue_names() if p in self.leaders else self.router.recent_queues(p)
+            ),
         )
         self._tasks: set[asyncio.Task[None]] = set()
-        self._serving = Serving(self.send, self.begin)
-        self.memory = MessageMemory(config.memory_bytes)
-        self._stirred = True
+        self._forward_handler = ForwardHandler(self.send, self.begin)
+        self.memory = MemoryBudget(config.memory_bytes)
+        self._memory_usage_stale = True
         """Whether records were stored since the memory usage was last measured."""
-        self._core_due_ms = self._restless_until_ms = 0
+        self._core_due_ms = self._settling_until_ms = 0
         self._leases_due: dict[int, int] = {}
         self._ticker: asyncio.Task[None] | None = None
 
@@ -168,43 +170,43 @@ class Node:
     async def open(
         cls,
         config: Config,
-        place: Place,
+        assignment: RingAssignment,
         metrics: Metrics,
         events: EventHub,
         data_dir: DataDir[Identity],
-    ) -> Node:
+    ) -> QueueNode:
         """Create a node and recover its state from the data directory.
 
         Raises:
             OSError: The data directory cannot be read or written.
         """
-        node = cls(config, place, metrics, events, data_dir)
+        node = cls(config, assignment, metrics, events, data_dir)
         node.store = await Store.open(
             data_dir.path / "log",
             segment_bytes=config.segment_bytes,
             fsync=Fsync(config.fsync),
-            on_durable=node._durable,
+            on_durable=node._on_durable,
             on_halt=node._halt,
-            on_trouble=node._trouble,
+            on_trouble=node._on_disk_state,
         )
         recovered = node.store.recovered
         now_ms = monotonic_ms()
         replication = ReplicationConfig(
             node=config.position,
-            nodes=len(place.ring.members),
+            nodes=len(assignment.ring.members),
             incarnation=node.incarnation,
-            membership=place.ring,
+            membership=assignment.ring,
             pauses=True,
-            founding_ms=FOUNDING_MS if config.found_with_majority else NEVER_MS,
+            founding_ms=MAJORITY_BOOTSTRAP_DELAY_MS if config.found_with_majority else NEVER_MS,
             fresh=not node.store.states,
             seed=node.incarnation,
             wall_ms=wall_ms(),
             stopped_ms=stopped_ms(
-                recovered.clock, now_ms, wall_ms(), alone=len(place.ring.members) == 1
+                recovered.clock, now_ms, wall_ms(), alone=len(assignment.ring.members) == 1
             ),
         )
         node.replicator = Replicator(
-            in_slow_motion(replication) if config.classroom else replication,
+            with_classroom_timings(replication) if config.classroom else replication,
             node.store.states,
             recovered.clock.cluster_ms,
             now_ms,
@@ -241,14 +243,14 @@ class Node:
     async def stop(self) -> None:
         """Hand over all partitions, then flush and close the store. This takes up to 3 seconds."""
         self.stopping = True
-        self.router.refuse_waiting()
-        self.wake()
+        self.router.reject_waiting()
+        self.notify_change()
         self._leases_due.clear()
-        self._pass_leases_on(monotonic_ms())
+        self._share_leases(monotonic_ms())
         self.apply(self.replicator.transfer_all(monotonic_ms()))
-        until_s = asyncio.get_running_loop().time() + 2
+        deadline_s = asyncio.get_running_loop().time() + 2
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(until_s):
+            async with asyncio.timeout_at(deadline_s):
                 while self.replicator.leading():
                     await self.changed.wait()
         if self._ticker is not None:
@@ -265,7 +267,7 @@ class Node:
         """Return the position of the partition's leader, or None if this node knows of none."""
         return self.position if partition in self.leaders else self.replicator.leader(partition)
 
-    def serving(self, partition: int) -> PartitionLeader | None:
+    def serving_leader(self, partition: int) -> PartitionLeader | None:
         """Return the partition's `PartitionLeader` if this node leads it and may serve it now."""
         if self.stopping or not self.replicator.may_serve(partition, monotonic_ms()):
             return None
@@ -273,7 +275,7 @@ class Node:
 
     def begin(self, partition: int, op: Operation, done: OnReply) -> Cancel | None:
         """Start an operation locally. Call `done` with None if this node is not the leader."""
-        leader = self.serving(partition)
+        leader = self.serving_leader(partition)
         if leader is not None:
             return leader.begin(op, done)
         if isinstance(op, ListQueues):
@@ -284,75 +286,75 @@ class Node:
             done(None)
         return None
 
-    def queues_here(self) -> Iterator[dict[str, Any]]:
+    def local_queue_stats(self) -> Iterator[dict[str, Any]]:
         """Yield the statistics of each queue that this node leads."""
         for leader in list(self.leaders.values()):
-            yield from map(leader.figures, leader.names())
+            yield from map(leader.queue_stats, leader.queue_names())
 
     async def list_queues(self) -> Answer:
         """Return a response with the statistics of each queue that this node leads."""
-        return Answer(200, await json_list(self.queues_here()))
+        return Answer(200, await json_list(self.local_queue_stats()))
 
-    def refuses_all(self) -> str | None:
+    def rejection_reason(self) -> str | None:
         """Return the reason why this node rejects all operations, or None if it accepts them."""
         if self.stopping:
             return "Node is stopping"
         return "Node has left the cluster" if self.membership.departed else None
 
-    def missing(self) -> list[str]:
+    def unreachable_members(self) -> list[str]:
         """Return the addresses of the members to which this node has no connection."""
         absent = self.addresses.keys() - self.links.connected - {self.position}
         return [self.addresses[position] for position in sorted(absent)]
 
     # --- Effects of the core ----------------------------------------------------------------------
 
-    def apply(self, fx: Effects) -> None:
+    def apply(self, effects: Effects) -> None:
         """Carry out the effects of a core step, in the order that `Effects` prescribes."""
-        if fx.jumped_ms:
-            for each in self.leaders.values():
-                each.machine.postpone(fx.jumped_ms)
-        if fx.send:  # Send before writing locally, because the remote copies take longer.
-            self.links.send_all(fx.send, fx.spare)
-        if fx.batch:
-            self._stirred = True
-            self.store.persist(fx.batch, fx.persist)
-        for read in fx.reads:
-            self.spawn(self._read(read))
-        if fx.lost or fx.gained or fx.ring is not None:
-            self._stir()
-            for lost in fx.lost:
-                self._lost(lost)
-            for gained in fx.gained:
+        if effects.jumped_ms:
+            for local_leader in self.leaders.values():
+                local_leader.machine.postpone(effects.jumped_ms)
+        if effects.send:  # Send before writing locally, because the remote copies take longer.
+            self.links.send_all(effects.send, effects.spare)
+        if effects.batch:
+            self._memory_usage_stale = True
+            self.store.persist(effects.batch, effects.persist)
+        for read in effects.reads:
+            self.spawn(self._read_for_peer(read))
+        if effects.lost or effects.gained or effects.ring is not None:
+            self._speed_up_ticks()
+            for lost in effects.lost:
+                self._on_leadership_lost(lost)
+            for gained in effects.gained:
                 if gained.partition != RING_PARTITION:  # The ring's partition holds no queues.
-                    self.spawn(self._gained(gained))
-        for committed in fx.committed:
-            if self.commentary.on:
-                self.commentary.committed(committed)
+                    self.spawn(self._on_leadership_acquired(gained))
+        for committed in effects.committed:
+            if self.explainer.enabled:
+                self.explainer.explain_commit(committed)
             leader = self.leaders.get(committed.partition)
             if leader is not None and leader.machine.epoch == committed.epoch:
                 leader.committed(committed.upto, self.cluster_ms())
-        for partition, spans in fx.forget:
+        for partition, spans in effects.forget:
             self.store.forget(partition, spans)
-        for partition in fx.pausing:
-            self._pause(partition)
-        if fx.ring is not None:
-            self.membership.adopted(fx.ring)
-        for note in fx.notes:
-            self._notes.tell(note)
-            self.commentary.noted(note)
-            self.membership.told(note)
+        for partition in effects.pausing:
+            self._pause_for_handover(partition)
+        if effects.ring is not None:
+            self.membership.on_ring_committed(effects.ring)
+        for note in effects.notes:
+            self._reporter.report(note)
+            self.explainer.explain_election_step(note)
+            self.membership.report_progress(note)
 
-    def _durable(self, batch: int) -> None:
-        self.turn.step(self.apply, self.replicator.durable(batch, monotonic_ms()))
+    def _on_durable(self, batch: int) -> None:
+        self.scheduler.step(self.apply, self.replicator.durable(batch, monotonic_ms()))
 
-    def _lost(self, lost: Lost) -> None:
+    def _on_leadership_lost(self, lost: Lost) -> None:
         leader = self.leaders.get(lost.partition)
         if leader is not None and leader.machine.epoch == lost.epoch:
             del self.leaders[lost.partition]
             leader.end(lost.clean)
-        self.wake()
+        self.notify_change()
 
-    async def _gained(self, gained: Gained) -> None:
+    async def _on_leadership_acquired(self, gained: Gained) -> None:
         """Rebuild the delivery machine of a partition that this node now leads, and start serving.
 
         Some committed records may still be queued for the local disk, in which case this waits for
@@ -396,27 +398,27 @@ class Node:
         if state.sealed != epoch or not self.leads(partition):
             return  # Leadership was lost. The check above does not run for an empty partition.
         machine.restore_leases(gained.leases, self.cluster_ms())
-        for sentence in unreadable:
-            log.error("partition %d: cannot decode %s", partition, sentence)
+        for description in unreadable:
+            log.error("partition %d: cannot decode %s", partition, description)
         leader = PartitionLeader(machine, self.store, self, self.metrics)
         self.leaders[partition] = leader
-        self.time_matters(leader)
+        self.schedule_ticks(leader)
         notes = {k: s.value for k, s in state.records.settings.items() if k.startswith(NOTE_KEY)}
         leader.mover.resume(notes)
-        leader.after()
-        self.wake()
+        leader.process_output()
+        self.notify_change()
 
     def leads(self, partition: int) -> bool:
         """Return whether this node believes that it leads the partition."""
         return self.replicator.leader(partition) == self.config.position
 
-    async def _read(self, read: Read) -> None:
+    async def _read_for_peer(self, read: Read) -> None:
         try:
-            found, lost = await read_page(self.store, read)
+            copies, unreadable = await read_page(self.store, read)
         except OSError as e:
             log.error("cannot read the log: %s", e)
             return  # The peer will repeat its request.
-        self.apply(self.replicator.bodies_read(read, found, lost, monotonic_ms()))
+        self.apply(self.replicator.bodies_read(read, copies, unreadable, monotonic_ms()))
 
     # --- Services for partition leaders (see `partition_leader.LeadingNode`) ----------------------
 
@@ -430,18 +432,18 @@ class Node:
 
     def flush_soon(self, leader: PartitionLeader) -> None:
         """Schedule a proposal of the leader's next batch, unless too many are in flight."""
-        if len(leader.batches) < BATCHES_UNDER_WAY and not leader.flushing:
+        if len(leader.batches) < MAX_BATCHES_IN_FLIGHT and not leader.flushing:
             leader.flushing = True
-            self._line_up(leader)
+            self._schedule_proposal(leader)
 
-    def _line_up(self, leader: PartitionLeader) -> None:
+    def _schedule_proposal(self, leader: PartitionLeader) -> None:
         if not self._proposing:
             self._loop.call_soon(self._flush)
         self._proposing.append(leader)
 
     def _flush(self) -> None:
         # Submit the acks that streams have collected, so that they join this batch.
-        self.turn.end()
+        self.scheduler.end()
         leaders, self._proposing = self._proposing, []
         if len(leaders) == 1:
             self._propose(leaders[0])
@@ -453,22 +455,22 @@ class Node:
 
     def _propose(self, leader: PartitionLeader) -> None:
         machine = leader.machine
-        if leader.batching.goes_on(machine.batched, machine.batched_bytes):
-            self._line_up(leader)
+        if leader.batching.should_wait(machine.batched, machine.batched_bytes):
+            self._schedule_proposal(leader)
             return
         leader.flushing = False
         if leader.ended or not machine.batched:
             return
         now_ms = self.cluster_ms()
-        drafts, batched = machine.take_batch(BATCH_BYTES)
+        drafts, batched = machine.take_batch(MAX_BATCH_BYTES)
         if not drafts:
             machine.proposed(batched, 0, now_ms)
-            leader.after()
+            leader.process_output()
             return
         accepted = self.replicator.propose(leader.partition, drafts, monotonic_ms())
         if not isinstance(accepted, Accepted):
             machine.refused(batched, now_ms)
-            leader.after()
+            leader.process_output()
             return
         if accepted.epoch != machine.epoch:
             raise AssertionError("a leader outlived its epoch")
@@ -476,10 +478,10 @@ class Node:
         leader.batches.append(machine.assigned)
         self.apply(accepted.effects)
 
-    def time_matters(self, leader: PartitionLeader) -> None:
+    def schedule_ticks(self, leader: PartitionLeader) -> None:
         """Tick `leader` regularly, because it has a pending timer."""
-        self._timed.add(leader)
-        self._time_matters.set()
+        self._leaders_with_timers.add(leader)
+        self._timer_added.set()
 
     def report_damage(self, partition: int, lost: Spans) -> None:
         """Report unreadable records to the core, which fetches them again from other replicas."""
@@ -487,9 +489,9 @@ class Node:
         self.events.publish("storage_damaged", partition=partition, records=len(lost))
         self.apply(self.replicator.damaged(partition, lost, monotonic_ms()))
 
-    async def ask(self, operation: Operation) -> Answer:
+    async def execute(self, operation: Operation) -> Answer:
         """Run an operation on the leader of its partition, and return the response."""
-        return await self.router.ask(operation)
+        return await self.router.execute(operation)
 
     # --- Peer connections -------------------------------------------------------------------------
 
@@ -503,31 +505,33 @@ class Node:
     def on_batch(self, position: int, incarnation: int, batch: Sequence[AnyMessage]) -> None:
         """Handle a frame of messages from a peer."""
         if self.config.classroom:
-            self.commentary.heard(position, asyncio.get_running_loop().time())
-        self.turn.step(self._take, position, incarnation, batch)
+            self.explainer.observe_message(position, asyncio.get_running_loop().time())
+        self.scheduler.step(self._dispatch_messages, position, incarnation, batch)
 
-    def _take(self, position: int, incarnation: int, batch: Sequence[AnyMessage]) -> None:
-        for_core: list[PeerMessage] = []
+    def _dispatch_messages(
+        self, position: int, incarnation: int, batch: Sequence[AnyMessage]
+    ) -> None:
+        core_messages: list[PeerMessage] = []
         for message in batch:
             if type(message) is Forward:
-                self._serving.serve(position, message)
+                self._forward_handler.serve(position, message)
             elif type(message) is Forwarded:
-                self.router.forwards.answered(position, message.number, message.answer)
+                self.router.forwards.on_response(position, message.number, message.answer)
             elif type(message) is ForwardEnded:
-                self._serving.ended(position, message.number)
+                self._forward_handler.cancel(position, message.number)
             else:
-                for_core.append(message)
-        if for_core:
+                core_messages.append(message)
+        if core_messages:
             now_ms = monotonic_ms()
-            self.apply(self.replicator.receive_all(position, incarnation, for_core, now_ms))
+            self.apply(self.replicator.receive_all(position, incarnation, core_messages, now_ms))
 
     def on_up(self, hello: Hello) -> None:
         """Handle an established connection to a peer."""
-        self._stir()
+        self._speed_up_ticks()
         self.metrics.peers_connected += 1
         self.ids[hello.position] = hello.node_id
         self.addresses[hello.position] = hello.addr
-        self.membership.heard(hello.position, hello.addr, hello.node_id)
+        self.membership.record_announcement(hello.position, hello.addr, hello.node_id)
         self.events.publish("peer_up", position=hello.position, id=hello.node_id)
         log.info("link to %s is up", hello.node_id)
         self.apply(self.replicator.peer_connected(hello.position, monotonic_ms()))
@@ -538,80 +542,84 @@ class Node:
         Operations forwarded to the peer now have an unknown outcome. Long polls forwarded by the
         peer are canceled.
         """
-        self._stir()
+        self._speed_up_ticks()
         self.metrics.peers_connected -= 1
         self.events.publish("peer_down", position=position)
         log.info("link to %s is down", self.ids.get(position, position))
         self.router.forwards.peer_lost(position)
-        self._serving.peer_lost(position)
+        self._forward_handler.peer_lost(position)
         # In classroom mode, only a timeout reveals that a leader has failed.
         if not self.config.classroom:
             self.apply(self.replicator.peer_disconnected(position, monotonic_ms()))
-        self.wake()
+        self.notify_change()
 
     # --- Timers -----------------------------------------------------------------------------------
 
     async def _tick_loop(self) -> None:
         loop = asyncio.get_running_loop()
-        watch_due_ms = 0
+        leader_check_due_ms = 0
         while True:
             now_ms = monotonic_ms()
-            if self._timed:
+            if self._leaders_with_timers:
                 self._core_due_ms = min(self._core_due_ms, now_ms + BUSY_TICK_MS)
             if now_ms >= self._core_due_ms:
-                calm = not self.leaderless_since and now_ms > self._restless_until_ms
-                every_ms = BUSY_TICK_MS if self._timed else IDLE_TICK_MS
-                self._core_due_ms = now_ms + (every_ms if calm else CORE_TICK_MS)
+                stable = not self.leaderless_since and now_ms > self._settling_until_ms
+                interval_ms = BUSY_TICK_MS if self._leaders_with_timers else IDLE_TICK_MS
+                self._core_due_ms = now_ms + (interval_ms if stable else CORE_TICK_MS)
                 # Share consumer leases first, because the tick may hand a partition over with the
                 # leases that were shared last.
-                self._pass_leases_on(now_ms)
-                if self._stirred:
-                    self._stirred = False
-                    in_play = sum(leader.machine.memory_bytes for leader in self.leaders.values())
-                    self.memory.look(in_play, self.store.index_bytes)
+                self._share_leases(now_ms)
+                if self._memory_usage_stale:
+                    self._memory_usage_stale = False
+                    message_bytes = sum(
+                        leader.machine.memory_bytes for leader in self.leaders.values()
+                    )
+                    self.memory.update(message_bytes, self.store.index_bytes)
                 self.apply(self.replicator.tick(now_ms))
             loop_s = loop.time()
-            if now_ms >= watch_due_ms:
-                calm = not self.leaderless_since
-                watch_due_ms = now_ms + (CALM_WATCH_MS if calm else WATCH_MS)
-                self._watch_leaders(loop_s)
+            if now_ms >= leader_check_due_ms:
+                stable = not self.leaderless_since
+                leader_check_due_ms = now_ms + (
+                    STABLE_LEADER_CHECK_MS if stable else LEADER_CHECK_MS
+                )
+                self._check_leaders(loop_s)
             cluster_ms = self.cluster_ms()
             pause_s = (self._core_due_ms - now_ms) / 1000
-            for leader in list(self._timed):
+            for leader in list(self._leaders_with_timers):
                 due_s = None if leader.ended else leader.tick(loop_s, cluster_ms)
                 if due_s is None:
-                    self._timed.discard(leader)
+                    self._leaders_with_timers.discard(leader)
                 else:
                     pause_s = min(pause_s, due_s)
-            self._serving.tick(loop_s)
+            self._forward_handler.tick(loop_s)
             # Sleep until the next deadline or until a leader adds a timer. The second sleep limits
             # the loop to 100 iterations per second, however many timers are added.
-            self._time_matters.clear()
-            if pause_s > TICK_S:
+            self._timer_added.clear()
+            if pause_s > MIN_TICK_INTERVAL_S:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._time_matters.wait(), pause_s)
-            await asyncio.sleep(max(0.0, loop_s + TICK_S - loop.time()))
+                    await asyncio.wait_for(self._timer_added.wait(), pause_s)
+            await asyncio.sleep(max(0.0, loop_s + MIN_TICK_INTERVAL_S - loop.time()))
 
-    def _watch_leaders(self, now_s: float) -> None:
+    def _check_leaders(self, now_s: float) -> None:
         for p in range(PARTITIONS):
             position = self.replicator.leader(p)
-            if position is None or (position == self.position and self.serving(p) is None):
+            if position is None or (position == self.position and self.serving_leader(p) is None):
                 self.leaderless_since.setdefault(p, now_s)
             else:
                 self.leaderless_since.pop(p, None)
-                self.commentary.leads(p, position)
+                self.explainer.observe_leader(p, position)
         if self.config.classroom:
-            self.commentary.count_down(now_s)
+            self.explainer.report_silent_leaders(now_s)
 
-    def _stir(self) -> None:
+    def _speed_up_ticks(self) -> None:
         """Tick the core more often for a while, because an election or a handover may follow."""
         now_ms = monotonic_ms()
-        self._restless_until_ms = now_ms + RESTLESS_MS
+        self._settling_until_ms = now_ms + SETTLING_PERIOD_MS
         if self._core_due_ms > now_ms + CORE_TICK_MS:
             self._core_due_ms = now_ms + CORE_TICK_MS
-            self._time_matters.set()
+            self._timer_added.set()
 
-    def _pause(self, partition: int) -> None:
+    def _pause_for_handover(self, partition: int) -> None:
         """Pass the current consumer leases of a paused partition to the core.
 
         The partition is about to be handed over and delivers no more messages. Its successor
@@ -621,7 +629,7 @@ class Node:
         leases = leader.machine.leases() if leader is not None else None
         self.apply(self.replicator.paused(partition, leases, monotonic_ms()))
 
-    def _pass_leases_on(self, now_ms: int) -> None:
+    def _share_leases(self, now_ms: int) -> None:
         for partition, leader in self.leaders.items():
             if self._leases_due.get(partition, 0) > now_ms:
                 continue
@@ -633,28 +641,28 @@ class Node:
 
     # --- Background tasks and failures ------------------------------------------------------------
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background.
 
         If it raises, the node halts, so no failure goes unnoticed.
         """
-        task = asyncio.create_task(work)
+        task = asyncio.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._finished)
+        task.add_done_callback(self._on_task_done)
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (failure := task.exception()) is not None:
             log.error("a background task failed", exc_info=failure)
             self._halt(f"a background task failed: {failure}")
 
-    async def changes(self, timeout_s: float) -> None:
+    async def wait_for_change(self, timeout_s: float) -> None:
         """Wait until a leader or the ring changes, or until the timeout expires."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self.changed.wait()
 
-    def wake(self) -> None:
+    def notify_change(self) -> None:
         """Wake the tasks that are waiting in `wait_for_change`."""
         self.changed.set()
         self.changed = asyncio.Event()
@@ -664,9 +672,9 @@ class Node:
             log.critical("halting: %s", reason)
             self.halted.set_result(reason)
 
-    def _trouble(self, trouble: Trouble | None) -> None:
-        if trouble is None:
+    def _on_disk_state(self, reason: Trouble | None) -> None:
+        if reason is None:
             log.warning("the disk accepts new messages again")
         else:
-            log.error("%s: rejecting new messages, still accepting acks", trouble.value)
-        self.events.publish("disk", trouble=trouble.value if trouble else None)
+            log.error("%s: rejecting new messages, still accepting acks", reason.value)
+        self.events.publish("disk", trouble=reason.value if reason else None)

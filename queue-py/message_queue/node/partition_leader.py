@@ -42,40 +42,40 @@ from message_queue.core.operations import (
 )
 from message_queue.core.sequence_sets import Spans
 from message_queue.metrics import Metrics
-from message_queue.node.body_reader import ReadAhead, Reader
-from message_queue.node.dead_letters import Mover, MovingNode
-from message_queue.node.memory_budget import MessageMemory
+from message_queue.node.body_reader import BodyReader, ReadAhead
+from message_queue.node.dead_letters import DeadLetterMover, MovingNode
+from message_queue.node.memory_budget import MemoryBudget
 from message_queue.storage.log import Trouble
 from message_queue.storage.store import Store
 
 log = logging.getLogger(__name__)
 
-ANSWER_WITHIN_S = 1.6
+COMMIT_TIMEOUT_S = 1.6
 """A commit normally takes milliseconds.
 
 After this long, the leader assumes that the quorum is lost.
 """
-QUEUED_BYTES = 64 << 20
+MAX_QUEUED_BYTES = 64 << 20
 """New messages are rejected with 429 while more than this many bytes are waiting to be written."""
-WAITERS = 10_000
+MAX_LONG_POLLS = 10_000
 """Maximum number of concurrent long polls per partition."""
-CLEARING_MS = 1_500
+PURGE_WAIT_MS = 1_500
 """While a queue is being purged or its messages are expiring, a consumer waits at least this long
 for the messages behind them.
 """
-HELD = {
+PEEK_STATES = {
     "in_flight": frozenset({State.LEASED, State.SETTLING}),
     "delayed": frozenset({State.DELAYED}),
 }
 _NEVER_MS = 1 << 62
-_NOTHING = Answer(204)
+_NO_CONTENT = Answer(204)
 _UNREADABLE = refusal(503, "Message unreadable here", 1, definite=True)
 _json = msgspec.json.Encoder()
 
 
-def _resolve(answered: asyncio.Future[Answer | None], answer: Answer | None) -> None:
-    if not answered.done():  # The future is canceled if the client has disconnected.
-        answered.set_result(answer)
+def _resolve(future: asyncio.Future[Answer | None], response: Answer | None) -> None:
+    if not future.done():  # The future is canceled if the client has disconnected.
+        future.set_result(response)
 
 
 async def reply_when_done(work: Callable[[], Awaitable[Answer | None]], done: OnReply) -> None:
@@ -85,17 +85,17 @@ async def reply_when_done(work: Callable[[], Awaitable[Answer | None]], done: On
     response instead of halting the node.
     """
     try:
-        answer = await work()
+        response = await work()
     except asyncio.CancelledError:
         done(unknown_outcome("Node is stopping"))
         raise
     except Exception:
         log.exception("an operation failed")
-        answer = refusal(500, "Internal error", definite=False)
-    done(answer)
+        response = refusal(500, "Internal error", definite=False)
+    done(response)
 
 
-class Poll(msgspec.Struct, eq=False):
+class PendingConsume(msgspec.Struct, eq=False):
     """A consume request that the leader is processing."""
 
     token: int
@@ -113,7 +113,7 @@ class Poll(msgspec.Struct, eq=False):
 class LeadingNode(MovingNode, Protocol):
     """The part of `QueueNode` that `PartitionLeader` uses."""
 
-    memory: MessageMemory
+    memory: MemoryBudget
 
     def wall_ms(self) -> int:
         """Return the wall-clock time."""
@@ -124,7 +124,7 @@ class LeadingNode(MovingNode, Protocol):
     def flush_soon(self, leader: PartitionLeader) -> None:
         """Schedule a proposal of the leader's next batch."""
 
-    def time_matters(self, leader: PartitionLeader) -> None:
+    def schedule_ticks(self, leader: PartitionLeader) -> None:
         """Tick `leader` regularly, because it has a pending timer."""
 
     def report_damage(self, partition: int, lost: Spans) -> None:
@@ -146,14 +146,14 @@ class PartitionLeader:
         """The last sequence number of each batch that is proposed but not yet committed."""
         self.flushing = False
         """Whether a proposal of the next batch is scheduled."""
-        self.batching = Batching()
+        self.batching = BatchingPolicy()
         self.ended = False
         self.store = store
         self.node = node
         self.metrics = metrics
-        self.mover = Mover(self, node)
-        self.reader = Reader(machine, store, node.report_damage)
-        self._ahead = ReadAhead(self.reader, node.memory, node.spawn)
+        self.mover = DeadLetterMover(self, node)
+        self.reader = BodyReader(machine, store, node.report_damage)
+        self._read_ahead = ReadAhead(self.reader, node.memory, node.spawn)
         self._loop = asyncio.get_running_loop()
         self._token = 0
         self._due_ms: int | None = None
@@ -162,9 +162,9 @@ class PartitionLeader:
 
         Ticks come several times per second, which is often enough for commit timeouts.
         """
-        self._asked: dict[int, tuple[OnReply, float]] = {}
+        self._awaiting_commit: dict[int, tuple[OnReply, float]] = {}
         """The callback and start time of each operation that waits for a commit, oldest first."""
-        self._polls: dict[int, Poll] = {}
+        self._polls: dict[int, PendingConsume] = {}
         """Long polls that are waiting for a message, by token."""
 
     # --- Operations -------------------------------------------------------------------------------
@@ -177,37 +177,37 @@ class PartitionLeader:
         it.
         """
         node, machine = self.node, self.machine
-        answer: Answer | None
+        response: Answer | None
         token = self._token = self._token + 1
         if type(op) is Produce:
             now_ms = node.cluster_ms()
-            answer = self._cannot_store()
-            if answer is None or repeats(op, machine.window, now_ms):
-                answer = machine.produce(token, op, now_ms, node.wall_ms())
+            response = self._check_can_store()
+            if response is None or repeats(op, machine.window, now_ms):
+                response = machine.produce(token, op, now_ms, node.wall_ms())
         elif type(op) is Settle or type(op) is SettleRuns:
-            answer = machine.settle(token, op)
+            response = machine.settle(token, op)
         elif type(op) is Consume:
-            return self._consume(Poll(token, op, done))
+            return self._consume(PendingConsume(token, op, done))
         elif isinstance(op, Nack):
-            answer = machine.nack(op, node.cluster_ms())
+            response = machine.nack(op, node.cluster_ms())
         elif isinstance(op, Extend):
-            answer = machine.extend(op, node.cluster_ms())
+            response = machine.extend(op, node.cluster_ms())
         elif isinstance(op, Configure):
-            answer = machine.configure(token, op)
+            response = machine.configure(token, op)
         elif isinstance(op, Purge):
             machine.purge(token, op, node.cluster_ms())
-            answer = None
+            response = None
         elif isinstance(op, Show):
             done(self._show(op.queue))
             return None
         else:
             node.spawn(reply_when_done(partial(self._perform, op), done))
             return None
-        if answer is None:
-            self._wait_for(token, done)
+        if response is None:
+            self._wait_for_commit(token, done)
         else:
-            self.after()
-            done(answer)
+            self.process_output()
+            done(response)
         return None
 
     async def _perform(self, op: Peek | Redrive | ListQueues | ChangeRing) -> Answer | None:
@@ -215,84 +215,84 @@ class PartitionLeader:
             return None
         return await (self._peek(op) if isinstance(op, Peek) else self.mover.redrive(op))
 
-    def _wait_for(self, token: int, done: OnReply) -> None:
-        self._asked[token] = (done, self._loop.time())
+    def _wait_for_commit(self, token: int, done: OnReply) -> None:
+        self._awaiting_commit[token] = (done, self._loop.time())
         if not self.flushing:
             self.node.flush_soon(self)
         if self._due_ms is None:
             self._due_ms = _NEVER_MS
-            self.node.time_matters(self)
+            self.node.schedule_ticks(self)
 
-    async def keep_note(self, key: str, value: bytes) -> bool:
+    async def store_note(self, key: str, value: bytes) -> bool:
         """Store a note for the next leader. Return False if it may not have been stored."""
-        answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
         token = self._next_token()
         self.machine.keep_note(token, key, value)
-        self._wait_for(token, partial(_resolve, answered))
-        answer = await answered
-        return answer is not None and answer.status == 200
+        self._wait_for_commit(token, partial(_resolve, future))
+        response = await future
+        return response is not None and response.status == 200
 
     # --- Consumers --------------------------------------------------------------------------------
 
-    def _consume(self, poll: Poll) -> Cancel:
+    def _consume(self, poll: PendingConsume) -> Cancel:
         if poll.op.most > 1 and not self.machine.queues.at_hand(poll.op.queue):
             self.node.spawn(self._take_when_read(poll))
         else:
             self._take(poll)
         return partial(self._cancel, poll)
 
-    async def _take_when_read(self, poll: Poll) -> None:
-        await self._ahead.wait(poll.op.queue)
+    async def _take_when_read(self, poll: PendingConsume) -> None:
+        await self._read_ahead.wait(poll.op.queue)
         if self.ended or not self.node.may_serve(self.partition):
             self._reply(poll, None)
         elif poll.done is not None:
             self._take(poll)
 
-    def _take(self, poll: Poll) -> None:
+    def _take(self, poll: PendingConsume) -> None:
         """Lease the messages that are ready, or register the request as a long poll."""
         queues, op = self.machine.queues, poll.op
         taken = queues.take(
             op.queue, op.most, op.visibility_ms, self.node.cluster_ms(), op.prefetch
         )
-        wait_ms = max(op.wait_ms, CLEARING_MS) if queues.clearing(op.queue) else op.wait_ms
+        wait_ms = max(op.wait_ms, PURGE_WAIT_MS) if queues.clearing(op.queue) else op.wait_ms
         if taken:
             self._deliver(poll, taken)
-        elif wait_ms and len(self._polls) < WAITERS:
+        elif wait_ms and len(self._polls) < MAX_LONG_POLLS:
             self._polls[poll.token] = poll
             queues.wait(poll.token, op.queue, op.most, op.visibility_ms, op.prefetch)
-            poll.timer = self._loop.call_later(wait_ms / 1000, self._reply, poll, _NOTHING)
+            poll.timer = self._loop.call_later(wait_ms / 1000, self._reply, poll, _NO_CONTENT)
         else:
-            self._reply(poll, _NOTHING)
-        self.after()
+            self._reply(poll, _NO_CONTENT)
+        self.process_output()
 
-    def _deliver(self, poll: Poll, taken: list[Taken]) -> None:
-        self._leave_line(poll)
+    def _deliver(self, poll: PendingConsume, taken: list[Taken]) -> None:
+        self._stop_waiting(poll)
         poll.leased = receipts_of(taken)
-        slices = self.reader.slices_now(taken)
+        slices = self.reader.slices_from_memory(taken)
         if slices is not None:
-            self._reply(poll, self._rendered(poll.op, slices))
+            self._reply(poll, self._render_delivery(poll.op, slices))
         else:
             read = partial(self._read, poll.op, taken)
             self.node.spawn(reply_when_done(read, partial(self._reply, poll)))
 
     async def _read(self, op: Consume, taken: list[Taken]) -> Answer:
         slices = await self.reader.slices(taken)
-        return _UNREADABLE if slices is None else self._rendered(op, slices)
+        return _UNREADABLE if slices is None else self._render_delivery(op, slices)
 
-    def _reply(self, poll: Poll, answer: Answer | None) -> None:
+    def _reply(self, poll: PendingConsume, response: Answer | None) -> None:
         done, poll.done = poll.done, None
-        if answer is None or answer.status != 200:
+        if response is None or response.status != 200:
             self._cancel(poll)
         if done is not None:
-            done(answer)
+            done(response)
 
-    def _cancel(self, poll: Poll) -> None:
-        self._leave_line(poll)
+    def _cancel(self, poll: PendingConsume) -> None:
+        self._stop_waiting(poll)
         leased, poll.leased, poll.done = poll.leased, (), None
         if leased:
             self._release(leased)
 
-    def _leave_line(self, poll: Poll) -> None:
+    def _stop_waiting(self, poll: PendingConsume) -> None:
         if poll.timer is not None:
             poll.timer.cancel()
             poll.timer = None
@@ -305,31 +305,31 @@ class PartitionLeader:
         While the queue's bodies are being read from disk, this returns None without trying, because
         the lease would only have to be undone.
         """
-        if not (self.reader.at_hand and self.machine.queues.at_hand(op.queue)):
+        if not (self.reader.bodies_in_memory and self.machine.queues.at_hand(op.queue)):
             return None
         taken = self.machine.queues.take(
             op.queue, op.most, op.visibility_ms, self.node.cluster_ms(), op.prefetch
         )
         if not taken:
-            self.after()
+            self.process_output()
             return None
         spans = receipts_of(taken)
-        slices = self.reader.slices_now(taken)
+        slices = self.reader.slices_from_memory(taken)
         if slices is None:
             self._release(spans)
             return None
-        self.after()
-        return Delivered(self._rendered(op, slices), partial(self._release, spans))
+        self.process_output()
+        return Delivered(self._render_delivery(op, slices), partial(self._release, spans))
 
-    def _rendered(self, op: Consume, slices: list[Slice]) -> Answer:
+    def _render_delivery(self, op: Consume, slices: list[Slice]) -> Answer:
         count, receipt = 0, ""
-        for its in slices:
-            count += len(its.bodies)
-            if its.attempt > 1:
-                self.metrics.redelivered += len(its.bodies)
+        for item in slices:
+            count += len(item.bodies)
+            if item.attempt > 1:
+                self.metrics.redelivered += len(item.bodies)
         self.metrics.delivered += count
         if count > 1:
-            self._ahead.soon(op.queue)
+            self._read_ahead.schedule(op.queue)
             receipt = delivery_receipt(self.partition, slices)
         body = (
             messages(self.partition, slices, True)
@@ -345,18 +345,18 @@ class PartitionLeader:
     def _release(self, spans: Spanned) -> None:
         """Undo leases whose delivery never reached a client."""
         self.machine.queues.release_all(spans, self.node.cluster_ms())
-        self.after()
+        self.process_output()
 
-    def _cannot_store(self) -> Answer | None:
+    def _check_can_store(self) -> Answer | None:
         """Return an error response if the node cannot accept new messages, or None if it can."""
-        trouble = self.store.log.trouble
-        if trouble is not None:
-            if trouble is Trouble.FULL:
-                return refusal(507, str(trouble.value), 5, definite=True)
-            return refusal(503, str(trouble.value), 1, definite=True)
+        block_reason = self.store.log.trouble
+        if block_reason is not None:
+            if block_reason is Trouble.FULL:
+                return refusal(507, str(block_reason.value), 5, definite=True)
+            return refusal(503, str(block_reason.value), 1, definite=True)
         if self.node.memory.full:
             return refusal(429, "Node's memory is full of messages", 5)
-        if self.store.log.queued_bytes + self.machine.storing_bytes > QUEUED_BYTES:
+        if self.store.log.queued_bytes + self.machine.storing_bytes > MAX_QUEUED_BYTES:
             return refusal(429, "Node is busy storing", 1)
         return None
 
@@ -366,7 +366,7 @@ class PartitionLeader:
 
     # --- Output of the delivery machine -----------------------------------------------------------
 
-    def after(self) -> None:
+    def process_output(self) -> None:
         """Act on the delivery machine's output since the last call.
 
         Send responses, deliver to long polls, start dead-letter moves, and schedule the next batch
@@ -380,14 +380,14 @@ class PartitionLeader:
             finished, machine.finished = machine.finished, []
             now_s = self._loop.time()
             observe = self.metrics.stored_ms.observe
-            for token, answer in finished:
-                asked = self._asked.pop(token, None)
-                if asked is not None:
-                    done, began_s = asked
-                    observe((now_s - began_s) * 1000)
-                    if answer is not None and answer.status == 201:
-                        self.metrics.produced += answer.messages
-                    done(answer)
+            for token, response in finished:
+                waiter = self._awaiting_commit.pop(token, None)
+                if waiter is not None:
+                    done, started_s = waiter
+                    observe((now_s - started_s) * 1000)
+                    if response is not None and response.status == 201:
+                        self.metrics.produced += response.messages
+                    done(response)
         if machine.grants:
             grants, machine.grants = machine.grants, []
             # A commit can arrive late, for example after this process was suspended. If the leader
@@ -404,13 +404,13 @@ class PartitionLeader:
                 self._release(receipts_of(grant.entries))
         if machine.dead_letters:
             exhausted, machine.dead_letters = machine.dead_letters, []
-            self.mover.bury(exhausted)
+            self.mover.move_exhausted(exhausted)
         if machine.batched and not self.flushing:
             self.node.flush_soon(self)
         due_ms = machine.next_due_ms()
         if due_ms is not None and (self._due_ms is None or due_ms < self._due_ms):
             self._due_ms = due_ms
-            self.node.time_matters(self)
+            self.node.schedule_ticks(self)
 
     def committed(self, upto: int, now_ms: int) -> None:
         """Complete the operations up to sequence number `upto`, which are now on a majority.
@@ -422,14 +422,17 @@ class PartitionLeader:
         if not self.node.may_serve(self.partition):
             # The partition has been or is being handed over, so the successor delivers.
             machine.queues.paused = True
-            self.node.time_matters(self)
+            self.node.schedule_ticks(self)
         while self.batches and self.batches[0] <= upto:
             self.batches.popleft()
         machine.committed(upto, now_ms)
         for token in machine.half_done:  # Restart the timeout of a purge that is making progress.
-            if token in self._asked:
-                self._asked[token] = self._asked.pop(token)[0], self._loop.time()
-        self.after()
+            if token in self._awaiting_commit:
+                self._awaiting_commit[token] = (
+                    self._awaiting_commit.pop(token)[0],
+                    self._loop.time(),
+                )
+        self.process_output()
 
     def tick(self, loop_s: float, now_ms: int) -> float | None:
         """Expire leases, delays, TTLs and commit timeouts.
@@ -437,8 +440,8 @@ class PartitionLeader:
         Returns:
             The number of seconds until the next deadline, or None if no timer is pending.
         """
-        while (overdue := self._overdue(loop_s)) is not None:
-            self.metrics.stored_ms.observe(ANSWER_WITHIN_S * 1000)
+        while (overdue := self._pop_overdue(loop_s)) is not None:
+            self.metrics.stored_ms.observe(COMMIT_TIMEOUT_S * 1000)
             overdue(unknown_outcome("No quorum"))
         queues = self.machine.queues
         # Without the leader lease, another node may already be delivering, so timers must not cause
@@ -447,22 +450,22 @@ class PartitionLeader:
             if queues.paused:
                 queues.resume(now_ms)
             self.machine.tick(now_ms)
-            self.after()
+            self.process_output()
         if queues.paused:
             return 0.0
         next_ms = self.machine.next_due_ms()
-        own_s = (next_ms - now_ms) / 1000 if next_ms is not None else None
-        self._due_ms = _NEVER_MS if next_ms is None and self._asked else next_ms
-        if not self._asked:
-            return own_s
-        answer_s = next(iter(self._asked.values()))[1] + ANSWER_WITHIN_S - loop_s
-        return answer_s if own_s is None else min(answer_s, own_s)
+        machine_due_s = (next_ms - now_ms) / 1000 if next_ms is not None else None
+        self._due_ms = _NEVER_MS if next_ms is None and self._awaiting_commit else next_ms
+        if not self._awaiting_commit:
+            return machine_due_s
+        timeout_due_s = next(iter(self._awaiting_commit.values()))[1] + COMMIT_TIMEOUT_S - loop_s
+        return timeout_due_s if machine_due_s is None else min(timeout_due_s, machine_due_s)
 
-    def _overdue(self, loop_s: float) -> OnReply | None:
-        for token, (done, began_s) in self._asked.items():
-            if began_s + ANSWER_WITHIN_S > loop_s:
+    def _pop_overdue(self, loop_s: float) -> OnReply | None:
+        for token, (done, started_s) in self._awaiting_commit.items():
+            if started_s + COMMIT_TIMEOUT_S > loop_s:
                 return None
-            del self._asked[token]
+            del self._awaiting_commit[token]
             return done
         return None
 
@@ -470,7 +473,7 @@ class PartitionLeader:
         """End the leadership, and complete all pending operations and long polls."""
         self.ended = True
         self.machine.lost(clean)
-        self.after()
+        self.process_output()
         for poll in list(self._polls.values()):
             self._reply(poll, None)
 
@@ -480,13 +483,13 @@ class PartitionLeader:
         if not self.machine.queues.exists(queue):
             settings = self.machine.queues.settings(queue)
             return refusal(404, "No such queue", queue=queue, settings=settings)
-        return Answer(200, _json.encode(self.figures(queue)))
+        return Answer(200, _json.encode(self.queue_stats(queue)))
 
-    def names(self) -> list[str]:
+    def queue_names(self) -> list[str]:
         """Return the names of the queues in this partition."""
         return self.machine.queues.queue_names()
 
-    def figures(self, queue: str) -> dict[str, object]:
+    def queue_stats(self, queue: str) -> dict[str, object]:
         """Return a queue's statistics in the format of `GET /queues`."""
         counts = self.machine.queues.counts(queue)
         now_ms = self.node.cluster_ms()
@@ -505,39 +508,39 @@ class PartitionLeader:
         }
 
     async def _peek(self, op: Peek) -> Answer:
-        queues, most = self.machine.queues, op.most
-        found: Sequence[Taken] = (
-            queues.browse(op.queue, most)
+        queues, limit = self.machine.queues, op.most
+        entries: Sequence[Taken] = (
+            queues.browse(op.queue, limit)
             if op.state == "ready"
-            else queues.browse_held(op.queue, HELD[op.state], most)
+            else queues.browse_held(op.queue, PEEK_STATES[op.state], limit)
         )
         size = 0
-        for at, its in enumerate(found):
-            size += its.body_bytes
-            if at and size > MAX_ANSWER_BYTES:
-                found = found[:at]
+        for index, item in enumerate(entries):
+            size += item.body_bytes
+            if index and size > MAX_ANSWER_BYTES:
+                entries = entries[:index]
                 break
-        slices = await self.reader.slices(found)
+        slices = await self.reader.slices(entries)
         if slices is None:
             return _UNREADABLE
-        for number, one in enumerate(slices):  # The last slice may exceed the limit.
-            slices[number] = replace(one, bodies=one.bodies[:most])
-            most -= len(one.bodies)
+        for position, message_slice in enumerate(slices):  # The last slice may exceed the limit.
+            slices[position] = replace(message_slice, bodies=message_slice.bodies[:limit])
+            limit -= len(message_slice.bodies)
         return Answer(200, messages(self.partition, slices, receipt=False))
 
 
 # --- Batching -------------------------------------------------------------------------------------
 
 
-TURNS = 6
-ENOUGH_BYTES = 256 * 1024
+MAX_BATCH_WAIT_ITERATIONS = 6
+LARGE_BATCH_BYTES = 256 * 1024
 """A batch of this size is proposed immediately.
 
 Waiting would save little, and the disks could already be writing it.
 """
 
 
-class Batching:
+class BatchingPolicy:
     """The rule that delays a partition's next batch while more operations keep arriving.
 
     After a batch commits, its clients send their next requests within a millisecond. Without a
@@ -550,28 +553,28 @@ class Batching:
     single operation, there is no delay.
     """
 
-    __slots__ = ("_last", "_seen", "_turns")
+    __slots__ = ("_current_size", "_iterations", "_previous_size")
 
     def __init__(self) -> None:
-        self._last = 0
+        self._previous_size = 0
         """Number of operations in the previous batch."""
-        self._seen = 0
-        self._turns = 0
+        self._current_size = 0
+        self._iterations = 0
 
-    def goes_on(self, waiting: int, batched_bytes: int) -> bool:
+    def should_wait(self, operations: int, batched_bytes: int) -> bool:
         """Return whether the batch should wait for another event loop iteration.
 
         Call this once per iteration, with the batch's number of operations and the size of their
         bodies.
         """
         if (
-            self._last > 1
-            and waiting > self._seen
-            and self._turns < TURNS
-            and batched_bytes < ENOUGH_BYTES
+            self._previous_size > 1
+            and operations > self._current_size
+            and self._iterations < MAX_BATCH_WAIT_ITERATIONS
+            and batched_bytes < LARGE_BATCH_BYTES
         ):
-            self._seen = waiting
-            self._turns += 1
+            self._current_size = operations
+            self._iterations += 1
             return True
-        self._last, self._seen, self._turns = waiting, 0, 0
+        self._previous_size, self._current_size, self._iterations = operations, 0, 0
         return False

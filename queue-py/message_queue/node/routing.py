@@ -60,13 +60,13 @@ from message_queue.metrics import Metrics
 
 log = logging.getLogger(__name__)
 
-NO_LEADER_S = 1.7
+LEADER_WAIT_S = 1.7
 """How long an operation waits for a leader before it fails with 503."""
-ANSWER_S = 1.85
+RESPONSE_TIMEOUT_S = 1.85
 """Total time allowed for a response, in addition to the client's `wait_ms`."""
-IN_CLASS_S = 8.0
+CLASSROOM_EXTRA_TIMEOUT_S = 8.0
 """Added to the timeout in classroom mode, where a forward and a commit alone take 1.6 seconds."""
-PURGE_S = 60.0
+PURGE_TIMEOUT_S = 60.0
 """How long to wait for a purge while its leader is unchanged.
 
 The leader itself reports a stalled purge.
@@ -81,20 +81,20 @@ MAX_WAITING = 20_000
 
 Further ones are rejected immediately.
 """
-MAX_BYTES = 64 << 20
+MAX_WAITING_BYTES = 64 << 20
 """Maximum total size of the message bodies in those queues."""
-MAX_TOLD = 1024
+MAX_LOGGED_QUEUES = 1024
 
-_TOO_LATE = unknown_outcome("No answer in time")
+_TIMED_OUT = unknown_outcome("No answer in time")
 MAX_FORWARDS = 20_000
 """Maximum number of forwarded operations in flight."""
 
 
-UNDO_WITHIN_S = 5.0
+UNDO_WINDOW_S = 5.0
 """How long the forwarding node can still undo the leases of a delivery."""
 
 
-NO_ANSWER = unknown_outcome("No answer from the owner")
+NO_RESPONSE = unknown_outcome("No answer from the owner")
 
 Send = Callable[[int, NodeMessage], bool]
 """Queues a message for a peer. Returns False if the connection is down or its buffer is full."""
@@ -116,16 +116,16 @@ class RoutingNode(Protocol):
     def send(self, position: int, message: NodeMessage) -> bool:
         """Queue a message for a peer."""
 
-    def refuses_all(self) -> str | None:
+    def rejection_reason(self) -> str | None:
         """Return the reason why the node rejects all operations, if it does."""
 
-    def missing(self) -> list[str]:
+    def unreachable_members(self) -> list[str]:
         """Return the addresses of the disconnected members."""
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background."""
 
-    async def changes(self, timeout_s: float) -> None:
+    async def wait_for_change(self, timeout_s: float) -> None:
         """Wait until a leader or the ring changes, or until the timeout expires."""
 
 
@@ -153,20 +153,20 @@ class PendingOperation(Struct, eq=False):
     undo: Cancel | None = None
     timer: asyncio.TimerHandle | None = None
 
-    def reply(self, answer: Answer | None) -> None:
+    def reply(self, response: Answer | None) -> None:
         """Handle the result of an attempt. None means that it had no effect and must be retried."""
         if self.away is not None:
-            self.router.came_back(self, self.away, refused=answer is None)
+            self.router.on_forward_finished(self, self.away, rejected=response is None)
         done = self.done
         if done is None:
             return
-        if answer is None:
+        if response is None:
             self.router.retry(self)
             return
         self.done = None
         if self.timer is not None:
             self.timer.cancel()
-        done(answer)
+        done(response)
 
     def cancel(self) -> None:
         """Cancel the operation and undo its leases, because the client will not see the response."""
@@ -189,20 +189,20 @@ class Router:
     def __init__(self, node: RoutingNode, *, slow_motion: bool = False) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
-        self._slack_s = IN_CLASS_S if slow_motion else 0.0
-        self.forwards = Forwards(node.send)
+        self._extra_timeout_s = CLASSROOM_EXTRA_TIMEOUT_S if slow_motion else 0.0
+        self.forwards = ForwardSender(node.send)
         self.retries: dict[tuple[int, bool], list[PendingOperation]] = {}
         """For each (partition, ordered), a heap of the operations that wait for a leader."""
-        self._asked = self._waiting = self._bytes = 0
-        self._away: dict[int, list[int]] = {}
+        self._last_number = self._waiting_count = self._waiting_bytes = 0
+        self._ordered_in_flight: dict[int, list[int]] = {}
         """For each partition, the target node and the number of ordered operations in flight to it.
         """
-        self._anew: set[tuple[int, int]] = set()
+        self._needs_restart: set[tuple[int, int]] = set()
         """Each (node, partition) that has rejected an ordered operation.
 
         The next one restarts the sequence.
         """
-        self._told: dict[str, int] = {}
+        self._logged_leaders: dict[str, int] = {}
         """For each queue, the leader that was last logged."""
 
     def begin(
@@ -211,28 +211,28 @@ class Router:
         """Start an operation, and call `done` with its response. Operations keep their order."""
         self._submit(operation, done, forward, forward)
 
-    async def ask(self, operation: Operation, forward: bool = True) -> Answer:
+    async def execute(self, operation: Operation, forward: bool = True) -> Answer:
         """Run an operation and return its response."""
         return (await self.consume(operation, forward)).answer
 
     async def consume(self, operation: Operation, forward: bool = True) -> Delivered:
         """Run an operation, and return its response with a function that undoes its leases."""
-        answered: asyncio.Future[Answer] = self._loop.create_future()
-        pending = self._submit(operation, partial(_resolve, answered), forward, False)
+        future: asyncio.Future[Answer] = self._loop.create_future()
+        pending = self._submit(operation, partial(_resolve, future), forward, False)
         try:
-            return Delivered(await answered, pending.cancel)
+            return Delivered(await future, pending.cancel)
         except asyncio.CancelledError:
             pending.cancel()
             raise
 
-    async def ask_node(self, position: int, operation: Operation) -> Answer:
+    async def execute_on(self, position: int, operation: Operation) -> Answer:
         """Run an operation on a specific peer, regardless of leadership and without retries."""
-        answered: asyncio.Future[Answer] = self._loop.create_future()
-        cancel = self.forwards.begin(position, operation, partial(_resolve, answered))
+        future: asyncio.Future[Answer] = self._loop.create_future()
+        cancel = self.forwards.begin(position, operation, partial(_resolve, future))
         try:
-            return await asyncio.wait_for(answered, ANSWER_S + self._slack_s)
+            return await asyncio.wait_for(future, RESPONSE_TIMEOUT_S + self._extra_timeout_s)
         except TimeoutError:
-            return NO_ANSWER
+            return NO_RESPONSE
         finally:
             if cancel is not None:
                 cancel()
@@ -241,9 +241,9 @@ class Router:
         self, op: Operation, done: Callable[[Answer], None], forward: bool, ordered: bool
     ) -> PendingOperation:
         partition = target_of(op)
-        self._asked += 1
+        self._last_number += 1
         pending = PendingOperation(
-            self, self._asked, op, partition, done, forward, ordered, self._loop.time()
+            self, self._last_number, op, partition, done, forward, ordered, self._loop.time()
         )
         if type(op) is Consume:
             pending.wait_s = op.wait_ms / 1000
@@ -259,13 +259,13 @@ class Router:
         """Make one attempt at the currently known leader."""
         node, op, partition = self._node, pending.op, pending.partition
         position = pending.leader = node.leader(partition)
-        away = self._away.get(partition) if pending.ordered else None
-        if position is None or (away is not None and away[0] != position):
+        in_flight = self._ordered_in_flight.get(partition) if pending.ordered else None
+        if position is None or (in_flight is not None and in_flight[0] != position):
             # Sending now could overtake operations in flight to the previous leader.
             self.retry(pending)
             return
-        if type(op) is Produce and self._told.get(op.queue) != position:
-            self._tell(op.queue, partition, position)
+        if type(op) is Produce and self._logged_leaders.get(op.queue) != position:
+            self._log_leader(op.queue, partition, position)
         if position == node.position:
             pending.undo = node.begin(partition, op, pending.reply)
         elif pending.forward:
@@ -279,10 +279,10 @@ class Router:
         order = 0
         if pending.ordered:
             pending.away = position
-            self._away.setdefault(pending.partition, [position, 0])[1] += 1
+            self._ordered_in_flight.setdefault(pending.partition, [position, 0])[1] += 1
             target = position, pending.partition
-            order = ANEW if target in self._anew else IN_ORDER
-            self._anew.discard(target)
+            order = ANEW if target in self._needs_restart else IN_ORDER
+            self._needs_restart.discard(target)
         self._node.metrics.forwarded += 1
         self._set_deadline(pending)
         pending.undo = self.forwards.begin(position, pending.op, pending.reply, order)
@@ -292,29 +292,29 @@ class Router:
 
         A first local attempt does not need one, because the leader enforces its own timeout.
         """
-        deadline_s = pending.began_s + pending.wait_s + ANSWER_S + self._slack_s
+        deadline_s = pending.began_s + pending.wait_s + RESPONSE_TIMEOUT_S + self._extra_timeout_s
         pending.timer = pending.timer or self._loop.call_at(deadline_s, self._expire, pending)
 
     def _expire(self, pending: PendingOperation) -> None:
         if (
             type(pending.op) is Purge
             and self._node.leader(pending.partition) == pending.leader
-            and self._loop.time() < pending.began_s + PURGE_S
+            and self._loop.time() < pending.began_s + PURGE_TIMEOUT_S
         ):
             pending.timer = self._loop.call_later(RETRY_S, self._expire, pending)
             return
-        pending.reply(_TOO_LATE if pending.give_up_s else NO_ANSWER)
+        pending.reply(_TIMED_OUT if pending.give_up_s else NO_RESPONSE)
         pending.cancel()
 
-    def came_back(self, pending: PendingOperation, position: int, refused: bool) -> None:
+    def on_forward_finished(self, pending: PendingOperation, position: int, rejected: bool) -> None:
         """Record that an ordered operation is no longer in flight to the node at `position`."""
         pending.away = None
-        if refused:
-            self._anew.add((position, pending.partition))
-        away = self._away[pending.partition]
-        away[1] -= 1
-        if not away[1]:
-            del self._away[pending.partition]
+        if rejected:
+            self._needs_restart.add((position, pending.partition))
+        in_flight = self._ordered_in_flight[pending.partition]
+        in_flight[1] -= 1
+        if not in_flight[1]:
+            del self._ordered_in_flight[pending.partition]
 
     # --- Retry queues -----------------------------------------------------------------------------
 
@@ -326,90 +326,94 @@ class Router:
         if pending.timer is not None:
             pending.timer.cancel()
             pending.timer = None
-        size, why = _body_bytes(pending.op), self._node.refuses_all()
-        if why or self._waiting >= MAX_WAITING or self._bytes + size > MAX_BYTES:
-            pending.reply(certain_refusal(why or "No quorum"))
+        size, reason = _body_bytes(pending.op), self._node.rejection_reason()
+        if (
+            reason
+            or self._waiting_count >= MAX_WAITING
+            or self._waiting_bytes + size > MAX_WAITING_BYTES
+        ):
+            pending.reply(certain_refusal(reason or "No quorum"))
             return
         now_s = self._loop.time()
-        if pending.wait_s and now_s - (pending.tried_s or pending.began_s) > NO_LEADER_S / 2:
+        if pending.wait_s and now_s - (pending.tried_s or pending.began_s) > LEADER_WAIT_S / 2:
             # The long poll had a leader until now, so it gets a new deadline.
-            pending.give_up_s = now_s + NO_LEADER_S
+            pending.give_up_s = now_s + LEADER_WAIT_S
         elif not pending.give_up_s:
-            pending.give_up_s = pending.began_s + NO_LEADER_S
-        self._waiting += 1
-        self._bytes += size
+            pending.give_up_s = pending.began_s + LEADER_WAIT_S
+        self._waiting_count += 1
+        self._waiting_bytes += size
         key = pending.partition, pending.ordered
         if key not in self.retries:
             self.retries[key] = []
             self._node.spawn(self._drain(*key))
         heapq.heappush(self.retries[key], pending)
 
-    def refuse_waiting(self) -> None:
+    def reject_waiting(self) -> None:
         """Reject all queued operations, because the node is stopping."""
         for waiting in list(self.retries.values()):
-            self._give_up(waiting)
+            self._reject_expired(waiting)
 
     async def _drain(self, partition: int, ordered: bool) -> None:
         waiting = self.retries[partition, ordered]
         while waiting:
-            await self._node.changes(ORDERED_RETRY_S if ordered else RETRY_S)
-            self._give_up(waiting)
-            if not (ordered and partition in self._away):
-                self._try_again(waiting)
+            await self._node.wait_for_change(ORDERED_RETRY_S if ordered else RETRY_S)
+            self._reject_expired(waiting)
+            if not (ordered and partition in self._ordered_in_flight):
+                self._retry_all(waiting)
         del self.retries[partition, ordered]
 
-    def _give_up(self, waiting: list[PendingOperation]) -> None:
-        why, now_s = self._node.refuses_all(), self._loop.time()
-        while waiting and (why or waiting[0].give_up_s <= now_s):
-            pending = self._take(waiting)
+    def _reject_expired(self, waiting: list[PendingOperation]) -> None:
+        reason, now_s = self._node.rejection_reason(), self._loop.time()
+        while waiting and (reason or waiting[0].give_up_s <= now_s):
+            pending = self._pop(waiting)
             no_leader = "No quorum" if pending.forward else "No owner elected"
-            missing = [] if why else self._node.missing()
+            missing = [] if reason else self._node.unreachable_members()
             detail = f"No link to {', '.join(missing)}" if missing else ""
-            pending.reply(certain_refusal(why or no_leader, detail))
+            pending.reply(certain_refusal(reason or no_leader, detail))
 
-    def _try_again(self, waiting: list[PendingOperation]) -> None:
+    def _retry_all(self, waiting: list[PendingOperation]) -> None:
         """Retry the queued operations in order, and stop as soon as one is queued again."""
-        left = len(waiting)
-        while waiting and len(waiting) <= left:
-            pending = self._take(waiting)
-            left = len(waiting)
+        remaining = len(waiting)
+        while waiting and len(waiting) <= remaining:
+            pending = self._pop(waiting)
+            remaining = len(waiting)
             if pending.done is None:
                 continue
             pending.tried_s = self._loop.time()
             if pending.wait_s:  # A long poll continues with its remaining time.
-                left_s = max(0.0, pending.began_s + pending.wait_s - pending.tried_s)
-                pending.op = replace(pending.op, wait_ms=int(left_s * 1000))
+                remaining_s = max(0.0, pending.began_s + pending.wait_s - pending.tried_s)
+                pending.op = replace(pending.op, wait_ms=int(remaining_s * 1000))
             self._set_deadline(pending)
             self._start(pending)
 
-    def _take(self, waiting: list[PendingOperation]) -> PendingOperation:
+    def _pop(self, waiting: list[PendingOperation]) -> PendingOperation:
         pending = heapq.heappop(waiting)
-        self._waiting -= 1
-        self._bytes -= _body_bytes(pending.op)
+        self._waiting_count -= 1
+        self._waiting_bytes -= _body_bytes(pending.op)
         return pending
 
     # --- Logging ----------------------------------------------------------------------------------
 
-    def _tell(self, queue: str, partition: int, position: int) -> None:
+    def _log_leader(self, queue: str, partition: int, position: int) -> None:
         """Log a queue's leader.
 
         This is called on the first produce and after each leader change.
         """
-        if len(self._told) >= MAX_TOLD:
-            self._told.clear()
-        self._told[queue] = position
+        if len(self._logged_leaders) >= MAX_LOGGED_QUEUES:
+            self._logged_leaders.clear()
+        self._logged_leaders[queue] = position
         address = self._node.addresses.get(position)
-        how = "this node" if position == self._node.position else "forwarding"
-        log.info("queue %s: partition %d, owner %s (%s)", queue, partition, address, how)
+        route = "this node" if position == self._node.position else "forwarding"
+        log.info("queue %s: partition %d, owner %s (%s)", queue, partition, address, route)
 
-    def passed(self, partition: int) -> list[str]:
+    def recent_queues(self, partition: int) -> list[str]:
         """Return the partition's queues for which this node has recently routed a produce."""
-        return [queue for queue in self._told if partition_of(queue) == partition]
+        return [queue for queue in self._logged_leaders if partition_of(queue) == partition]
 
 
-def _resolve(answered: asyncio.Future[Answer], answer: Answer | None) -> None:
-    if not answered.done():  # The future is canceled if the client has disconnected.
-        answered.set_result(NO_ANSWER if answer is None else answer)
+def _resolve(future: asyncio.Future[Answer], response: Answer | None) -> None:
+    if not future.done():  # The future is canceled if the client has disconnected.
+        future.set_result(NO_RESPONSE if response is None else response)
 
 
 def _body_bytes(op: Operation) -> int:
@@ -419,7 +423,7 @@ def _body_bytes(op: Operation) -> int:
 # --- Forwarding -----------------------------------------------------------------------------------
 
 
-class Forwards:
+class ForwardSender:
     """The sending side of forwarding, which matches responses to the operations in flight."""
 
     def __init__(self, send: Send) -> None:
@@ -442,20 +446,20 @@ class Forwards:
         if len(self._waiting) >= MAX_FORWARDS or not self._send(position, forward):
             done(None)
             return None
-        consumes = type(operation) is Consume
-        self._waiting[position, self._number] = done, consumes
-        return partial(self._cancel, position, self._number, consumes)
+        is_consume = type(operation) is Consume
+        self._waiting[position, self._number] = done, is_consume
+        return partial(self._cancel, position, self._number, is_consume)
 
-    def _cancel(self, position: int, number: int, consumes: bool) -> None:
+    def _cancel(self, position: int, number: int, is_consume: bool) -> None:
         self._waiting.pop((position, number), None)
-        if consumes:
+        if is_consume:
             self._send(position, ForwardEnded(number))
 
-    def answered(self, position: int, number: int, answer: Answer | None) -> None:
+    def on_response(self, position: int, number: int, response: Answer | None) -> None:
         """Handle the response to a forwarded operation. A response without a waiter is dropped."""
         waiting = self._waiting.pop((position, number), None)
         if waiting is not None:
-            waiting[0](answer)
+            waiting[0](response)
 
     def peer_lost(self, position: int) -> None:
         """Fail the operations in flight to a peer whose connection broke.
@@ -464,11 +468,11 @@ class Forwards:
         nothing.
         """
         lost = [self._waiting.pop(key) for key in list(self._waiting) if key[0] == position]
-        for done, consumes in lost:
-            done(None if consumes else NO_ANSWER)
+        for done, is_consume in lost:
+            done(None if is_consume else NO_RESPONSE)
 
 
-class Serving:
+class ForwardHandler:
     """The receiving side of forwarding, which runs operations for peers with `QueueNode.begin`."""
 
     def __init__(
@@ -477,13 +481,13 @@ class Serving:
         self._send = send
         self._begin = begin
         self._loop = asyncio.get_running_loop()
-        self._refused: set[tuple[int, int]] = set()
+        self._rejected: set[tuple[int, int]] = set()
         """Each (sender, partition) for which an ordered operation was rejected."""
         self._polling: set[tuple[int, int]] = set()
         """The (sender, forward number) of each consume that has no response yet."""
         self._cancels: dict[tuple[int, int], Cancel | None] = {}
         """Cancel functions of those consumes, and of the completed ones in `_undo_deadlines`."""
-        self._until: deque[tuple[float, tuple[int, int]]] = deque()
+        self._undo_deadlines: deque[tuple[float, tuple[int, int]]] = deque()
 
     def serve(self, position: int, forward: Forward) -> None:
         """Run an operation that a peer has forwarded, and send the response."""
@@ -494,29 +498,29 @@ class Serving:
             self._cancels[key] = self._begin(partition, op, partial(self._deliver, key))
             return
         target = position, partition
-        done = partial(self._answer, target, forward.number, forward.order)
+        done = partial(self._respond, target, forward.number, forward.order)
         if forward.order == ANEW:
-            self._refused.discard(target)
-        if forward.order and target in self._refused:
+            self._rejected.discard(target)
+        if forward.order and target in self._rejected:
             done(None)
         else:
             self._begin(partition, op, done)
 
-    def _answer(
-        self, target: tuple[int, int], number: int, order: int, answer: Answer | None
+    def _respond(
+        self, target: tuple[int, int], number: int, order: int, response: Answer | None
     ) -> None:
-        if answer is None and order:
-            self._refused.add(target)
-        self._send(target[0], Forwarded(number, answer))
+        if response is None and order:
+            self._rejected.add(target)
+        self._send(target[0], Forwarded(number, response))
 
-    def _deliver(self, key: tuple[int, int], answer: Answer | None) -> None:
+    def _deliver(self, key: tuple[int, int], response: Answer | None) -> None:
         self._polling.discard(key)
-        self._until.append((self._loop.time() + UNDO_WITHIN_S, key))
-        if not self._send(key[0], Forwarded(key[1], answer)):
+        self._undo_deadlines.append((self._loop.time() + UNDO_WINDOW_S, key))
+        if not self._send(key[0], Forwarded(key[1], response)):
             # Deferred, because `serve` may not have stored the cancel function yet.
-            self._loop.call_soon(self.ended, *key)
+            self._loop.call_soon(self.cancel, *key)
 
-    def ended(self, position: int, number: int) -> None:
+    def cancel(self, position: int, number: int) -> None:
         """Cancel a forwarded consume whose client has disconnected, and undo its leases."""
         self._polling.discard((position, number))
         cancel = self._cancels.pop((position, number), None)
@@ -526,11 +530,11 @@ class Serving:
     def peer_lost(self, position: int) -> None:
         """Cancel the long polls of a peer whose connection broke."""
         for key in [key for key in self._polling if key[0] == position]:
-            self.ended(*key)
+            self.cancel(*key)
 
     def tick(self, loop_s: float) -> None:
         """Drop the cancel functions of deliveries whose undo window has passed."""
-        while self._until and self._until[0][0] <= loop_s:
-            key = self._until.popleft()[1]
+        while self._undo_deadlines and self._undo_deadlines[0][0] <= loop_s:
+            key = self._undo_deadlines.popleft()[1]
             if key not in self._polling:  # A restarted peer reuses forward numbers.
                 self._cancels.pop(key, None)

@@ -29,122 +29,128 @@ from message_queue.core.operations import (
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
-from message_queue.node.node import Node
-from message_queue.node.step_scheduler import in_turns
+from message_queue.node.node import QueueNode
+from message_queue.node.step_scheduler import iter_chunks
 
-HANDOVER_S = 1.5
+LEADERLESS_GRACE_S = 1.5
 """A partition without a leader makes the node unready only after this long.
 
 A handover or failover takes less.
 """
-MAX_CHAIN = 16
-MEASURED_QUEUES = 100
+MAX_DEAD_LETTER_CHAIN = 16
+MAX_QUEUES_IN_METRICS = 100
 """A node exports per-queue metrics only for this many of its deepest queues."""
-_listed = msgspec.json.Decoder(list[msgspec.Raw])
-_peeked = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]]])
+_queue_list_decoder = msgspec.json.Decoder(list[msgspec.Raw])
+_peek_decoder = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]]])
 """Bodies are left undecoded, because they can contain numbers that do not fit in a float."""
 
 
 class NodeService:
     """The interface through which the HTTP and SQS APIs use a node."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: QueueNode) -> None:
         self._node = node
         self.begin = node.router.begin
-        self.ask = node.router.ask
+        self.execute = node.router.execute
         self.consume = node.router.consume
-        self.queues_here = node.queues_here
+        self.local_queue_stats = node.local_queue_stats
 
     def consume_now(self, operation: Consume) -> Delivered | None:
         """Lease messages without waiting, if this node leads the queue."""
-        leader = self._node.serving(partition_of(operation.queue))
+        leader = self._node.serving_leader(partition_of(operation.queue))
         return leader.consume_now(operation) if leader is not None else None
 
     # --- Requests that involve several partitions -------------------------------------------------
 
     async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Answer:
         """Change a queue's settings, unless the change would create a dead-letter cycle."""
-        wanted = msgspec.json.decode(changes, type=dict[str, Any])
-        target = wanted.get("dead_letter")
+        new_settings = msgspec.json.decode(changes, type=dict[str, Any])
+        target = new_settings.get("dead_letter")
         path = [queue]
         while target is not None:
-            if target in path or len(path) > MAX_CHAIN:
+            if target in path or len(path) > MAX_DEAD_LETTER_CHAIN:
                 return refusal(400, "Dead letter cycle", field="dead_letter", path=[*path, target])
             path.append(target)
-            shown = await self.ask(Show(target))
-            if shown.status not in (200, 404):
-                return shown
-            settings = msgspec.json.decode(shown.body, type=dict[str, Any])["settings"]
+            stats_response = await self.execute(Show(target))
+            if stats_response.status not in (200, 404):
+                return stats_response
+            settings = msgspec.json.decode(stats_response.body, type=dict[str, Any])["settings"]
             target = settings["dead_letter"]
-        return await self.ask(Configure(queue, changes), forward)
+        return await self.execute(Configure(queue, changes), forward)
 
-    async def redrive(self, queue: str, most: int | None, forward: bool = True) -> Answer:
+    async def redrive(self, queue: str, limit: int | None, forward: bool = True) -> Answer:
         """Move a queue's dead letters back, or empty it if it is itself a dead-letter queue."""
-        shown = await self.ask(Show(queue))
-        if shown.status not in (200, 404):
-            return shown
-        target = msgspec.json.decode(shown.body, type=dict[str, Any])["settings"]["dead_letter"]
+        stats_response = await self.execute(Show(queue))
+        if stats_response.status not in (200, 404):
+            return stats_response
+        target = msgspec.json.decode(stats_response.body, type=dict[str, Any])["settings"][
+            "dead_letter"
+        ]
         if target is None:
-            return await self.ask(Redrive(queue, None, most), forward)
-        answer = await self.ask(Redrive(target, queue, most), forward)
-        if answer.status == 200 and not msgspec.json.decode(answer.body)["messages"]:
+            return await self.execute(Redrive(queue, None, limit), forward)
+        response = await self.execute(Redrive(target, queue, limit), forward)
+        if response.status == 200 and not msgspec.json.decode(response.body)["messages"]:
             # The queue has no dead letters, but it may be the dead-letter queue of other queues.
-            peeked = await self.ask(Peek(queue, 1))
+            peeked = await self.execute(Peek(queue, 1))
             if peeked.status == 200 and any(
-                "source_id" in message for message in _peeked.decode(peeked.body)["messages"]
+                "source_id" in message for message in _peek_decoder.decode(peeked.body)["messages"]
             ):
-                return await self.ask(Redrive(queue, None, most), forward)
-        return answer
+                return await self.execute(Redrive(queue, None, limit), forward)
+        return response
 
-    def settings_here(self, queue: str) -> Settings | None:
+    def local_settings(self, queue: str) -> Settings | None:
         """Return a queue's settings if it exists and this node leads it."""
         leader = self._node.leaders.get(partition_of(queue))
         if leader is None or not leader.machine.queues.exists(queue):
             return None
         return leader.machine.queues.settings(queue)
 
-    async def show(self, queue: str) -> Answer:
+    async def describe_queue(self, queue: str) -> Answer:
         """Return a queue's statistics, placement and number of dead letters."""
-        shown = await self.ask(Show(queue))
-        if shown.status != 200:
-            return shown
-        figures = msgspec.json.decode(shown.body, type=dict[str, Any])
-        dead = figures["settings"]["dead_letter"]
-        letters = await self.ask(Show(dead)) if dead is not None else None
-        if letters is not None and letters.status not in (200, 404):
-            return letters
-        held = msgspec.json.decode(letters.body, type=dict[str, Any]) if letters else {}
-        figures["dead"] = _held(held)
-        figures |= self._where(figures["partition"])
-        return Answer(200, msgspec.json.encode(figures))
+        stats_response = await self.execute(Show(queue))
+        if stats_response.status != 200:
+            return stats_response
+        stats = msgspec.json.decode(stats_response.body, type=dict[str, Any])
+        dead_letter_queue = stats["settings"]["dead_letter"]
+        dead_response = (
+            await self.execute(Show(dead_letter_queue)) if dead_letter_queue is not None else None
+        )
+        if dead_response is not None and dead_response.status not in (200, 404):
+            return dead_response
+        dead_stats = (
+            msgspec.json.decode(dead_response.body, type=dict[str, Any]) if dead_response else {}
+        )
+        stats["dead"] = _depth(dead_stats)
+        stats |= self._placement(stats["partition"])
+        return Answer(200, msgspec.json.encode(stats))
 
-    async def queues(self, after: str = "", most: int | None = None) -> dict[str, Any]:
+    async def queues(self, after: str = "", limit: int | None = None) -> dict[str, Any]:
         """Collect the queues from all nodes, and return one page of them, sorted by name."""
         node = self._node
         others = [
-            node.router.ask_node(p, ListQueues()) for p in node.addresses if p != node.position
+            node.router.execute_on(p, ListQueues()) for p in node.addresses if p != node.position
         ]
-        answers = await asyncio.gather(node.list_queues(), *others)
-        found: dict[str, dict[str, Any]] = {}
-        for answer in answers:
-            async for texts in in_turns(
-                _listed.decode(answer.body) if answer.status == 200 else ()
+        responses = await asyncio.gather(node.list_queues(), *others)
+        stats_by_name: dict[str, dict[str, Any]] = {}
+        for response in responses:
+            async for texts in iter_chunks(
+                _queue_list_decoder.decode(response.body) if response.status == 200 else ()
             ):
-                found.update((q["queue"], q) for q in map(msgspec.json.decode, texts))
-        names = sorted([name for name in found if name > after])
-        page = [found[name] for name in names[:most]]
-        places = [self._where(partition) for partition in range(PARTITIONS)]
-        async for some in in_turns(page):
-            for figures in some:
-                figures["dead"] = _held(found.get(figures["settings"]["dead_letter"], {}))
-                figures.update(places[figures["partition"]])
-        complete = all(a.status == 200 for a in answers) and all(p["owner"] for p in places)
+                stats_by_name.update((q["queue"], q) for q in map(msgspec.json.decode, texts))
+        names = sorted([name for name in stats_by_name if name > after])
+        page = [stats_by_name[name] for name in names[:limit]]
+        placements = [self._placement(partition) for partition in range(PARTITIONS)]
+        async for chunk in iter_chunks(page):
+            for stats in chunk:
+                stats["dead"] = _depth(stats_by_name.get(stats["settings"]["dead_letter"], {}))
+                stats.update(placements[stats["partition"]])
+        complete = all(a.status == 200 for a in responses) and all(p["owner"] for p in placements)
         more = {"next": page[-1]["queue"]} if len(page) < len(names) else {}
         return {"queues": page, "complete": complete, **more}
 
     # --- Node status ------------------------------------------------------------------------------
 
-    def _where(self, partition: int) -> dict[str, object]:
+    def _placement(self, partition: int) -> dict[str, object]:
         node = self._node
         position = node.replicator.leader(partition)
         return {
@@ -161,18 +167,18 @@ class NodeService:
         ring = node.replicator.ring
         owners = (node.replicator.leader(p) for p in range(PARTITIONS))
         owned = Counter(position for position in owners if position is not None)
-        one = [partition_of(queue)] if queue is not None else range(PARTITIONS)
-        found: dict[str, object] = {
+        partitions = [partition_of(queue)] if queue is not None else range(PARTITIONS)
+        description: dict[str, object] = {
             "version": ring.version,
             "virtual_nodes": ring.virtual_nodes,
             "replication_factor": ring.copies,
             "change": node.membership.progress(),
-            "nodes": node.membership.described(owned),
-            "partitions": [{"partition": p, **self._where(p)} for p in one],
+            "nodes": node.membership.describe_nodes(owned),
+            "partitions": [{"partition": p, **self._placement(p)} for p in partitions],
         }
         if queue is not None:
-            found["queue"] = queue
-        return found
+            description["queue"] = queue
+        return description
 
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
@@ -188,7 +194,7 @@ class NodeService:
             "cluster_ms": node.cluster_ms(),
             "owned_partitions": len(node.leaders),
             "peers_connected": node.metrics.peers_connected,
-            "messages": sum(h.machine.queues.held for h in node.leaders.values()),
+            "messages": sum(leader.machine.queues.held for leader in node.leaders.values()),
             "changes": node.metrics.changes,
             "message_memory_bytes": node.memory.used,
             "disk": node.store.log.trouble.value if node.store.log.trouble else "ok",
@@ -197,22 +203,22 @@ class NodeService:
 
     def metrics_json(self) -> object:
         """Return the metrics as a JSON-serializable object."""
-        return self._measured().as_json()
+        return self._current_metrics().as_json()
 
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format, with series for the deepest queues."""
         leaders = self._node.leaders
         led = [
             q
-            for its in leaders.values()
-            for q in its.machine.queues.by_name.values()
+            for leader in leaders.values()
+            for q in leader.machine.queues.by_name.values()
             if q.configured or q.used
         ]
-        deepest = nlargest(MEASURED_QUEUES, led, key=attrgetter("held"))
-        figures = [leaders[partition_of(q.name)].figures(q.name) for q in deepest]
-        return self._measured().as_prometheus(figures, len(led))
+        deepest = nlargest(MAX_QUEUES_IN_METRICS, led, key=attrgetter("held"))
+        stats = [leaders[partition_of(q.name)].queue_stats(q.name) for q in deepest]
+        return self._current_metrics().as_prometheus(stats, len(led))
 
-    def _measured(self) -> Metrics:
+    def _current_metrics(self) -> Metrics:
         self._node.links.measure(self._node.metrics)
         return self._node.metrics
 
@@ -223,16 +229,18 @@ class NodeService:
         if self._node.membership.departed:
             return "this node has left the cluster"
         now_s = asyncio.get_running_loop().time()
-        absent = sum(now_s - since > HANDOVER_S for since in self._node.leaderless_since.values())
-        if not absent:
+        leaderless = sum(
+            now_s - since > LEADERLESS_GRACE_S for since in self._node.leaderless_since.values()
+        )
+        if not leaderless:
             return None
-        reason = f"{absent} of {PARTITIONS} partitions have no owner"
-        if missing := self._node.missing():
-            how = "a new cluster waits for" if self._is_new() else "no link to"
-            reason += f"; {how} {', '.join(missing)}"
+        reason = f"{leaderless} of {PARTITIONS} partitions have no owner"
+        if missing := self._node.unreachable_members():
+            prefix = "a new cluster waits for" if self._is_new_cluster() else "no link to"
+            reason += f"; {prefix} {', '.join(missing)}"
         return reason
 
-    def _is_new(self) -> bool:
+    def _is_new_cluster(self) -> bool:
         """Return whether the cluster is still waiting for all its initial members to bootstrap."""
         node = self._node
         return node.replicator.ring.version == 1 and not any(
@@ -241,11 +249,11 @@ class NodeService:
 
     async def change_ring(self, join: bool, addr: str) -> Answer:
         """Start a join or a leave, and wait briefly until this node's `/ring` shows it."""
-        answer = await self.ask(ChangeRing(join, addr))
-        if answer.status in (200, 202):
-            await self._node.membership.heard_of(answer)
-        return answer
+        response = await self.execute(ChangeRing(join, addr))
+        if response.status in (200, 202):
+            await self._node.membership.wait_for_ring(response)
+        return response
 
 
-def _held(figures: dict[str, Any]) -> int:
-    return sum(int(figures.get(key, 0)) for key in ("ready", "in_flight", "delayed"))
+def _depth(stats: dict[str, Any]) -> int:
+    return sum(int(stats.get(key, 0)) for key in ("ready", "in_flight", "delayed"))

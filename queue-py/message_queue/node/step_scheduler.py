@@ -17,54 +17,54 @@ from typing import TypeVar, TypeVarTuple
 
 Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
-AT_ONCE = 100
+CHUNK_SIZE = 100
 
 
-class Turn:
+class StepScheduler:
     """A list of callbacks to run when the current step ends.
 
     Callbacks that are added outside a step run in the next event loop iteration.
     """
 
-    __slots__ = ("_calls", "_in_step", "_loop")
+    __slots__ = ("_callbacks", "_in_step", "_loop")
 
     def __init__(self) -> None:
-        self._calls: list[Callable[[], None]] = []
+        self._callbacks: list[Callable[[], None]] = []
         self._in_step = False
         self._loop: asyncio.AbstractEventLoop | None = None
 
-    def at_end(self, call: Callable[[], None]) -> None:
+    def at_end(self, callback: Callable[[], None]) -> None:
         """Run `callback` once, when the current step ends."""
-        if not self._in_step and not self._calls:
+        if not self._in_step and not self._callbacks:
             if self._loop is None:
                 self._loop = asyncio.get_running_loop()
             self._loop.call_soon(self.end)
-        self._calls.append(call)
+        self._callbacks.append(callback)
 
-    def step(self, do: Callable[[*Ts], None], *args: *Ts) -> None:
+    def step(self, function: Callable[[*Ts], None], *args: *Ts) -> None:
         """Call `function` as a step, then run all pending callbacks, even if it raises."""
         if self._in_step:
-            do(*args)
+            function(*args)
             return
         self._in_step = True
         try:
-            do(*args)
+            function(*args)
         finally:
             self._in_step = False
-            if self._calls:
+            if self._callbacks:
                 self.end()
 
     def end(self) -> None:
         """Run the pending callbacks now."""
-        while self._calls:
-            calls, self._calls = self._calls, []
-            for call in calls:
-                call()
+        while self._callbacks:
+            callbacks, self._callbacks = self._callbacks, []
+            for callback in callbacks:
+                callback()
 
 
-async def in_turns(items: Iterable[T]) -> AsyncIterator[list[T]]:
+async def iter_chunks(items: Iterable[T]) -> AsyncIterator[list[T]]:
     """Yield `items` in chunks, one per event loop iteration, so that other tasks can run."""
-    rest = iter(items)
-    while some := list(islice(rest, AT_ONCE)):
-        yield some
+    iterator = iter(items)
+    while chunk := list(islice(iterator, CHUNK_SIZE)):
+        yield chunk
         await asyncio.sleep(0)

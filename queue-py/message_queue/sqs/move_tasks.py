@@ -182,7 +182,7 @@ class Moving:
         """How many were moved, and why no more, if more should be."""
         if task.destination:
             return await self._carry(queue, task.destination, most)
-        answer = await self._service.ask(Redrive(queue, None, most))
+        answer = await self._service.execute(Redrive(queue, None, most))
         if answer.status == 409:
             return 0, "Another redrive is under way"
         if answer.status != 200:
@@ -207,7 +207,7 @@ class Moving:
             )
             for each in found
         )
-        stored: Answer = await self._service.ask(Produce(target, letters, batch=True))
+        stored: Answer = await self._service.execute(Produce(target, letters, batch=True))
         if stored.status not in (200, 201):
             taken.undo()
             return 0, refused(stored).message
@@ -217,7 +217,7 @@ class Moving:
             tuple([name.lsn for name in names]),
             tuple([name.receipt for name in names]),
         )
-        answer = await self._service.ask(ended)
+        answer = await self._service.execute(ended)
         return len(found), "" if answer.status == 200 else refused(answer).message
 
     # --- what is kept -----------------------------------------------------------------------------

@@ -32,7 +32,7 @@ class Known:
 
     def traits(self, queue: str) -> Traits | None:
         """None: ask for them."""
-        settings = self._service.settings_here(queue)
+        settings = self._service.local_settings(queue)
         if settings is None:
             until_s, traits = self._elsewhere.get(queue, (0.0, None))
             return traits if until_s > self._loop.time() else None
@@ -58,7 +58,7 @@ class Known:
         """As GET /queues/{q} gives them. Raises SqsError like `ask`."""
         if len(queue.encode()) > 256 or "\x00" in queue:
             raise no_such_queue()
-        answer: Answer = await self._service.ask(Show(queue))
+        answer: Answer = await self._service.execute(Show(queue))
         if answer.status == 404:
             raise no_such_queue()
         if answer.status != 200:
@@ -71,7 +71,7 @@ class Known:
         found: Any = await self._service.queues()
         if not found["complete"]:
             # A node is away. That hides nothing once every partition has a leader that answers.
-            asks = [self._service.ask(Show(name)) for name in _one_name_a_partition()]
+            asks = [self._service.execute(Show(name)) for name in _one_name_a_partition()]
             for answer in await asyncio.gather(*asks):
                 if answer.status not in (200, 404):
                     raise refused(answer)

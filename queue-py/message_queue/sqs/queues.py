@@ -177,7 +177,7 @@ class Queues:
     async def _end(self, asked: Asked, wanted: OfQueue, *, delete: bool) -> None:
         queue = asked.queue(wanted.QueueUrl)
         await self._known.figures(queue)
-        answer = await self._service.ask(Purge(queue, delete))
+        answer = await self._service.execute(Purge(queue, delete))
         if answer.status != 200:
             raise refused(answer)
         self._known.forget(queue)

@@ -99,7 +99,7 @@ class Receiving:
             found = deliveries(delivered.answer.body).messages
             # (If this is refused the lease still ends, a moment later.)
             ends = (Extend(*read_handle(handle_of(stored), stored.queue), 0) for stored in found)
-            await asyncio.gather(*map(self._service.ask, ends))
+            await asyncio.gather(*map(self._service.execute, ends))
         _deliver(asked, delivered, wanted, traits)
 
     # --- delete -----------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ class Receiving:
 
     async def _delete_later(self, asked: Asked, queue: str, wanted: DeleteMessage) -> None:
         await self._known.ask(queue)
-        asked.tell(_deleted, await self._service.ask(_settle(queue, wanted)))
+        asked.tell(_deleted, await self._service.execute(_settle(queue, wanted)))
 
     async def delete_batch(self, asked: Asked, wanted: DeleteMessageBatch) -> None:
         queue = await self._existing(asked.queue(wanted.QueueUrl))
@@ -129,7 +129,7 @@ class Receiving:
             else:
                 by_partition.setdefault(handle.partition, []).append((entry.Id, handle))
         asks = [
-            self._service.ask(
+            self._service.execute(
                 Settle(
                     partition,
                     tuple([handle.lsn for _, handle in its]),
@@ -175,7 +175,7 @@ class Receiving:
             reason = f"VisibilityTimeout must be an integer between 0 and {MAX_VISIBILITY_S}."
             raise invalid_value(seconds, "VisibilityTimeout", reason)
         partition, lsn, receipt = read_handle(handle, queue)
-        answer = await self._service.ask(Extend(partition, lsn, receipt, seconds * 1000))
+        answer = await self._service.execute(Extend(partition, lsn, receipt, seconds * 1000))
         if answer.status == 409 and b"not leased" in answer.body:
             raise SqsError("MessageNotInflight", "The message referred to isn't in flight.")
         if answer.status in (404, 409):

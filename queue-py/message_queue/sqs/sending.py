@@ -64,7 +64,7 @@ class Sending:
     async def _one_later(self, asked: Asked, queue: str, sent: SendMessage) -> None:
         traits = await self._known.ask(queue)
         out = outgoing(sent, traits)
-        answer = await self._service.ask(Produce(queue, (out.message,)))
+        answer = await self._service.execute(Produce(queue, (out.message,)))
         asked.tell(partial(_stored, out, traits.is_fifo), answer)
 
     async def batch(self, asked: Asked, sent: SendMessageBatch) -> None:
@@ -95,7 +95,7 @@ class Sending:
             asked.give(Fates([], bad))
             return
         messages = tuple(out.message for _, out in good)
-        answer = await self._service.ask(Produce(queue, messages, batch=True))
+        answer = await self._service.execute(Produce(queue, messages, batch=True))
         asked.tell(partial(_all_stored, good, bad, traits.is_fifo), answer)
 
 

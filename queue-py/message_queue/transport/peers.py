@@ -18,7 +18,7 @@ import msgspec
 from aiohttp import web
 
 from message_queue.metrics import Metrics
-from message_queue.node.step_scheduler import Turn
+from message_queue.node.step_scheduler import StepScheduler
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.peers import connections
 
@@ -67,14 +67,14 @@ class Links(Generic[M]):
         has_left: Callable[[int], bool] = lambda position: False,
         may_be_new: Callable[[int], bool] = lambda position: False,
         on_dialled: Callable[[Hello], None] = lambda hello: None,
-        turn: Turn | None = None,
+        turn: StepScheduler | None = None,
         slow_motion: bool = False,
     ) -> None:
         """``has_left``: that position was a member, and never will be one again. ``on_left(peer)``:
         a peer says so of this node. ``may_be_new``: a change of which this node has not heard may
         have given that position, so who has it is listened to (it may bring the news).
         ``on_dialled``: a peer has connected to this node. ``turn``: at its end `send` writes."""
-        self._turn = turn if turn is not None else Turn()
+        self._turn = turn if turn is not None else StepScheduler()
         self._me = me
         self._places: dict[int, tuple[str, ...]] = {n: (url,) for n, url in urls.items()}
         self._on_batch = on_batch

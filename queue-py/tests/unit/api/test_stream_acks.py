@@ -10,7 +10,7 @@ import msgspec
 from message_queue.api import stream
 from message_queue.api.websocket import TEXT
 from message_queue.core.operations import Consume, Nack, Settle
-from message_queue.node.step_scheduler import Turn
+from message_queue.node.step_scheduler import StepScheduler
 from queue_support.fake_node import FakeNode, until
 from queue_support.http_requests import NOWHERE, WAIT, lsn, name
 from testkit.sim.virtual_loop import run_virtually
@@ -44,7 +44,7 @@ class Client:
 
 def clients(count: int) -> tuple[FakeNode, list[Client]]:
     node = FakeNode()
-    streams = stream.Streams(node, node.metrics, 1 << 20, Turn())
+    streams = stream.Streams(node, node.metrics, 1 << 20, StepScheduler())
     return node, [Client(streams) for _ in range(count)]
 
 

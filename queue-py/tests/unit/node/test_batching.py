@@ -9,23 +9,29 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from message_queue.core.replication import Accepted, Effects
-from message_queue.node.partition_leader import ENOUGH_BYTES, TURNS, Batching
+from message_queue.node.partition_leader import (
+    LARGE_BATCH_BYTES,
+    MAX_BATCH_WAIT_ITERATIONS,
+    BatchingPolicy,
+)
 from queue_support.isolated_node import lone_node
 
 
 def test_a_lone_client_waits_for_nobody() -> None:
-    batching = Batching()
-    assert not batching.goes_on(1, 0)
-    assert not batching.goes_on(1, 0)
+    batching = BatchingPolicy()
+    assert not batching.should_wait(1, 0)
+    assert not batching.should_wait(1, 0)
 
 
 def test_a_batch_waits_while_each_turn_brings_more_and_no_longer() -> None:
-    batching = Batching()
-    assert not batching.goes_on(8, 0), "the first one has nobody to wait for"
-    assert batching.goes_on(2, 0)
-    assert batching.goes_on(5, 0)
-    assert not batching.goes_on(5, 0), "a turn that brought nothing"
-    assert [batching.goes_on(n, 0) for n in range(1, TURNS + 2)] == [True] * TURNS + [False]
+    batching = BatchingPolicy()
+    assert not batching.should_wait(8, 0), "the first one has nobody to wait for"
+    assert batching.should_wait(2, 0)
+    assert batching.should_wait(5, 0)
+    assert not batching.should_wait(5, 0), "a turn that brought nothing"
+    assert [batching.should_wait(n, 0) for n in range(1, MAX_BATCH_WAIT_ITERATIONS + 2)] == [
+        True
+    ] * MAX_BATCH_WAIT_ITERATIONS + [False]
 
 
 class Machine:
@@ -70,13 +76,13 @@ async def test_two_batches_are_under_way_and_the_rest_gathers_until_one_is_store
         batches=deque(),
         flushing=False,
         ended=False,
-        batching=Batching(),
+        batching=BatchingPolicy(),
     )
 
     async def ask() -> None:
         machine.batched += 1
         node.flush_soon(leader)  # type: ignore[arg-type]  # all that it asks
-        for _ in range(TURNS + 2):
+        for _ in range(MAX_BATCH_WAIT_ITERATIONS + 2):
             await asyncio.sleep(0)
 
     async with lone_node(tmp_path) as node:
@@ -91,7 +97,7 @@ async def test_two_batches_are_under_way_and_the_rest_gathers_until_one_is_store
 
 
 def test_a_large_batch_waits_for_nobody() -> None:
-    batching = Batching()
-    assert not batching.goes_on(8, 0)
-    assert batching.goes_on(2, ENOUGH_BYTES - 1)
-    assert not batching.goes_on(3, ENOUGH_BYTES)
+    batching = BatchingPolicy()
+    assert not batching.should_wait(8, 0)
+    assert batching.should_wait(2, LARGE_BATCH_BYTES - 1)
+    assert not batching.should_wait(3, LARGE_BATCH_BYTES)

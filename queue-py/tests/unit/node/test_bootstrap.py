@@ -17,14 +17,14 @@ from message_queue.core.placement.membership import admit, dismiss, finish, foun
 from message_queue.metrics import Metrics
 from message_queue.node.bootstrap import (
     JoinRequest,
-    Place,
-    admitted,
+    RingAssignment,
     fingerprint,
     identity,
-    keep_ring,
-    place_at_start,
+    initial_assignment,
     read_ring,
     route,
+    save_ring,
+    wait_for_admission,
 )
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.transport.peers import SECRET_HEADER
@@ -62,15 +62,15 @@ def peers(*ports: int) -> str:
 
 def stored(config: Config, ring: Membership | None) -> None:
     """The node has run before, and knows this ring."""
-    place = place_at_start(config)
+    place = initial_assignment(config)
     assert place is not None
     open_data_dir(config.data_dir, identity(config, place)).close()
     if ring is not None:
-        keep_ring(config.data_dir, ring)
+        save_ring(config.data_dir, ring)
 
 
 def test_a_founder_stands_where_peers_names_it(tmp_path: Path) -> None:
-    place = place_at_start(config(tmp_path, peers(1, 2, 3)))
+    place = initial_assignment(config(tmp_path, peers(1, 2, 3)))
     assert place is not None
     assert place.position == 1
     assert place.ring.version == 1
@@ -82,15 +82,15 @@ def test_a_founder_stands_where_peers_names_it(tmp_path: Path) -> None:
 
 
 def test_a_joiner_has_to_be_admitted(tmp_path: Path) -> None:
-    assert place_at_start(config(tmp_path, "--join=127.0.0.1:1,127.0.0.1:3")) is None
+    assert initial_assignment(config(tmp_path, "--join=127.0.0.1:1,127.0.0.1:3")) is None
 
 
 def test_the_stored_ring_overrides_peers_and_join(tmp_path: Path) -> None:
     first = config(tmp_path, peers(1, 2, 3))
     stored(first, FOUR)
     for flags in (peers(1, 2, 3), peers(2, 3, 4), "--join=127.0.0.1:1"):
-        place = place_at_start(config(tmp_path, flags))
-        assert place == Place(1, fingerprint(first), FOUR)
+        place = initial_assignment(config(tmp_path, flags))
+        assert place == RingAssignment(1, fingerprint(first), FOUR)
 
 
 def test_a_ring_that_was_never_changed_is_not_kept(tmp_path: Path) -> None:
@@ -103,7 +103,7 @@ def test_a_node_that_has_left_does_not_start(tmp_path: Path) -> None:
     first = config(tmp_path, peers(1, 2, 3))
     stored(first, WITHOUT_B)
     with pytest.raises(ConfigError, match="has left the cluster"):
-        place_at_start(first)
+        initial_assignment(first)
 
 
 def test_a_ring_that_cannot_be_one_is_refused(tmp_path: Path) -> None:
@@ -112,7 +112,7 @@ def test_a_ring_that_cannot_be_one_is_refused(tmp_path: Path) -> None:
     for content in (b"", b"{", msgspec.json.encode(FOUR)[:-4], b"[2,3,128,3,[],null,null,4]"):
         (first.data_dir / "ring.json").write_bytes(content)
         with pytest.raises(ConfigError, match=r"ring\.json"):
-            place_at_start(first)
+            initial_assignment(first)
 
 
 def test_without_peers_or_join_nothing_starts(tmp_path: Path) -> None:
@@ -123,11 +123,11 @@ def test_without_peers_or_join_nothing_starts(tmp_path: Path) -> None:
 async def test_a_joiner_asks_until_a_member_lets_it_in(tmp_path: Path) -> None:
     asked: list[tuple[str, str]] = []
 
-    async def let_in(request: JoinRequest) -> Place | Answer:
+    async def let_in(request: JoinRequest) -> RingAssignment | Answer:
         asked.append((request.addr, request.id))
         if len(asked) == 1:
             return refusal(409, "Another ring change is in progress")
-        return Place(3, "c", FOUR)
+        return RingAssignment(3, "c", FOUR)
 
     member = HttpServer("queue")
     member.serve(Api("queue", (route(b"s3cret", let_in),), Metrics()))
@@ -137,10 +137,10 @@ async def test_a_joiner_asks_until_a_member_lets_it_in(tmp_path: Path) -> None:
         joiner = config(tmp_path, f"--join=127.0.0.1:{port}", node_id="d", port=4)
         try:
             async with asyncio.timeout(20):
-                place = await admitted(joiner, None, asyncio.Event())
+                place = await wait_for_admission(joiner, None, asyncio.Event())
         finally:
             await member.stop(1.0)
-    assert place == Place(3, "c", FOUR)
+    assert place == RingAssignment(3, "c", FOUR)
     assert asked == [("127.0.0.1:4", "d")] * 2
 
 
@@ -148,7 +148,7 @@ async def test_a_joiner_that_is_told_to_stop_gives_up(tmp_path: Path) -> None:
     stop = asyncio.Event()
     stop.set()
     joiner = config(tmp_path, "--join=127.0.0.1:9", node_id="d", port=4)
-    assert await admitted(joiner, None, stop) is None
+    assert await wait_for_admission(joiner, None, stop) is None
 
 
 @pytest.mark.parametrize(
@@ -161,7 +161,7 @@ async def test_a_joiner_that_is_told_to_stop_gives_up(tmp_path: Path) -> None:
     ],
 )
 async def test_strangers_and_nonsense_are_not_let_in(secret: str, body: bytes, status: int) -> None:
-    async def never(request: JoinRequest) -> Place | Answer:
+    async def never(request: JoinRequest) -> RingAssignment | Answer:
         raise AssertionError(request)
 
     statuses: asyncio.Queue[int] = asyncio.Queue()

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from message_queue.core.replication import Committed, Note
-from message_queue.node.explain import Commentary
+from message_queue.node.explain import ReplicationExplainer
 from message_queue.vendor.nodekit.observability.explain import Lecture
 from message_queue.vendor.nodekit.observability.logs import LECTURE
 
@@ -15,9 +15,11 @@ QUEUES = {11: ["nama-antrean"], 12: ["a", "b", "c", "d", "e"]}
 NAMES = ("nodeA", "nodeB", "nodeC")
 
 
-def commentary(connected: set[int]) -> Commentary:
+def commentary(connected: set[int]) -> ReplicationExplainer:
     lecture = Lecture(logging.getLogger("queue"), lambda *_, **__: None)
-    return Commentary(lecture, 1, NAMES.__getitem__, lambda: connected, lambda p: QUEUES.get(p, []))
+    return ReplicationExplainer(
+        lecture, 1, NAMES.__getitem__, lambda: connected, lambda p: QUEUES.get(p, [])
+    )
 
 
 def test_another_leader_is_told_with_the_reason(caplog: pytest.LogCaptureFixture) -> None:
@@ -25,13 +27,13 @@ def test_another_leader_is_told_with_the_reason(caplog: pytest.LogCaptureFixture
     connected = {0, 2}
     told = commentary(connected)
     for partition in (11, 12, 13):
-        told.leads(partition, 0)
-    told.leads(11, 0)
+        told.observe_leader(partition, 0)
+    told.observe_leader(11, 0)
     assert not caplog.messages
     connected.discard(0)
     for partition in (11, 12, 13):
-        told.leads(partition, 2)
-    told.leads(11, 1)
+        told.observe_leader(partition, 2)
+    told.observe_leader(11, 1)
     assert caplog.messages == [
         "nama-antrean: leader nodeA -> nodeC, nodeA does not answer",
         "a, b, c and 2 more: leader nodeA -> nodeC, nodeA does not answer",
@@ -42,14 +44,14 @@ def test_another_leader_is_told_with_the_reason(caplog: pytest.LogCaptureFixture
 def test_a_lecture_hears_of_the_election(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(LECTURE)
     told = commentary({0, 2})
-    told.leads(11, 0)
-    told.heard(0, 100.0)
+    told.observe_leader(11, 0)
+    told.observe_message(0, 100.0)
     for now_s in (101.0, 103.2, 103.4, 104.0):
-        told.count_down(now_s)
+        told.report_silent_leaders(now_s)
     for name in ("takeover_started", "owner_elected", "copied"):
-        told.noted(Note(name, 11, 2049, ""))
-        told.noted(Note(name, 13, 2049, ""))
-    told.committed(Committed(11, 2049, 4))
+        told.explain_election_step(Note(name, 11, 2049, ""))
+        told.explain_election_step(Note(name, 13, 2049, ""))
+    told.explain_commit(Committed(11, 2049, 4))
     patience = "it is replaced after 9 s"
     assert caplog.messages == [
         f"nama-antrean: nodeA, its leader, is silent for 3 s: {patience}",
@@ -64,10 +66,10 @@ def test_a_follower_that_knows_no_queue_counts_down_too(caplog: pytest.LogCaptur
     caplog.set_level(LECTURE)
     told = commentary({2})
     for partition in (13, 14):
-        told.leads(partition, 0)
-    told.heard(0, 100.0)
-    told.count_down(103.0)
-    told.leads(13, 2)
+        told.observe_leader(partition, 0)
+    told.observe_message(0, 100.0)
+    told.report_silent_leaders(103.0)
+    told.observe_leader(13, 2)
     assert caplog.messages == [
         "nodeA, leader of 2 partitions, is silent for 3 s: it is replaced after 9 s",
         "partition 13: leader nodeA -> nodeC, nodeA does not answer",

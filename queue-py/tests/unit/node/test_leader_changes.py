@@ -36,7 +36,7 @@ from message_queue.core.replication import (
     RunDraft,
 )
 from message_queue.node import node as node_module
-from message_queue.node.node import Node
+from message_queue.node.node import QueueNode
 from message_queue.node.partition_leader import PartitionLeader
 from queue_support.isolated_node import lone_node
 from queue_support.solo_partition import perform
@@ -50,7 +50,7 @@ EARLIER, FIRST, SECOND = 1025, 2048, 3072
 class Terms:
     """Says what the replication core would say, when the test wants it."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: QueueNode) -> None:
         self.node = node
         self.epochs: dict[int, int] = {}
         self.proposed: list[int] = []
@@ -106,7 +106,7 @@ class NoPeers:
 
 
 @pytest_asyncio.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Node]:
+async def node(tmp_path: Path) -> AsyncIterator[QueueNode]:
     async with lone_node(tmp_path) as node:
         node.store.start()
         node.replicator = Terms(node)  # type: ignore[assignment]  # all that is asked of it here
@@ -131,19 +131,19 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return epochs
 
 
-def terms(node: Node) -> Terms:
+def terms(node: QueueNode) -> Terms:
     assert isinstance(node.replicator, Terms)
     return node.replicator
 
 
-async def at_rest(node: Node) -> None:
+async def at_rest(node: QueueNode) -> None:
     """All that was begun has come to its end."""
     async with asyncio.timeout(20):
         while node._tasks:
             await asyncio.gather(*node._tasks)
 
 
-def fill(node: Node, chunks: int) -> AppendRecord:
+def fill(node: QueueNode, chunks: int) -> AppendRecord:
     """Messages of an earlier life, in several chunks: each is looked at in a step of its own. The
     record that the disk does not have yet."""
     meta = encode_meta(MessageMeta(QUEUE, 0, 7))
@@ -157,7 +157,7 @@ def fill(node: Node, chunks: int) -> AppendRecord:
 @pytest.mark.parametrize("chunks", [0, 3])
 @pytest.mark.parametrize("turns", [0, 1, 2])
 async def test_a_term_that_ends_while_its_machine_is_built_gets_none(
-    node: Node, made: list[int], chunks: int, turns: int
+    node: QueueNode, made: list[int], chunks: int, turns: int
 ) -> None:
     if chunks:
         node.store.persist(0, [fill(node, chunks)])
@@ -174,7 +174,7 @@ async def test_a_term_that_ends_while_its_machine_is_built_gets_none(
 
 @pytest.mark.parametrize("chunks", [0, 3])
 async def test_who_is_elected_again_meanwhile_has_one_machine_and_it_is_the_new_terms(
-    node: Node, made: list[int], chunks: int
+    node: QueueNode, made: list[int], chunks: int
 ) -> None:
     if chunks:
         node.store.persist(0, [fill(node, chunks)])
@@ -190,7 +190,7 @@ async def test_who_is_elected_again_meanwhile_has_one_machine_and_it_is_the_new_
 
 
 async def test_a_machine_that_waited_for_the_disk_does_not_replace_its_successor(
-    node: Node, made: list[int], monkeypatch: pytest.MonkeyPatch
+    node: QueueNode, made: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first one found records that the node's own disk did not have yet; its wait is long."""
     late = fill(node, 2)
@@ -226,7 +226,7 @@ async def test_a_machine_that_waited_for_the_disk_does_not_replace_its_successor
 
 
 async def test_lost_and_gained_in_one_step_the_old_machine_ends_and_the_new_one_begins(
-    node: Node, made: list[int]
+    node: QueueNode, made: list[int]
 ) -> None:
     node.apply(terms(node).elect(FIRST))
     await at_rest(node)

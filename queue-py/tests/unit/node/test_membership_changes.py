@@ -15,7 +15,7 @@ from message_queue.core.messages import Member, Membership
 from message_queue.core.operations import Answer
 from message_queue.core.placement.membership import founding
 from message_queue.node import membership as module
-from message_queue.node.bootstrap import JoinRequest, Place, keep_ring, read_ring
+from message_queue.node.bootstrap import JoinRequest, RingAssignment, read_ring, save_ring
 from message_queue.node.membership import ClusterMembership
 
 FOUNDING = founding(("a:1", "b:1", "c:1"), 8, 3)
@@ -41,7 +41,7 @@ class Around(SimpleNamespace):
 
     def adopt(self, membership: ClusterMembership, version: int) -> None:
         self.replicator.ring = replace(FOUNDING, version=version)
-        membership.adopted(self.replicator.ring)
+        membership.on_ring_committed(self.replicator.ring)
 
 
 async def test_who_was_told_of_a_change_waits_until_its_ring_is_here(tmp_path: Path) -> None:
@@ -55,10 +55,10 @@ async def test_who_was_told_of_a_change_waits_until_its_ring_is_here(tmp_path: P
             around.replicator.ring = replace(FOUNDING, version=4)
 
     around.changes = changes
-    membership = ClusterMembership(around, Place(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
-    assert await membership.heard_of(Answer(202, b'{"version":4}'))
+    membership = ClusterMembership(around, RingAssignment(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
+    assert await membership.wait_for_ring(Answer(202, b'{"version":4}'))
     assert looks == 3
-    assert not await membership.heard_of(Answer(202, b'{"version":5}'), within_s=0.0)
+    assert not await membership.wait_for_ring(Answer(202, b'{"version":5}'), timeout_s=0.0)
 
 
 async def test_rings_that_come_while_one_is_written_wait_and_the_latest_is_kept(
@@ -72,13 +72,13 @@ async def test_rings_that_come_while_one_is_written_wait_and_the_latest_is_kept(
         assert writing.acquire(blocking=False), "two writers of one file"
         with_result = go_on.wait(10)
         written.append(ring.version)
-        keep_ring(data_dir, ring)
+        save_ring(data_dir, ring)
         writing.release()
         assert with_result
 
-    monkeypatch.setattr(module, "keep_ring", slow)
+    monkeypatch.setattr(module, "save_ring", slow)
     around = Around(FOUNDING)
-    membership = ClusterMembership(around, Place(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
+    membership = ClusterMembership(around, RingAssignment(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
     for version in (2, 3, 4):
         around.adopt(membership, version)
         await asyncio.sleep(0)
@@ -97,9 +97,9 @@ async def test_a_ring_that_could_not_be_kept_is_kept_with_the_next(
         raise OSError(28, "No space left on device")
 
     around = Around(FOUNDING)
-    membership = ClusterMembership(around, Place(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
+    membership = ClusterMembership(around, RingAssignment(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
     with monkeypatch.context() as patched:
-        patched.setattr(module, "keep_ring", full)
+        patched.setattr(module, "save_ring", full)
         around.adopt(membership, 2)
         await asyncio.gather(*around.tasks)
     assert read_ring(tmp_path) is None
@@ -116,9 +116,9 @@ async def test_a_member_that_moved_is_told_where_the_others_are(tmp_path: Path) 
     around.config.peers = ()
     moves: list[tuple[int, str]] = []
     around.links = SimpleNamespace(connected=set(), move=lambda *move: moves.append(move))
-    membership = ClusterMembership(around, Place(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # a part
+    membership = ClusterMembership(around, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # a part
     place = await membership.admit(JoinRequest("d", "d:2", 3))
-    assert isinstance(place, Place)
+    assert isinstance(place, RingAssignment)
     assert dict(place.ring.members) == {0: Member("a:1"), 3: Member("d:2", "d")}
     assert moves == [(3, "http://d:2", "http://d:2")]
     for stranger in (JoinRequest("x", "x:1", 3), JoinRequest("b", "b:1", 1)):
@@ -131,8 +131,8 @@ async def test_a_member_that_moved_is_told_where_the_others_are(tmp_path: Path) 
 async def test_where_peers_are_is_kept_for_the_next_start(tmp_path: Path) -> None:
     ring = replace(FOUNDING, version=4)
     around = Around(ring)
-    membership = ClusterMembership(around, Place(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # a part
-    membership.heard(2, "c:9", "c")
+    membership = ClusterMembership(around, RingAssignment(0, "c", ring), tmp_path)  # type: ignore[arg-type]  # a part
+    membership.record_announcement(2, "c:9", "c")
     await asyncio.gather(*around.tasks)
     stored = read_ring(tmp_path)
     assert stored is not None

@@ -27,7 +27,7 @@ from message_queue.core.operations import (
     refusal,
 )
 from message_queue.core.placement.ring import partition_of
-from message_queue.node.memory_budget import MessageMemory
+from message_queue.node.memory_budget import MemoryBudget
 from message_queue.storage.log import Trouble
 from queue_support.solo_partition import SoloNode, consume, exhaust, fill, length, perform, until
 
@@ -115,7 +115,7 @@ async def test_a_consumer_gets_what_lies_behind_a_purge_under_way(
     node: SoloNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("message_queue.core.delivery.machine.SLICE", 2)
-    monkeypatch.setattr("message_queue.node.partition_leader.CLEARING_MS", 60_000)
+    monkeypatch.setattr("message_queue.node.partition_leader.PURGE_WAIT_MS", 60_000)
     await fill(node, "q", 50, group_id="g")
     (await node.leader("q")).begin(Purge("q"), lambda _: None)
     late = await fill(node, "q", 1)
@@ -257,14 +257,14 @@ async def test_letters_whose_note_could_not_be_kept_at_once_are_moved_all_the_sa
 ) -> None:
     await fill(node, "s", 2)
     leader = await node.leader("s")
-    keeps, failed = leader.keep_note, 0
+    keeps, failed = leader.store_note, 0
 
     async def fails_once(key: str, value: bytes) -> bool:
         nonlocal failed
         failed += 1
         return failed > 1 and await keeps(key, value)
 
-    leader.keep_note = fails_once  # type: ignore[method-assign]  # no quorum for a moment
+    leader.store_note = fails_once  # type: ignore[method-assign]  # no quorum for a moment
     await exhaust(node, "s", 2)
     await until(lambda: (length(node, "s.dead"), length(node, "s")) == (2, 0))
 
@@ -332,18 +332,18 @@ async def test_retention_ends_messages_that_lie_only_on_disk(node: SoloNode) -> 
     node.now_ms += 1_500
     while leader.machine.due(node.now_ms):
         leader.machine.tick(node.now_ms)
-        leader.after()
+        leader.process_output()
     await until(lambda: length(node, "q") == 10)
     assert len(await consume(node, "q", 100)) == 10
 
 
 def test_memory_is_full_only_of_what_cannot_leave_it() -> None:
-    memory = MessageMemory(1 << 20)
-    memory.look(in_play=2 << 20, index=100 << 20)
+    memory = MemoryBudget(1 << 20)
+    memory.update(message_bytes=2 << 20, index_bytes=100 << 20)
     assert not memory.keep_bodies
     assert not memory.full, "a small memory for bodies must not limit how many messages there are"
-    memory.look(in_play=200 << 20, index=100 << 20)
+    memory.update(message_bytes=200 << 20, index_bytes=100 << 20)
     assert memory.full
-    memory.look(in_play=0, index=100 << 20)
+    memory.update(message_bytes=0, index_bytes=100 << 20)
     assert memory.keep_bodies
     assert not memory.full

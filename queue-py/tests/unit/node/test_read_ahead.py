@@ -9,7 +9,7 @@ import msgspec
 import pytest_asyncio
 
 from message_queue.core.operations import Consume, NewMessage, Produce
-from message_queue.node.body_reader import AHEAD_BYTES
+from message_queue.node.body_reader import READ_AHEAD_BYTES
 from queue_support.solo_partition import SoloNode, consume, fill, until
 
 
@@ -63,7 +63,11 @@ async def test_no_more_is_read_ahead_than_there_is_room_for_whatever_most_messag
     for _ in range(2):
         await fill(node, "q", 1000)
     node.memory.keep_bodies = True
-    await leader._ahead.wait("q")
-    assert AHEAD_BYTES <= leader.machine.queues.waiting_batches.bytes < AHEAD_BYTES + 1_000_000
+    await leader._read_ahead.wait("q")
+    assert (
+        READ_AHEAD_BYTES
+        <= leader.machine.queues.waiting_batches.bytes
+        < READ_AHEAD_BYTES + 1_000_000
+    )
     got = await consume(node, "q", 50)
     assert len(got[0]["body"]) == 999_998

@@ -24,7 +24,7 @@ from message_queue.core.operations import (
     Purge,
 )
 from message_queue.metrics import Metrics
-from message_queue.node.routing import Router, Serving
+from message_queue.node.routing import ForwardHandler, Router
 
 HERE, THERE = 0, 1
 
@@ -32,8 +32,8 @@ HERE, THERE = 0, 1
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine ends no operation."""
-    monkeypatch.setattr("message_queue.node.routing.NO_LEADER_S", 60.0)
-    monkeypatch.setattr("message_queue.node.routing.ANSWER_S", 60.0)
+    monkeypatch.setattr("message_queue.node.routing.LEADER_WAIT_S", 60.0)
+    monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 60.0)
 
 
 class Leader:
@@ -72,7 +72,7 @@ class Cluster:
         self.position, self.addresses, self.metrics = HERE, {THERE: "there:1"}, Metrics()
         self.begin = self.here.begin
         self.router = Router(self)
-        self.serving = Serving(self.send, self.there.begin)
+        self.serving = ForwardHandler(self.send, self.there.begin)
         self.tasks: list[asyncio.Task[None]] = []
         self._asked = 0
 
@@ -96,9 +96,9 @@ class Cluster:
             if isinstance(message, Forward):
                 self.serving.serve(HERE, message)
             elif isinstance(message, Forwarded):
-                self.router.forwards.answered(THERE, message.number, message.answer)
+                self.router.forwards.on_response(THERE, message.number, message.answer)
             else:
-                self.serving.ended(HERE, message.number)
+                self.serving.cancel(HERE, message.number)
 
     async def changes(self, _: float) -> None:
         await asyncio.sleep(0)
@@ -165,7 +165,7 @@ async def test_who_waits_too_long_is_refused_and_so_is_everybody_when_the_node_s
 async def test_what_waits_for_an_owner_has_room_for_so_many_bytes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("message_queue.node.routing.MAX_BYTES", 5)
+    monkeypatch.setattr("message_queue.node.routing.MAX_WAITING_BYTES", 5)
     cluster = Cluster()
     for _ in range(8):
         cluster.ask()
@@ -193,7 +193,7 @@ async def turns(cluster: Cluster) -> None:
 async def test_time_spent_in_waiting_for_a_leader_is_missing_for_the_answer(
     route: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("message_queue.node.routing.ANSWER_S", 0.0)
+    monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 0.0)
     cluster = Cluster()
     late: list[OnReply] = []
     cluster.begin = lambda _partition, _op, done: late.append(done)
@@ -212,11 +212,11 @@ async def test_time_spent_in_waiting_for_a_leader_is_missing_for_the_answer(
 async def test_a_purge_is_waited_for_as_long_as_its_leader_is_heard_of(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("message_queue.node.routing.ANSWER_S", 0.0)
+    monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 0.0)
     cluster = Cluster()
     routes = [THERE, THERE, THERE, None]
     cluster.leader = lambda _partition: routes.pop(0)
-    answer = await asyncio.wait_for(cluster.router.ask(Purge("q")), 20)
+    answer = await asyncio.wait_for(cluster.router.execute(Purge("q")), 20)
     assert (answer.status, routes) == (503, [])
 
 
@@ -242,7 +242,7 @@ async def test_a_consumer_that_goes_away_is_cancelled_at_its_leader(
 async def test_a_long_poll_follows_its_leader_and_holds_no_produce_up() -> None:
     cluster = Cluster()
     cluster.route, cluster.here.leased, cluster.there.leased = THERE, True, True
-    polling = asyncio.create_task(cluster.router.ask(Consume("q", wait_ms=20_000)))
+    polling = asyncio.create_task(cluster.router.execute(Consume("q", wait_ms=20_000)))
     await turns(cluster)
     cluster.route = HERE
     cluster.ask()

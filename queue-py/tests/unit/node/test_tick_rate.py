@@ -14,7 +14,7 @@ import pytest_asyncio
 from message_queue.clock import monotonic_ms
 from message_queue.core.replication import Effects, Lost
 from message_queue.node import node as node_module
-from message_queue.node.node import Node
+from message_queue.node.node import QueueNode
 from queue_support.isolated_node import lone_node
 
 
@@ -50,10 +50,12 @@ class Waiting:
 
 
 @pytest_asyncio.fixture
-async def idle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Node, Core]]:
+async def idle(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[tuple[QueueNode, Core]]:
     """A node that has looked at the time, and would not again for an hour."""
     monkeypatch.setattr(node_module, "IDLE_TICK_MS", 3_600_000)
-    monkeypatch.setattr(node_module, "RESTLESS_MS", 3_600_000)
+    monkeypatch.setattr(node_module, "SETTLING_PERIOD_MS", 3_600_000)
     async with lone_node(tmp_path) as node:
         node.replicator = core = Core()  # type: ignore[assignment]  # all that is asked of it here
         node.leaderless_since.clear()
@@ -71,31 +73,31 @@ async def again(core: Core) -> None:
         await core.ticked.wait()
 
 
-async def test_a_link_that_breaks_brings_the_next_tick(idle: tuple[Node, Core]) -> None:
+async def test_a_link_that_breaks_brings_the_next_tick(idle: tuple[QueueNode, Core]) -> None:
     node, core = idle
     node.on_down(1)
     await again(core)
     await again(core)  # an election takes more than one
 
 
-async def test_an_owner_that_goes_brings_the_next_tick(idle: tuple[Node, Core]) -> None:
+async def test_an_owner_that_goes_brings_the_next_tick(idle: tuple[QueueNode, Core]) -> None:
     node, core = idle
     node.apply(Effects(lost=[Lost(3, 1025, clean=True)]))
     await again(core)
 
 
-async def test_leases_that_run_are_told_more_often(idle: tuple[Node, Core]) -> None:
+async def test_leases_that_run_are_told_more_often(idle: tuple[QueueNode, Core]) -> None:
     node, core = idle
-    node.time_matters(Waiting())  # type: ignore[arg-type]  # all that the tick asks of a leader
+    node.schedule_ticks(Waiting())  # type: ignore[arg-type]  # all that the tick asks of a leader
     await again(core)
     await again(core)
 
 
 async def test_a_node_with_nothing_to_do_is_left_alone(
-    idle: tuple[Node, Core], monkeypatch: pytest.MonkeyPatch
+    idle: tuple[QueueNode, Core], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, core = idle
-    monkeypatch.setattr(node_module, "RESTLESS_MS", 150)
+    monkeypatch.setattr(node_module, "SETTLING_PERIOD_MS", 150)
     node.on_down(1)
     while node._core_due_ms < monotonic_ms() + 60_000:
         await again(core)  # until it has calmed down

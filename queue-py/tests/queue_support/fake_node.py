@@ -1,0 +1,255 @@
+"""A node that answers by the queue's name, its front, and raw connections to it."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import cast
+
+import msgspec
+
+from message_queue import config as configuration
+from message_queue.api.routes import NAME, api
+from message_queue.api.service import Service
+from message_queue.api.stream import Streams
+from message_queue.core.ids import unpack_lsn
+from message_queue.core.operations import (
+    Answer,
+    Consume,
+    Delivered,
+    Direct,
+    Nack,
+    Operation,
+    Produce,
+    Results,
+    Settle,
+    certain_refusal,
+    refusal,
+    unknown_outcome,
+)
+from message_queue.metrics import Metrics
+from message_queue.node.step_scheduler import StepScheduler
+from message_queue.vendor.nodekit.http.auth import Tokens
+from message_queue.vendor.nodekit.http.events import EventHub
+from message_queue.vendor.nodekit.http.server import Connection, HttpServer
+from queue_support.http_requests import NOWHERE, ODD, WAIT, name
+
+WRONG_NODE = refusal(421, "Wrong node", owner="127.0.0.1:8001")
+Address = tuple[str, int]
+Seen = tuple[bytes, dict[bytes, bytes], bytes]
+
+
+class FakeNode:
+    """Answers by the queue. `later` ones are answered in the next turn of the loop, `wait` ones
+    when the test says so."""
+
+    def __init__(self) -> None:
+        self.asked: list[Operation] = []
+        self.metrics = Metrics()
+        self.waiting: asyncio.Queue[Callable[[Answer], None]] = asyncio.Queue()
+        self.leased = 0
+        """Deliveries that were not undone."""
+        self.polls = 0
+        """Consumers that wait."""
+        self.body = b"[1]"
+
+    # ── as the api knows it ─────────────────────────────────────────────────────────────────────
+
+    async def ask(self, operation: Operation, forward: bool = True) -> Answer:
+        return (await self._route(operation, forward)).answer
+
+    async def consume(self, operation: Consume, forward: bool = True) -> Delivered:
+        return await self._route(operation, forward)
+
+    def begin(
+        self, operation: Direct, done: Callable[[Answer], None], forward: bool = True
+    ) -> None:
+        if not forward:
+            done(WRONG_NODE)
+            return
+        self.asked.append(operation)
+        self._answer(operation, done)
+
+    def consume_now(self, operation: Consume) -> Delivered | None:
+        if not operation.queue.startswith("ready"):
+            return None
+        self.asked.append(operation)
+        return self._delivered(operation)
+
+    async def _route(self, operation: Operation, forward: bool) -> Delivered:
+        if not forward:
+            return Delivered(WRONG_NODE)
+        self.asked.append(operation)
+        if isinstance(operation, Consume):
+            return await self._consume(operation)
+        done: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        self._answer(cast("Direct", operation), done.set_result)
+        return Delivered(await done)
+
+    # ── what it answers ─────────────────────────────────────────────────────────────────────────
+
+    def _answer(self, operation: Direct, done: Callable[[Answer], None]) -> None:
+        queue = operation.queue if isinstance(operation, Produce) else ""
+        if queue == "boom":
+            raise RuntimeError("planted")
+        if queue.startswith("wait") or (
+            isinstance(operation, Settle) and operation.partition == WAIT
+        ):
+            self.waiting.put_nowait(done)
+        elif queue == "at-once":
+            done(refusal(429, "Queue is full", 5, queue=queue, limit=3))
+        else:
+            asyncio.get_running_loop().call_soon(done, self._reply(operation))
+
+    def _reply(self, operation: Direct) -> Answer:
+        match operation:
+            case Produce(queue="gone"):
+                return unknown_outcome("No answer from the owner")
+            case Produce(queue="none"):
+                return certain_refusal("No quorum")
+            case Produce(queue="dup"):
+                return Answer(200, b'{"id":"a","queue":"dup","duplicate":true}')
+            case Produce(queue="bad"):
+                return Answer(507, b"no json")
+            case Produce(queue, messages, batch):
+                ids = [name(1, n + 1) for n in range(len(messages))]
+                shown = {"ids": ids} if batch else {"id": ids[0], "queue": queue}
+                return Answer(201, msgspec.json.encode(shown | {"status": "created"}))
+            case Settle(partition=part):
+                if part == NOWHERE:
+                    return unknown_outcome("No quorum")
+                statuses = tuple(self._status(one) for one in operation.lsns)
+                body = b"?" if part == ODD else msgspec.msgpack.encode(Results(statuses))
+                return Answer(200, body)
+            case Nack():
+                status = self._status(operation.lsn)
+                if status == 200:
+                    return Answer(200, b'{"status":"returned"}')
+                return refusal(status, "Message not found", id="x")
+            case _:
+                return Answer(200, b'{"status":"extended"}')
+
+    @staticmethod
+    def _status(packed: int) -> int:
+        seq = unpack_lsn(packed)[1]
+        return 404 if seq % 5 == 0 else 409 if seq % 7 == 0 else 200
+
+    async def _consume(self, operation: Consume) -> Delivered:
+        queue = operation.queue
+        await asyncio.sleep(0)
+        if queue == "boom":
+            raise RuntimeError("planted")
+        if queue == "gone":
+            return Delivered(certain_refusal("No quorum"))
+        if queue.startswith("wait"):
+            done: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+            self.waiting.put_nowait(lambda answer: done.done() or done.set_result(answer))
+            self.polls += 1
+            try:
+                await done
+            finally:
+                self.polls -= 1
+        return Delivered(Answer(204)) if queue == "empty" else self._delivered(operation)
+
+    def _delivered(self, operation: Consume) -> Delivered:
+        self.leased += 1
+        one = b'{"id":"i","queue":%b,"body":%b}' % (
+            msgspec.json.encode(operation.queue),
+            self.body,
+        )
+        body = b'{"messages":[%b]}' % one if operation.batch else one
+        return Delivered(Answer(200, body, messages=1), self._undo)
+
+    def _undo(self) -> None:
+        self.leased -= 1
+
+    def status(self) -> dict[str, object]:
+        return {"id": "a"}
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Poll until it holds."""
+    async with asyncio.timeout(20):
+        while not condition():  # noqa: ASYNC110 - connections tell nobody what they are at
+            await asyncio.sleep(0.001)
+
+
+class Wire:
+    """A raw client connection."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader, self.writer = reader, writer
+
+    async def answer(self) -> Seen:
+        """Status line, headers, body."""
+        async with asyncio.timeout(20):
+            head = await self.reader.readuntil(b"\r\n\r\n")
+            first, *lines = head.rstrip().split(b"\r\n")
+            headers = {k.lower(): v for k, v in (line.split(b": ", 1) for line in lines)}
+            size = int(headers.get(b"content-length", b"0"))
+            return first, headers, await self.reader.readexactly(size)
+
+    async def ask(self, *chunks: bytes) -> Seen:
+        for chunk in chunks:
+            self.writer.write(chunk)
+            await self.writer.drain()
+            await asyncio.sleep(0.005)  # so that each arrives alone
+        return await self.answer()
+
+
+class Served(HttpServer):
+    """Where a node is to be found. Notes its connections, and how many became aiohttp's."""
+
+    def __init__(self, node: FakeNode) -> None:
+        super().__init__(NAME)
+        self.node = node
+        self.address: Address = ("", 0)
+        self.clients: list[Connection] = []
+        self.handed_over = 0
+
+    def register(self, connection: Connection, transport: asyncio.Transport) -> bool:
+        self.clients.append(connection)
+        return super().register(connection, transport)
+
+    def hand_over(self, transport: asyncio.Transport, data: bytes) -> None:
+        self.handed_over += 1
+        super().hand_over(transport, data)
+
+
+@asynccontextmanager
+async def serving(tmp_path: Path, tokens: Tokens | None = None) -> AsyncIterator[Served]:
+    config = configuration.parse(
+        [
+            "--id=a",
+            "--addr=127.0.0.1:8000",
+            "--peers=127.0.0.1:8000",
+            f"--dataDir={tmp_path}",
+            "--max_body_bytes=2000",
+        ]
+    )
+    node = FakeNode()
+    service = cast("Service", node)
+    served = Served(node)
+    streams = Streams(service, node.metrics, config.max_body_bytes, StepScheduler())
+    served.serve(api(service, config, node.metrics, EventHub(), streams, tokens))
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        served.address = listening.getsockname()
+        await served.listen(listening, None)
+        try:
+            yield served
+        finally:
+            await served.stop(20.0)
+
+
+@asynccontextmanager
+async def connected(served: Served) -> AsyncIterator[Wire]:
+    wire = Wire(*await asyncio.open_connection(*served.address))
+    try:
+        yield wire
+    finally:
+        wire.writer.close()
+        with suppress(ConnectionError):
+            await wire.writer.wait_closed()

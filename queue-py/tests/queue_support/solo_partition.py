@@ -1,0 +1,250 @@
+"""A partition at its owner with a real disk and a replication that is always of its opinion."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from message_queue.core.delivery.machine import NOTE_KEY, SETTINGS_KEY, PartitionMachine
+from message_queue.core.ids import parse_id, unpack_lsn
+from message_queue.core.messages import (
+    Ack,
+    AppendRecord,
+    EpochRecord,
+    LogEntry,
+    Put,
+    SealRecord,
+    Set,
+    last_seq,
+    put_entry,
+)
+from message_queue.core.operations import (
+    Answer,
+    Configure,
+    Consume,
+    Nack,
+    NewMessage,
+    Operation,
+    Produce,
+    Purge,
+    Redrive,
+    refusal,
+)
+from message_queue.core.placement.ring import partition_of
+from message_queue.core.replication import (
+    AckDraft,
+    Draft,
+    PartitionState,
+    PutDraft,
+    RunDraft,
+    SetDraft,
+)
+from message_queue.core.sequence_sets import Spans
+from message_queue.metrics import Metrics
+from message_queue.node.memory_budget import MemoryBudget
+from message_queue.node.partition_leader import PartitionLeader
+from message_queue.storage.log import Fsync
+from message_queue.storage.store import Store
+
+
+class SoloNode:
+    """A node without peers: what is on its disk is committed."""
+
+    def __init__(self) -> None:
+        self.store: Store
+        self.leaders: dict[int, PartitionLeader] = {}
+        self.memory = MemoryBudget(1 << 27)
+        self.now_ms = 1_000
+        self.epoch = 65
+        self.refuse: Callable[[Operation], Answer | None] = lambda _: None
+        self.tasks: set[asyncio.Task[None]] = set()
+        self.batch = 0
+        self.waiting: dict[int, tuple[PartitionLeader, int]] = {}
+
+    @classmethod
+    @asynccontextmanager
+    async def opened(cls, directory: Path) -> AsyncIterator[SoloNode]:
+        """One to use; at its end all stops, and nothing may have failed in the background."""
+        node = cls()
+        await node.open(directory)
+        yield node
+        node.crash()
+        for task in node.tasks:
+            task.cancel()
+        failures = await asyncio.gather(*node.tasks, return_exceptions=True)
+        await node.store.close()
+        assert not [f for f in failures if isinstance(f, Exception)]
+
+    async def open(self, directory: Path) -> None:
+        self.store = await Store.open(
+            directory,
+            segment_bytes=1 << 20,
+            fsync=Fsync.NEVER,
+            on_durable=self.durable,
+            on_halt=pytest.fail,
+            on_trouble=lambda _: None,
+        )
+
+    async def leader(self, queue: str) -> PartitionLeader:
+        """The owner of a queue's partition, made as `Node._gained` makes it."""
+        partition = partition_of(queue)
+        if partition in self.leaders:
+            return self.leaders[partition]
+        state = self.store.states.setdefault(partition, PartitionState(partition))
+        summary = state.summary()
+        epoch = self.epoch
+        seal = SealRecord(partition, epoch, 1, msgspec.structs.replace(summary, sealed=epoch))
+        for record in (EpochRecord(partition, epoch, 1), seal):
+            state.apply(record)
+            self.store.persist(0, [record])
+        await self.store.flushed()
+        index_view = self.store.index_view(partition)
+        context = state.records.context
+        machine = PartitionMachine(
+            partition, epoch, lambda lsn: context.has(*unpack_lsn(lsn)), index_view
+        )
+        settings = {k: s.value for k, s in state.records.settings.items()}
+        queues = {k: v for k, v in settings.items() if k.startswith(SETTINGS_KEY)}
+        assert not machine.restore_settings(queues, self.now_ms)
+        for chunk in state.held.numbered():
+            part = index_view.part(*chunk)
+            assert not part.missing
+            assert not machine.restore_part(part, self.now_ms)
+        machine.restore_leases(b"", self.now_ms)
+        leader = self.leaders[partition] = PartitionLeader(machine, self.store, self, Metrics())
+        leader.mover.resume({k: v for k, v in settings.items() if k.startswith(NOTE_KEY)})
+        leader.process_output()
+        return leader
+
+    def crash(self) -> None:
+        """Every ownership ends without a word."""
+        for leader in self.leaders.values():
+            leader.end(clean=False)
+        self.leaders.clear()
+        self.waiting.clear()
+        self.epoch += 64
+
+    # what a leader asks of the node
+
+    def cluster_ms(self) -> int:
+        return self.now_ms
+
+    def wall_ms(self) -> int:
+        return 7
+
+    def may_serve(self, partition: int) -> bool:
+        return partition in self.leaders
+
+    def time_matters(self, leader: PartitionLeader) -> None:
+        pass
+
+    def report_damage(self, partition: int, lost: Spans) -> None:
+        pytest.fail(f"partition {partition} lacks {lost}")
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self.tasks.add(task)
+
+    async def ask(self, operation: Operation) -> Answer:
+        refused = self.refuse(operation)
+        if refused is not None:
+            return refused
+        assert isinstance(operation, Produce | Redrive | Configure | Purge | Consume)
+        answer = await perform(await self.leader(operation.queue), operation)
+        return answer if answer is not None else refusal(503, "moved")
+
+    def flush_soon(self, leader: PartitionLeader) -> None:
+        if not leader.flushing:
+            leader.flushing = True
+            asyncio.get_running_loop().call_soon(self.flush, leader)
+
+    def flush(self, leader: PartitionLeader) -> None:
+        leader.flushing = False
+        drafts, batched = leader.machine.take_batch(1 << 22)
+        if leader.ended:
+            return
+        state = self.store.states[leader.partition]
+        first = state.records.context.last(leader.machine.epoch) + 1
+        entries = stamped(drafts, first)
+        if entries:
+            record = AppendRecord(leader.partition, leader.machine.epoch, entries)
+            gone = state.apply(record)
+            self.batch += 1
+            self.waiting[self.batch] = leader, last_seq(entries[-1])
+            self.store.persist(self.batch, [record])
+            self.store.forget(leader.partition, gone)
+        leader.machine.proposed(batched, first if entries else 0, self.now_ms)
+        leader.process_output()
+
+    def durable(self, batch: int) -> None:
+        for number in sorted(n for n in self.waiting if n <= batch):
+            leader, upto = self.waiting.pop(number)
+            if not leader.ended:
+                leader.committed(upto, self.now_ms)
+
+
+async def perform(leader: PartitionLeader, operation: Operation) -> Answer | None:
+    answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
+    leader.begin(operation, lambda answer: None if answered.done() else answered.set_result(answer))
+    return await answered
+
+
+def stamped(drafts: Sequence[Draft], seq: int) -> tuple[LogEntry, ...]:
+    entries: list[LogEntry] = []
+    for draft in drafts:
+        match draft:
+            case PutDraft(meta, body):
+                entries.append(Put(seq, meta, body))
+            case RunDraft(meta, bodies):
+                entries.append(put_entry(seq, meta, bodies))
+            case AckDraft(targets):
+                entries.append(Ack(seq, targets))
+            case SetDraft(key, value):
+                entries.append(Set(seq, key, value))
+        seq += len(draft.bodies) if isinstance(draft, RunDraft) else 1
+    return tuple(entries)
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(20):
+        while not condition():  # noqa: ASYNC110 - polls what has no event
+            await asyncio.sleep(0.005)
+
+
+async def fill(node: SoloNode, queue: str, count: int, **fields: Any) -> list[str]:
+    messages = tuple(NewMessage(b"%d" % n, b'{"n":%d}' % n, **fields) for n in range(count))
+    answer = await node.ask(Produce(queue, messages, batch=True))
+    assert answer.status == 201, answer
+    ids: list[str] = msgspec.json.decode(answer.body)["ids"]
+    return ids
+
+
+async def consume(node: SoloNode, queue: str, most: int) -> list[dict[str, Any]]:
+    answer = await node.ask(Consume(queue, most, batch=True))
+    found: list[dict[str, Any]] = (
+        msgspec.json.decode(answer.body)["messages"] if answer.body else []
+    )
+    return found
+
+
+async def exhaust(node: SoloNode, queue: str, count: int) -> None:
+    """Deliver once, give back: with one delivery allowed, they are dead letters."""
+    await node.ask(Configure(queue, b'{"max_deliveries":1}'))
+    leader = await node.leader(queue)
+    for message in await consume(node, queue, count):
+        name = parse_id(message["id"])
+        assert name is not None
+        answer = await perform(leader, Nack(name.partition, name.lsn))
+        assert answer is not None
+        assert answer.status == 200
+
+
+def length(node: SoloNode, queue: str) -> int:
+    leader = node.leaders.get(partition_of(queue))
+    return leader.machine.queues.length(queue) if leader is not None else 0
