@@ -147,12 +147,12 @@ def archive_log(
         watermark = database.load_told()
     for log in logs:
         result = verify(raw_lines(log), mac_key, (), read_begin(log))
-        reason = "older entries are archived"
+        reason = "the older ones are archived"
         if result.code not in (Code.OK, Code.TORN):
             problem = f"{result.code.name.lower()} at entry {result.seq}: {result.reason}"
             if accept is None:
                 raise ConfigError(f"{log}: {problem} (use --accept REASON to archive it anyway)")
-            reason = f"accepted: {accept}; the problem was {problem}"
+            reason = f"accepted: {accept}; it was {problem}"
         directory = expand_path(destination)
         if len(logs) > 1:
             directory /= log.parent.name
