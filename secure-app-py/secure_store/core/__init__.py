@@ -1,1 +1,4 @@
-"""Decisions only. Nothing in here reads a clock, a file, a socket or a random number."""
+"""Pure logic: the replication state machine, key versions, policies, tokens and the audit chain.
+
+Nothing in this package performs I/O, reads a clock or generates random numbers.
+"""

@@ -1,5 +1,7 @@
-"""The primary's door: a write is admitted, held for up to a second while a link is being made, or
-turned away. What is admitted is planned and appended at once.
+"""Admission control for writes on the primary.
+
+A new write is admitted, rejected, or held for up to one second while the primary connects to its
+replica. The node plans and appends an admitted write immediately.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from secure_store.core.pair import (
 
 
 def arrive(state: PairState, fx: Effects, requests: tuple[int, ...], now_ms: int) -> None:
+    """Queue new writes for admission, and reject those that exceed the limit."""
     for request in requests:
         if len(state.held) + len(state.pending) + len(state.admitted) >= MAX_WAITING:
             fx.reject.append(Rejected(request, "Too many writes are waiting"))
@@ -26,7 +29,7 @@ def arrive(state: PairState, fx: Effects, requests: tuple[int, ...], now_ms: int
 
 
 def drain_held(state: PairState, fx: Effects, now_ms: int) -> None:
-    """Admit, reject or go on holding the writes that wait at the door."""
+    """Admit or reject held writes where possible, and keep holding the rest."""
     if not state.held:
         return
     if state.sealed or state.refused:
@@ -42,14 +45,15 @@ def drain_held(state: PairState, fx: Effects, now_ms: int) -> None:
         while state.held and state.held[0][1] + WAIT_MS <= now_ms:
             fx.reject.append(Rejected(state.held.popleft()[0], reason))
     elif state.in_step:
-        save(state, fx, in_step=False)  # a catch-up under way goes on; it is only not waited for
+        # Stop waiting for the replica. A catch-up in progress continues.
+        save(state, fx, in_step=False)
     elif not (state.durable.in_step or state.wished.in_step):
         while state.held and state.held[0][1] + WAIT_MS <= now_ms:
             admit(state, fx)
 
 
 def is_open(state: PairState, now_ms: int) -> bool:
-    """Whether a write may be begun now."""
+    """Return whether a write may start now."""
     if not state.is_primary:
         return False
     if not state.wants_replica:
@@ -57,12 +61,12 @@ def is_open(state: PairState, now_ms: int) -> bool:
     if state.in_step:
         return state.session is not None and state.session.phase is Phase.LIVE
     if state.durable.in_step or state.wished.in_step:
-        return False  # the mark is changing
+        return False  # The in-step flag is being changed on disk.
     return state.durable.mode is Mode.AVAILABLE and now_ms >= state.making_until_ms
 
 
 def refusal(state: PairState, now_ms: int) -> str:
-    """Why a write that arrives now is refused, at the latest when it has waited; "": it is not."""
+    """Return the reason why a new write would be rejected, or "" if it would be admitted."""
     if state.refused or state.sealed:
         return state.refused or "The primary is handing over"
     if is_open(state, now_ms) or (state.durable.mode is Mode.AVAILABLE and state.confirmed):
@@ -72,6 +76,7 @@ def refusal(state: PairState, now_ms: int) -> str:
 
 
 def admit(state: PairState, fx: Effects) -> None:
+    """Admit the oldest held write."""
     request, arrived_ms = state.held.popleft()
     state.admitted[request] = arrived_ms
     fx.admit.append(request)

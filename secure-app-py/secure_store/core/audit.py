@@ -1,16 +1,17 @@
-"""The audit chain: canonical JSON lines, each MAC covering the one before; and its verification.
+"""The format of the audit log's HMAC chain, and its verification.
 
-A line is the entry's fields as compact JSON with sorted keys, then `mac`:
+Each line contains an entry as compact JSON with sorted keys, followed by `mac`:
 
-    {"action":"set",…,"who":"…","mac":"<64 hex>"}
+    {"action":"set",...,"who":"...","mac":"<64 hex digits>"}
+    mac = HMAC-SHA256(audit key, previous MAC (32 bytes) + the JSON without `mac`)
 
-    mac = HMAC-SHA256(audit key, previous mac (32 bytes) + the JSON without `mac`)
+A line cannot be forged or modified without the key. An attacker who controls the node has the key,
+and could rewrite the whole file. To detect that, the node signs checkpoints of the chain with
+Ed25519, and its peer stores them as *anchors*. An anchor that does not match the file proves that
+the log was truncated, rewritten or forked.
 
-Without the key no line can be made or changed. Someone who has the key (he owns the node) can still
-rewrite the whole file; that is why the chain's *heads* are signed (Ed25519) and kept by the other
-node: a head that does not fit the file proves a cut, a rewrite or a fork.
-
-`verify` recomputes every MAC from the recomputed one before it, never from a stored one.
+`verify` computes each MAC from the MAC that it computed for the previous line. It does not trust
+the stored one.
 """
 
 from __future__ import annotations
@@ -27,31 +28,34 @@ BOM = b"\xef\xbb\xbf"
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Who did what, where, with what outcome. Fields in the order of their names: canonical."""
+    """One audited request or event.
+
+    The fields are declared in alphabetical order, which makes the JSON encoding canonical.
+    """
 
     action: str
     addr: str
     detail: str = ""
-    epoch: int = 0  # of the record
+    epoch: int = 0  # The epoch of `record`.
     key: str = ""
     node: str
     outcome: str
-    record: int = 0  # a write: the number of the record that holds it
+    record: int = 0  # For a write, the sequence number of its log record.
     request_id: str
     seq: int
     status: int
-    ts: str  # UTC, RFC 3339, milliseconds
+    ts: str  # UTC, in RFC 3339 format with milliseconds.
     who: str
 
 
 class Line(Entry, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """An entry as it stands in the file."""
+    """An entry together with its MAC, as stored in the file."""
 
     mac: str
 
 
 class Checkpoint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The end of a chain at some moment, signed by the node that wrote it."""
+    """The last MAC of a chain at some point in time, signed by the node that wrote the chain."""
 
     log_id: str
     mac: str
@@ -60,15 +64,18 @@ class Checkpoint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     signature: str = ""
 
     def signed_text(self) -> bytes:
-        """What the signature covers."""
+        """Return the bytes that the signature covers."""
         return b"secure-store/head/1\0" + b"\0".join(
             part.encode() for part in (self.log_id, self.mac, self.node, str(self.seq))
         )
 
 
 class Begin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where a log begins whose older part was moved away: its first line, sealed by the log's key.
-    (That line's own MAC covers one that is no longer there.)"""
+    """An authenticated statement of where a log starts after older entries were archived.
+
+    The MAC of the first remaining line cannot be verified, because it depends on an archived line.
+    The marker vouches for that line instead. `seal` is an HMAC of the other fields.
+    """
 
     seq: int
     line_sha256: str
@@ -76,14 +83,19 @@ class Begin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     seal: str = ""
 
     def sealed(self, key: bytes) -> Begin:
+        """Return a copy whose `seal` field contains the HMAC under `key`."""
         text = _encode((b"begin", self.seq, self.line_sha256, self.why))
         seal = hmac.digest(key, b"secure-store/begin/1\0" + text, "sha256").hex()
         return msgspec.structs.replace(self, seal=seal)
 
 
 class Told(msgspec.Struct, frozen=True, array_like=True):
-    """How far the writes' lines are (node/audit_outbox.py): all decided records up to `record` have a
-    durable line, and the lines of later ones come after line `line`."""
+    """How far the audit log has caught up with decided writes (see `node/audit_outbox.py`).
+
+    Attributes:
+        record: Every decided record up to this sequence number has a durable audit entry.
+        line: The entries of later records come after the entry with this sequence number.
+    """
 
     record: int = 0
     line: int = 0
@@ -94,13 +106,16 @@ _decode = msgspec.json.Decoder(Line).decode
 
 
 def mac_of(key: bytes, previous: bytes, body: bytes) -> bytes:
-    """The MAC of one line's JSON (without `mac`) after the line that ended in `previous`."""
+    """Return the MAC of a line, given the previous line's MAC and the JSON without `mac`."""
     return hmac.digest(key, previous + body, "sha256")
 
 
 class Chainer:
-    """Makes lines under one key. `mac_of`, with the key's two hash states kept (RFC 2104, section
-    4): OpenSSL 3 takes longer to set a key up than to hash a line."""
+    """An encoder that turns entries into chained lines.
+
+    It computes the same MAC as `compute_mac`, but caches the inner and outer hash states (RFC 2104,
+    section 4). OpenSSL 3 takes longer to set up a key than to hash a line.
+    """
 
     def __init__(self, key: bytes) -> None:
         block = (key if len(key) <= 64 else hashlib.sha256(key).digest()).ljust(64, b"\0")
@@ -108,7 +123,7 @@ class Chainer:
         self._outer = hashlib.sha256(bytes(b ^ 0x5C for b in block))
 
     def line(self, previous: bytes, entry: Entry) -> tuple[bytes, bytes]:
-        """One line, newline included, and its MAC for the next."""
+        """Return the encoded line, including the newline, and its MAC."""
         body = _encode(entry)
         inner, outer = self._inner.copy(), self._outer.copy()
         inner.update(previous + body)
@@ -118,13 +133,17 @@ class Chainer:
 
 
 def as_written(raw: bytes) -> bytes:
-    """The line without the CR and the byte-order mark that an editor has added."""
+    """Remove the carriage return and byte order mark that a text editor may have added."""
     return raw[:-2].removeprefix(BOM) + b"\n" if raw.endswith(b"\r\n") else raw.removeprefix(BOM)
 
 
 def read_line(raw: bytes) -> tuple[Line, bytes] | None:
-    """A line (newline included) as its fields and its body; None unless it is canonical to the
-    byte, but for what saving it as text adds."""
+    """Parse a line, including its newline.
+
+    Returns:
+        The parsed line and the JSON that its MAC covers, or None if the line is not in canonical
+        form after `normalize_line`.
+    """
     raw = as_written(raw)
     try:
         line = _decode(raw)
@@ -139,7 +158,7 @@ def read_line(raw: bytes) -> tuple[Line, bytes] | None:
 
 
 class Code(IntEnum):
-    """What `audit verify` found; the exit codes of the command."""
+    """The outcome of a verification. The values are the exit codes of `audit verify`."""
 
     OK = 0
     EDIT = 10
@@ -152,13 +171,22 @@ class Code(IntEnum):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """`seq` is the first entry that is wrong; `unanchored` entries follow the last head known.
-    `first`: the entry that the log begins with; `is_text`: somebody has saved it as text."""
+    """The result of verifying an audit log.
+
+    Attributes:
+        code: The outcome.
+        seq: Sequence number of the first invalid entry, or 0.
+        reason: A description of the problem.
+        entries: Sequence number of the last valid entry.
+        unanchored: Number of entries after the last anchor.
+        first: Sequence number of the first entry in the log.
+        is_text: Whether an editor has changed line endings or added a byte order mark.
+    """
 
     code: Code
     seq: int
     reason: str
-    entries: int  # the number of the last one that is right
+    entries: int
     unanchored: int
     first: int = 1
     is_text: bool = False
@@ -170,10 +198,13 @@ def verify(
     heads: Iterable[Checkpoint] = (),
     begin: Begin | None = None,
 ) -> Verdict:
-    """Judge a whole log: its lines (newlines included, oldest segment first) against key and heads.
-    `begin`: what says that its older part was moved away.
+    """Verify a complete audit log.
 
-    The heads' signatures are taken as checked.
+    Args:
+        raw_lines: The lines of the log, oldest first, including newlines.
+        key: The audit MAC key.
+        checkpoints: Anchors of this log. The caller must have verified their signatures.
+        start: The start marker, if older entries were archived.
     """
     anchors: dict[int, set[str]] = {}
     for head in heads:
@@ -187,13 +218,15 @@ def verify(
     for raw in lines:
         if not raw.endswith(b"\n"):
             if next(lines, None) is not None:
-                return _bad(Code.EDIT, count + 1, "A line is torn, and others follow it", count)
-            torn = Verdict(Code.TORN, count + 1, "The last line is torn", count, 0)
+                return _bad(
+                    Code.EDIT, count + 1, "An incomplete line is followed by more lines", count
+                )
+            torn = Verdict(Code.TORN, count + 1, "The last line is incomplete", count, 0)
             return _against_checkpoints(count, rewritten, anchors, torn)
         expected = count + 1
         parsed = read_line(raw)
         if parsed is None:
-            return _bad(Code.EDIT, expected, "Not a canonical line", count)
+            return _bad(Code.EDIT, expected, "The line is not in canonical form", count)
         is_text = is_text or as_written(raw) != raw
         line, body = parsed
         if count == 0 and begin is not None and _is_begin(begin, line, raw, key):
@@ -203,7 +236,7 @@ def verify(
             return _misplaced(line.seq, expected, lines, count)
         mac = mac_of(key, previous, body)
         if not hmac.compare_digest(mac.hex(), line.mac):
-            return _bad(Code.EDIT, expected, "The line does not fit its MAC", count)
+            return _bad(Code.EDIT, expected, "The line does not match its MAC", count)
         previous = mac
         count = expected
         if rewritten is None and count in anchors and mac.hex() not in anchors[count]:
@@ -223,14 +256,14 @@ def _bad(code: Code, seq: int, reason: str, count: int) -> Verdict:
 
 
 def _misplaced(found: int, expected: int, rest: Iterable[bytes], count: int) -> Verdict:
-    """A gap: if the missing entry stands further down the lines were reordered, else it is gone."""
+    """Report a gap as a reordering if the expected entry appears later, or else as a deletion."""
     if found < expected:
-        return _bad(Code.REORDER, expected, f"Entry {found} stands in its place", count)
+        return _bad(Code.REORDER, expected, f"Entry {found} appears in its place", count)
     for raw in rest:
         parsed = read_line(raw)
         if parsed is not None and parsed[0].seq == expected:
-            return _bad(Code.REORDER, expected, f"Entry {found} stands before it", count)
-    return _bad(Code.DELETE, expected, f"Missing; entry {found} follows", count)
+            return _bad(Code.REORDER, expected, f"Entry {found} appears before it", count)
+    return _bad(Code.DELETE, expected, f"The entry is missing; entry {found} follows", count)
 
 
 def _against_checkpoints(
@@ -239,11 +272,15 @@ def _against_checkpoints(
     last = max(anchors, default=0)
     for seq in sorted(anchors):
         if len(anchors[seq]) > 1:
-            return _bad(Code.FORK, seq, "Two different heads were signed for one entry", count)
+            return _bad(
+                Code.FORK, seq, "Two different checkpoints were signed for this entry", count
+            )
     if rewritten is not None:
-        return _bad(Code.REWRITE, rewritten, "The chain is not the one that was anchored", count)
+        return _bad(Code.REWRITE, rewritten, "The chain does not match its anchor", count)
     if last > count:
-        return _bad(Code.CUT, count + 1, f"The log ended at entry {last} or later", count)
+        return _bad(
+            Code.CUT, count + 1, f"An anchor shows that the log had at least {last} entries", count
+        )
     if torn is not None:
         return torn
     return Verdict(Code.OK, 0, "", count, count - last if anchors else count)

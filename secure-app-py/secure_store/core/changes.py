@@ -1,8 +1,7 @@
-"""What a record's payload says: the changes that both nodes apply, in order, to the same state.
+"""The changes that make up a log record's payload. Both nodes apply them in the same order.
 
-A record carries results, not requests: version numbers, times and expiries are settled by the
-primary when it plans the write, so applying is a plain fold that cannot come out differently on
-the replica.
+A record contains results, not requests. The primary chooses version numbers, timestamps and expiry
+times when it plans a write. Applying a record is therefore deterministic.
 """
 
 from __future__ import annotations
@@ -13,94 +12,109 @@ from secure_store.core.policy import Rule
 
 
 class PutValue(msgspec.Struct, frozen=True, array_like=True, tag="put"):
+    """Store a new version of a key."""
+
     key: str
     version: int
-    value: bytes  # compact JSON text
+    value: bytes  # Compact JSON text.
     created_ms: int
-    expires_ms: int  # 0: never
+    expires_ms: int  # 0 means never.
 
 
 class Settings(msgspec.Struct, frozen=True, array_like=True):
-    """What holds for a key whatever its version."""
+    """Settings that apply to all versions of a key."""
 
-    max_versions: int = 0  # kept at most; 0: as many as of any key
-    must_expect: bool = False  # a write has to say which version it replaces
-    ttl_ms: int = 0  # of a value that is written without one; 0: none
-    notes: dict[str, str] = {}  # people's own
+    max_versions: int = 0  # How many versions to keep. 0 means the default.
+    must_expect: bool = False  # Whether a write must specify the version that it replaces.
+    ttl_ms: int = 0  # Default TTL of new values. 0 means none.
+    notes: dict[str, str] = {}  # User-defined metadata.
 
 
 class MarkDeleted(msgspec.Struct, frozen=True, array_like=True, tag="delete"):
-    """With `settings` it changes these, at `deleted_ms`, and no version: its number is 0. (They are
-    no change of their own, because a node of the release before could not read one. This it reads
-    as the deletion of a version that is not there.)"""
+    """Soft-delete or undelete a version, or change a key's settings.
+
+    If `settings` is present, `version` is 0 and `deleted_ms` is the time of the change. Settings
+    have no change type of their own, because a node of the previous release could not decode one.
+    Such a node reads this change as the deletion of a nonexistent version.
+    """
 
     key: str
     version: int
-    deleted_ms: int  # 0: undeleted
+    deleted_ms: int  # 0 undeletes the version.
     settings: Settings | None = None
 
 
 class Destroy(msgspec.Struct, frozen=True, array_like=True, tag="destroy"):
-    """The value of one version is gone for good (0: the key with all its versions)."""
+    """Permanently remove the value of one version, or the whole key if `version` is 0."""
 
     key: str
     version: int
 
 
 class PutToken(msgspec.Struct, frozen=True, array_like=True, tag="token"):
+    """Create a token."""
+
     accessor: str
     token_hash: bytes
     roles: tuple[str, ...]
     name: str
     created_ms: int
-    expires_ms: int  # 0: never
-    uses_left: int  # -1: unlimited
-    parent: str  # accessor of the token it was made with (a static token's name)
-    ceilings: tuple[tuple[str, ...], ...] = ()  # it may do nothing that these roles may not
+    expires_ms: int  # 0 means never.
+    uses_left: int  # -1 means unlimited.
+    parent: str  # Accessor of the token that created this one, or the name of a static token.
+    # The roles of each ancestor, which limit this token.
+    ceilings: tuple[tuple[str, ...], ...] = ()
 
 
 class RevokeToken(msgspec.Struct, frozen=True, array_like=True, tag="revoke"):
-    """This token, and every token made with it, and so on down."""
+    """Revoke a token and all of its descendants."""
 
     accessor: str
 
 
 class UseToken(msgspec.Struct, frozen=True, array_like=True, tag="use"):
+    """Update the number of remaining uses of a token."""
+
     accessor: str
     uses_left: int
 
 
 class PutPolicy(msgspec.Struct, frozen=True, array_like=True, tag="policy"):
+    """Replace the rules of a role."""
+
     role: str
     rules: tuple[Rule, ...]
 
 
 class Remember(msgspec.Struct, frozen=True, array_like=True, tag="remember"):
-    """The answer to a request with an Idempotency-Key, for its repetitions."""
+    """Store the response to a request with an idempotency key, so that a retry can replay it."""
 
-    scope_hash: bytes  # who asked, with which key
-    request_hash: bytes  # what was asked
+    scope_hash: bytes  # Hash of the principal and the idempotency key.
+    request_hash: bytes  # Hash of the request.
     status: int
     body: bytes
-    version: int  # 0: none
+    version: int  # 0 means none.
     expires_ms: int
 
 
 class Audited(msgspec.Struct, frozen=True, array_like=True, tag="audited"):
-    """Whose request the record is: what its line in `node`'s audit log says. In the record, because
-    then no write can be committed whose line a crash could lose: a start writes what is missing."""
+    """The data for a write's entry in the audit log of `node`.
+
+    Because it is part of the record, a crash cannot lose the audit entry of a committed write. The
+    node writes any missing entries when it starts.
+    """
 
     node: str
     action: str
     addr: str
-    key: str  # as configured: plain or as a keyed hash
+    key: str  # Plaintext or a keyed hash, depending on --audit_keys.
     request_id: str
-    at_ms: int  # UTC
+    at_ms: int  # UTC.
     who: str
 
 
 class Genesis(msgspec.Struct, frozen=True, array_like=True, tag="genesis"):
-    """The first record of a cluster: the secrets that both nodes must share."""
+    """The first record of a cluster. It contains the secret that both nodes share."""
 
     token_key: bytes
 
@@ -123,5 +137,5 @@ encode_changes = msgspec.msgpack.Encoder().encode
 
 
 def decode_changes(payload: bytes) -> tuple[Change, ...]:
-    """The changes of one record; raises msgspec.MsgspecError if it is not one of ours."""
+    """Decode a record's payload. Raise `msgspec.MsgspecError` if it is malformed."""
     return _decoder.decode(payload)

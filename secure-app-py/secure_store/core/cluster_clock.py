@@ -1,10 +1,11 @@
-"""The time by which things are done away with for good.
+"""A conservative clock for irreversible actions, such as destroying expired values.
 
-A wall clock can be wrong for a while: at boot until it is set, or when it is set to something else.
-Reads go by it all the same (what is over is not found, and is found again when the clock is right),
-but what has been destroyed does not come back. So that goes by the time on which the wall clock and
-the monotonic one have agreed: the least that the first was ahead of the second in the last ten
-minutes. A start goes on from what the last run had agreed on.
+The wall clock can be wrong temporarily, for example after boot. Reads use it anyway, because a
+value that only appears to have expired becomes readable again when the clock is corrected.
+Destroying a value cannot be undone, so it uses the *agreed time*: the monotonic clock plus the
+smallest offset of the wall clock from it during the last ten minutes. A forward jump therefore
+takes effect only after it has lasted that long. After a restart, the clock continues from the last
+stored agreed time.
 """
 
 from __future__ import annotations
@@ -15,15 +16,21 @@ WINDOW_MS = 600_000
 
 
 class AgreedTime:
-    """`last_ms`: the last agreed time that is stored (UTC)."""
+    """A clock that follows forward jumps of the wall clock only after `WINDOW_MS`.
+
+    Args:
+        last_ms: The last stored agreed time, in UTC milliseconds.
+        monotonic_ms: The current monotonic time.
+    """
 
     def __init__(self, last_ms: int, steady_ms: int) -> None:
-        # (when, how far the wall clock was ahead), both growing: the first one is the least.
+        # A sliding-window minimum of (monotonic time, wall clock offset). Both components increase
+        # along the deque, so the first element has the smallest offset.
         self._ahead: deque[tuple[int, int]] = deque([(steady_ms, last_ms - steady_ms)])
         self.latest_ms = last_ms
 
     def look(self, wall_ms: int, steady_ms: int) -> int:
-        """The agreed time now (UTC)."""
+        """Record a reading of both clocks, and return the agreed time in UTC milliseconds."""
         ahead_ms = wall_ms - steady_ms
         while self._ahead and self._ahead[-1][1] >= ahead_ms:
             self._ahead.pop()

@@ -1,4 +1,4 @@
-"""When a write is decided: on both disks while the mark is in step, else on the primary's."""
+"""The commit rule, which determines when a write is decided."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ from secure_store.core.pair import PairState, trim_recent
 
 
 def decide(state: PairState, fx: Effects, now_ms: int) -> None:
-    """Move `shown_seq`: on both disks while the mark is (or is becoming) in step, else on ours."""
+    """Advance `visible_seq` and complete the writes that are now decided.
+
+    While the in-step flag is set or being changed, a write must be on both disks. Otherwise the
+    primary's disk is enough.
+    """
     if not state.is_primary:
         return
     on_both = state.session.acked_shown_seq if state.session is not None else 0

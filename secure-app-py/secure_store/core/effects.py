@@ -1,12 +1,13 @@
-"""What happens to the pair machine (events) and what it wants done (effects).
+"""Events (inputs) and effects (outputs) of the replication state machine.
 
-The node's contract, in this order:
+The node must carry out effects in this order:
 
-1. `persist`: start these operations on the one writer, in order; when an operation (and so every
-   earlier one) is durable, feed `Persisted(its number)` back. Never report before it is.
-2. `send`, `close`, `dial`: may go out at once. Whatever must wait for a disk is withheld by the
-   machine itself until the matching `Persisted`.
-3. `shown`, `admit`, `done`, `unknown`, `reject`, `promotions`: tell the clients.
+1. `persist`: Submit the operations to the single writer, in order. Feed back `Persisted(number)`
+   once an operation and all earlier ones are durable, and never before.
+2. `send` and `close`: Perform these immediately. The state machine itself withholds any message
+   that depends on a disk write until the matching `Persisted` event.
+3. `visible`, `admit`, `done`, `unknown`, `reject` and `promotions`: Update reads and respond to
+   clients.
 """
 
 from __future__ import annotations
@@ -20,46 +21,56 @@ from secure_store.core.records import Position, Record
 
 
 class Durable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a node must remember about the pair, written whole and atomically."""
+    """The replication state that a node stores on disk. It is always written atomically."""
 
     role: Role = Role.UNJOINED
     cluster_id: str = ""
-    epoch: int = 0  # the highest seen
+    epoch: int = 0  # The highest epoch seen.
     mode: Mode = Mode.AVAILABLE
-    in_step: bool = False  # primary: nothing is acknowledged that the replica lacks
-    told_in_step: bool = False  # replica: the primary said so
-    sealed: Position | None = None  # replica: the primary left, and this was its end
-    shown_limit: int | None = None  # demoted: records beyond it may belong to no history
+    in_step: bool = False  # On the primary: only writes that the replica has are acknowledged.
+    told_in_step: bool = False  # On the replica: the primary has confirmed that it is in step.
+    # On the replica: the final position of a primary that shut down cleanly.
+    sealed: Position | None = None
+    # After a demotion: later records may have diverged and must stay invisible.
+    shown_limit: int | None = None
     peer_url: str = ""
     peer_id: str = ""
 
 
-# --- persist operations ---------------------------------------------------------------------------
+# Persist operations
 
 
 @dataclass(frozen=True, slots=True)
 class AppendLog:
+    """Append records to the log."""
+
     number: int
     records: tuple[Record, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class SaveState:
+    """Replace the durable state."""
+
     number: int
     state: Durable
 
 
 @dataclass(frozen=True, slots=True)
 class StageRows:
+    """Add rows of an incoming snapshot to the staging table."""
+
     number: int
     rows: tuple[bytes, ...]
-    first: bool  # forget what was staged before
+    first: bool  # Whether to discard previously staged rows.
 
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshot:
-    """Replace log and data by the staged rows (set aside first if asked to) and save `state`: at
-    once."""
+    """Atomically replace the log and data with the staged rows, and save `state`.
+
+    If `begin.set_aside` is true, the old database is quarantined first.
+    """
 
     number: int
     begin: SnapshotBegin
@@ -69,12 +80,12 @@ class InstallSnapshot:
 PersistOp = AppendLog | SaveState | StageRows | InstallSnapshot
 
 
-# --- events ---------------------------------------------------------------------------------------
+# Events
 
 
 @dataclass(frozen=True, slots=True)
 class Arrive:
-    """Clients' writes want in. They are planned only when admitted."""
+    """Client writes have arrived. The node plans them only after they are admitted."""
 
     requests: tuple[int, ...]
     now_ms: int
@@ -82,7 +93,7 @@ class Arrive:
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """Plans of admitted writes, in order: (request, payload)."""
+    """Admitted writes have been planned. `entries` contains (request, payload) pairs, in order."""
 
     entries: tuple[tuple[int, bytes], ...]
     now_ms: int
@@ -90,13 +101,15 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class Persisted:
+    """All persist operations up to `number` are durable."""
+
     number: int
     now_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class LinkUp:
-    """A link is up. `dialed`: this node made it, and so speaks first."""
+    """A peer connection is open. If `dialed`, this node opened it and sends the first message."""
 
     link: int
     dialed: bool
@@ -105,12 +118,16 @@ class LinkUp:
 
 @dataclass(frozen=True, slots=True)
 class LinkDown:
+    """A peer connection has closed."""
+
     link: int
     now_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class Received:
+    """A message has arrived from the peer."""
+
     link: int
     message: Message
     now_ms: int
@@ -118,12 +135,14 @@ class Received:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
+    """A periodic timer has fired."""
+
     now_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """Answer to `Effects.fetch`: durable records after `after_seq`; None: no longer kept."""
+    """The result of a `Fetch`. `records` is None if they have been trimmed from the log."""
 
     link: int
     after_seq: int
@@ -133,7 +152,7 @@ class Fetched:
 
 @dataclass(frozen=True, slots=True)
 class LookedUp:
-    """Answer to `Effects.look_up`: the position of record `seq`; None: no longer kept."""
+    """The result of a `LookUp`. `position` is None if the record has been trimmed from the log."""
 
     link: int
     seq: int
@@ -143,8 +162,7 @@ class LookedUp:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotSent:
-    """The node has streamed rows that are the state at `position` (SnapshotBegin … End
-    included)."""
+    """The node has sent a complete snapshot of the state at `position`."""
 
     link: int
     position: Position
@@ -153,6 +171,8 @@ class SnapshotSent:
 
 @dataclass(frozen=True, slots=True)
 class Promote:
+    """An operator has requested the promotion of this node."""
+
     request: int
     force: bool
     now_ms: int
@@ -160,7 +180,7 @@ class Promote:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """The node is being stopped: seal, if the replica is in step."""
+    """The node is stopping. A primary first hands over to its replica, if that is in step."""
 
     request: int
     now_ms: int
@@ -182,11 +202,13 @@ Event = (
 )
 
 
-# --- effects --------------------------------------------------------------------------------------
+# Effects
 
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
+    """Read a range of durable records from the log, then feed back `Fetched`."""
+
     link: int
     after_seq: int
     up_to_seq: int
@@ -194,14 +216,18 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class LookUp:
+    """Read the position of record `seq` from the log, then feed back `LookedUp`."""
+
     link: int
     seq: int
 
 
 @dataclass(frozen=True, slots=True)
 class SendSnapshot:
-    """Stream the state to `link`: SnapshotBegin (the position of what is read, and `set_aside`),
-    the rows, SnapshotEnd; then feed SnapshotSent."""
+    """Stream a snapshot to the peer, then feed back `SnapshotSent`.
+
+    The stream consists of `SnapshotBegin`, any number of `SnapshotRows`, and `SnapshotEnd`.
+    """
 
     link: int
     set_aside: bool
@@ -209,7 +235,10 @@ class SendSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """The write was never begun: a retry is safe. `not_primary` tells 421 from 503."""
+    """A write that was rejected before it started, so a retry is safe.
+
+    The HTTP status is 421 if `not_primary` is true, and 503 otherwise.
+    """
 
     request: int
     reason: str
@@ -218,7 +247,7 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """Decided. `degraded`: on this node's disk alone."""
+    """A write that has been decided. If `degraded`, only this node has stored it."""
 
     request: int
     seq: int
@@ -227,29 +256,35 @@ class Done:
 
 @dataclass(frozen=True, slots=True)
 class Promotion:
+    """The outcome of a promotion request."""
+
     request: int
     ok: bool
     reason: str
     epoch: int
     last_seq: int
-    last_contact_ms: int | None  # how long ago
+    last_contact_ms: int | None  # Time since the last message from the primary.
     forced: bool
 
 
 @dataclass(slots=True)
 class Effects:
+    """Everything that the node must do after one step of the state machine."""
+
     persist: list[PersistOp] = field(default_factory=list)
     send: list[tuple[int, Message]] = field(default_factory=list)
     close: list[tuple[int, str]] = field(default_factory=list)
     fetch: list[Fetch] = field(default_factory=list)
     look_up: list[LookUp] = field(default_factory=list)
     snapshot: list[SendSnapshot] = field(default_factory=list)
-    shown: int | None = None  # reads may now see everything up to here
-    reset: bool = False  # a snapshot replaced the data: forget every cache
+    shown: int | None = None  # Reads may now see all records up to this sequence number.
+    reset: bool = False  # A snapshot has replaced the data, so all caches must be cleared.
     admit: list[int] = field(default_factory=list)
     reject: list[Rejected] = field(default_factory=list)
     done: list[Done] = field(default_factory=list)
-    unknown: list[tuple[int, str]] = field(default_factory=list)  # begun, outcome unknown
+    # Started writes whose outcome is unknown, as (request, reason).
+    unknown: list[tuple[int, str]] = field(default_factory=list)
     promotions: list[Promotion] = field(default_factory=list)
-    left: list[int] = field(default_factory=list)  # Leave requests that may go now
-    notes: list[tuple[str, str]] = field(default_factory=list)  # (event, details) for log and audit
+    left: list[int] = field(default_factory=list)  # Shutdown requests that may now proceed.
+    # (event, details) pairs for the log and the audit log.
+    notes: list[tuple[str, str]] = field(default_factory=list)

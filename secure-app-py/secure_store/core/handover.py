@@ -1,4 +1,8 @@
-"""The primary hands over: it takes no new write, decides the begun ones, and names its end."""
+"""Orderly handover from the primary to its replica, for a promotion or a shutdown.
+
+The primary stops admitting writes, waits until the started ones are decided, and then reports its
+final log position.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,7 @@ from secure_store.core.pair import PairState, Phase, reject_waiting, send
 
 
 def on_seal_request(state: PairState, fx: Effects, now_ms: int) -> None:
+    """Start a handover at the replica's request, provided that the replica is in step."""
     if state.session is None or state.session.phase is not Phase.LIVE or not state.is_primary:
         send(state, fx, SealRefused("The replica is not in step"), now_ms)
         return
@@ -15,13 +20,14 @@ def on_seal_request(state: PairState, fx: Effects, now_ms: int) -> None:
 
 
 def begin_seal(state: PairState, fx: Effects, now_ms: int) -> None:
-    """No new write; once the begun ones are decided the replica is told where we ended."""
+    """Stop admitting writes, and report the final position once all started writes are decided."""
     state.sealed = True
     reject_waiting(state, fx, "The primary is handing over", not_primary=False)
     answer_seal(state, fx, now_ms)
 
 
 def answer_seal(state: PairState, fx: Effects, now_ms: int) -> None:
+    """Send the final position, once the replica has acknowledged the whole log."""
     session = state.session
     if session is None or session.phase is not Phase.LIVE or session.told_sealed:
         return
@@ -31,7 +37,7 @@ def answer_seal(state: PairState, fx: Effects, now_ms: int) -> None:
 
 
 def leave(state: PairState, fx: Effects, request: int, now_ms: int) -> None:
-    """Stopping: seal if the replica is in step, else there is nothing to hand over."""
+    """Hand over before stopping if the replica is in step. Otherwise stop immediately."""
     session = state.session
     if state.is_primary and session is not None and session.phase is Phase.LIVE:
         state.leaving = request
@@ -41,13 +47,14 @@ def leave(state: PairState, fx: Effects, request: int, now_ms: int) -> None:
 
 
 def on_seal_noted(state: PairState, fx: Effects) -> None:
+    """Let a pending shutdown proceed, because the replica has stored the final position."""
     if state.leaving is not None and state.sealed:
         fx.left.append(state.leaving)
         state.leaving = None
 
 
 def link_lost(state: PairState, fx: Effects) -> None:
-    """Nobody is left to seal for."""
+    """Let a pending shutdown proceed, because no replica is left to hand over to."""
     if state.leaving is not None:
         fx.left.append(state.leaving)
         state.leaving = None

@@ -1,5 +1,7 @@
-"""The primary greets its replica: compares histories, takes over what a restart has lost, and
-settles how the replica is brought to its own state, or that this pair cannot work.
+"""The primary's side of the handshake on a new peer connection.
+
+The primary compares the two logs and recovers any records that it lost in a restart. It then starts
+a catch-up or a snapshot, or concludes that the two nodes are incompatible.
 """
 
 from __future__ import annotations
@@ -21,12 +23,12 @@ from secure_store.core.records import Position, Record, follows
 
 
 def wanted_mode(state: PairState) -> Mode:
-    """The flag's, or without one what the pair runs already."""
+    """Return the mode from `--replication`, or the current mode if the flag is absent."""
     return state.mode_wanted or state.wished.mode
 
 
 def greet(state: PairState, fx: Effects, now_ms: int) -> None:
-    """Open a dialed link. The mark and mode that Hello tells are the durable ones."""
+    """Start the handshake. The caller must wait until pending state changes are durable."""
     hello = Hello(
         state.node_id,
         state.durable.cluster_id,
@@ -40,6 +42,7 @@ def greet(state: PairState, fx: Effects, now_ms: int) -> None:
 
 
 def on_welcome(state: PairState, fx: Effects, message: Welcome, now_ms: int) -> None:
+    """Handle the replica's response to `Hello`, and choose how to synchronize the replica."""
     session = state.session
     if session is None or session.phase is not Phase.GREETING:
         end_session(state, fx, "Welcome out of turn")
@@ -58,7 +61,7 @@ def on_welcome(state: PairState, fx: Effects, message: Welcome, now_ms: int) -> 
     if message.node_id != state.wished.peer_id:
         changes["peer_id"] = message.node_id
     if state.wished.mode is not wanted_mode(state):
-        changes["mode"] = wanted_mode(state)  # the replica has just made the same durable
+        changes["mode"] = wanted_mode(state)  # The replica has already stored this mode.
     if changes:
         save(state, fx, **changes)
     last = message.last
@@ -82,7 +85,7 @@ def on_welcome(state: PairState, fx: Effects, message: Welcome, now_ms: int) -> 
 
 
 def refuse(state: PairState, fx: Effects, reason: str) -> None:
-    """This pair cannot work as it is; say so until somebody mends it."""
+    """Close the connection and reject writes until an operator resolves the conflict."""
     if state.refused != reason:
         fx.notes.append(("refused", reason))
     state.refused = reason
@@ -91,7 +94,10 @@ def refuse(state: PairState, fx: Effects, reason: str) -> None:
 
 
 def compare(state: PairState, fx: Effects, ours: Position | None, now_ms: int) -> None:
-    """The replica's history ends at `peer_last`; `ours` is our record of that number."""
+    """Compare the replica's last position with our record of the same sequence number.
+
+    `our_position` is None if that record has been trimmed from the log.
+    """
     session = state.session
     if session is None:
         return
@@ -107,7 +113,7 @@ def compare(state: PairState, fx: Effects, ours: Position | None, now_ms: int) -
 
 
 def on_tail(state: PairState, fx: Effects, records: tuple[Record, ...], now_ms: int) -> None:
-    """The replica's extra records: ours from before the restart, so they follow our log."""
+    """Append records that this primary sent to the replica but lost in a restart."""
     session = state.session
     if session is None or session.phase is not Phase.TAIL:
         end_session(state, fx, "Tail out of turn")

@@ -1,6 +1,6 @@
-"""What must hold of a node after every step, and of the pair at every moment. For tests.
+"""Invariants of the replication state machine, which the tests check after every step.
 
-Asserted, not handled: a broken invariant is a bug, and a simulation stops at the first one.
+A violation is a bug, so these functions use `assert`, and a simulation stops at the first failure.
 """
 
 from __future__ import annotations
@@ -14,57 +14,63 @@ from secure_store.core.records import Record, record_hash
 
 
 def check_node(state: PairState) -> None:
-    """One node's own state."""
-    assert state.shown_seq <= state.durable_seq <= state.last.seq, "shown before it is durable"
+    """Check the invariants of a single node."""
+    assert state.shown_seq <= state.durable_seq <= state.last.seq, (
+        "a record is visible before it is durable"
+    )
     numbers = [op.number for op in state.in_flight]
     assert numbers == sorted(set(numbers)), "persist operations out of order"
     seqs = [w.seq for w in state.pending]
-    assert seqs == sorted(set(seqs)), "waiting writes out of order"
-    assert not seqs or seqs[0] > state.shown_seq, "a decided write still waits"
+    assert seqs == sorted(set(seqs)), "pending writes out of order"
+    assert not seqs or seqs[0] > state.shown_seq, "a decided write is still pending"
     assert not state.admitted, "an admitted write was neither appended nor dropped"
     session = state.session
     if session is not None and session.phase is Phase.LIVE:
-        assert state.in_step, "live without a durable in-step mark"
+        assert state.in_step, "the session is live without a durable in-step flag"
     if session is not None and session.phase is Phase.FOLLOWING:
-        assert state.durable.role is Role.REPLICA, "a node that is no replica follows"
+        assert state.durable.role is Role.REPLICA, "a node that is not a replica is following"
     if state.durable.role is Role.PRIMARY:
-        assert state.durable.cluster_id, "a primary of no cluster"
-        assert state.durable.epoch >= 1, "a primary of no epoch"
-    assert state.last.epoch <= state.wished.epoch, "a record of an epoch not heard of"
-    assert in_flight_end(state) == state.last.seq, "the log's end is not on its way to the disk"
+        assert state.durable.cluster_id, "a primary has no cluster ID"
+        assert state.durable.epoch >= 1, "a primary has no epoch"
+    assert state.last.epoch <= state.wished.epoch, "a record's epoch is higher than the node's"
+    assert in_flight_end(state) == state.last.seq, (
+        "the last record is neither durable nor being written"
+    )
 
 
 def check_early_sends(state: PairState) -> None:
-    """The replica may be ahead of the primary's disk only under a durable in-step mark."""
+    """Check that records are sent before the primary's fsync only if the in-step flag is durable."""
     session = state.session
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
     if session.next_seq - 1 > state.durable_seq:
-        assert state.durable.in_step, "sent before it was durable, without the in-step mark"
+        assert state.durable.in_step, (
+            "a record was sent before it was durable, without the in-step flag"
+        )
 
 
 def check_chain(cluster_id: str, records: list[Record]) -> None:
-    """A stored log: no gap, each record bound to the one before."""
+    """Check that a stored log has no gaps and that each record links to its predecessor."""
     for before, record in zip([None, *records], records, strict=False):
         digest = record_hash(cluster_id, record.epoch, record.seq, record.prev_hash, record.payload)
-        assert digest == record.hash, "a record whose hash is not its own"
+        assert digest == record.hash, "a record's hash does not match its content"
         if before is not None:
             assert record.seq == before.seq + 1, "a gap in the log"
-            assert record.prev_hash == before.hash, "a record that follows another"
-            assert record.epoch >= before.epoch, "an epoch that goes back"
+            assert record.prev_hash == before.hash, "a record does not link to its predecessor"
+            assert record.epoch >= before.epoch, "the epoch decreases"
 
 
 def check_pair(states: Mapping[str, PairState]) -> None:
-    """Both nodes at one moment (those that are up)."""
+    """Check the invariants that involve both nodes. `states` contains the running nodes."""
     primaries = [s for s in states.values() if s.durable.role is Role.PRIMARY]
     for a in primaries:
         for b in primaries:
             if a is not b and a.durable.cluster_id == b.durable.cluster_id:
-                assert a.durable.epoch != b.durable.epoch, "two primaries of one epoch"
+                assert a.durable.epoch != b.durable.epoch, "two primaries in the same epoch"
 
 
 def in_flight_end(state: PairState) -> int:
-    """Where the log will end once everything handed to the disk is on it."""
+    """Return the last sequence number on disk once all in-flight operations have completed."""
     end = state.durable_seq
     for op in state.in_flight:
         match op:

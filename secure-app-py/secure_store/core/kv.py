@@ -1,9 +1,8 @@
-"""Keys and their versions. Pure: `plan_*` turn a request into changes, `apply` folds a change.
+"""Versioned keys. The `plan_*` functions turn a request into a change, and `apply` applies one.
 
-Version numbers of a key grow by one with each set and are never used twice. A delete is soft: it
-marks the newest version, which can be undeleted; `destroy` forgets the value for good. The
-*current* version is what a read gives now: the newest one, if it is neither deleted, destroyed nor
-expired.
+Each set increments the key's version number, and numbers are never reused. A delete is soft: it
+marks a version, which can be undeleted later. A destroy removes the value permanently. The
+*current* version is the newest one, provided that it is not deleted, destroyed or expired.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ PLAIN = Settings()
 
 
 class Version(msgspec.Struct, frozen=True, array_like=True):
-    """One version's life. Times are UTC milliseconds; 0: never."""
+    """Metadata of one version of a key. Times are UTC milliseconds, and 0 means never."""
 
     number: int
     created_ms: int
@@ -26,47 +25,52 @@ class Version(msgspec.Struct, frozen=True, array_like=True):
     destroyed: bool = False
 
     def readable(self, now_ms: int) -> bool:
-        """Whether a read may give this version's value."""
+        """Return whether a read may return this version's value."""
         expired = self.expires_ms != 0 and now_ms >= self.expires_ms
         return not (self.deleted_ms or self.destroyed or expired)
 
     def is_due(self, now_ms: int) -> bool:
-        """Whether the value is to be destroyed because its time is over."""
+        """Return whether the value has expired and still needs to be destroyed."""
         return self.expires_ms != 0 and not self.destroyed and now_ms >= self.expires_ms
 
 
 class KeyState(msgspec.Struct, frozen=True, array_like=True):
-    """The kept versions of one key, oldest first, at least one. A key that has settings and was
-    never written has version 0, which is destroyed."""
+    """The retained versions of a key, oldest first.
+
+    There is always at least one version. A key that has settings but was never written has a
+    destroyed placeholder with number 0.
+    """
 
     versions: tuple[Version, ...]
-    settings: Settings | None = None  # none were ever made
+    settings: Settings | None = None  # None if the key has never had settings.
 
     @property
     def newest(self) -> Version:
+        """The most recent version, whether or not it is readable."""
         return self.versions[-1]
 
     def find(self, number: int) -> Version | None:
+        """Return the version with this number, or None."""
         return next((v for v in self.versions if v.number == number), None)
 
     @property
     def due_ms(self) -> int:
-        """When the first kept value is to be destroyed; 0: none ever."""
+        """The earliest expiry time of any remaining value, or 0 if none expires."""
         return min(
             (v.expires_ms for v in self.versions if v.expires_ms and not v.destroyed), default=0
         )
 
     def current(self, now_ms: int) -> int:
-        """The version that a read gives now; 0 if it gives none."""
+        """Return the number of the current version, or 0 if there is none."""
         return self.newest.number if self.newest.readable(now_ms) else 0
 
 
 class Damaged(Exception):
-    """Stored bytes do not open: flipped, swapped or foreign. Never wrong data, always this."""
+    """Stored data failed authentication, because it was modified or belongs elsewhere."""
 
 
 class Conflict(Exception):
-    """`expected_version` is not the current one. `current` says which is (0: none)."""
+    """The expected version is not the current one. `current` is 0 if the key has no value."""
 
     def __init__(self, current: int) -> None:
         super().__init__("Version mismatch")
@@ -74,12 +78,11 @@ class Conflict(Exception):
 
 
 class Missing(Exception):
-    """There is no such key or version to work on."""
+    """The key, version or token does not exist."""
 
 
 def check_version(state: KeyState | None, expected: int | None, now_ms: int) -> None:
-    """Raise Conflict unless `expected` (None: anything) is what a read would give now (0:
-    nothing)."""
+    """Raise `VersionConflictError` unless `expected` is None or equals the current version."""
     current = state.current(now_ms) if state is not None else 0
     if expected is not None and expected != current:
         raise Conflict(current)
@@ -96,9 +99,21 @@ def plan_set(
     newest: int | None = None,
     is_expected: bool = False,
 ) -> PutValue:
-    """The change that sets `key`; raises Conflict. `newest`: the number of the newest version must
-    be this, whether it can be read or not (0: there is none); `is_expected`: the write has named
-    the version that it replaces in yet another way."""
+    """Return the change that stores a new version of a key.
+
+    Args:
+        state: The key's state, or None if the key does not exist.
+        key: The key.
+        value: The value, as JSON text.
+        expected: The required current version. 0 requires that the key has no readable value.
+        ttl_ms: Lifetime of the value. It defaults to the key's settings.
+        now_ms: The current time, in UTC milliseconds.
+        newest: The required number of the newest version, readable or not.
+        has_condition: Whether the write has another precondition, which satisfies `must_expect`.
+
+    Raises:
+        VersionConflictError: A version precondition failed, or a required one is missing.
+    """
     check_version(state, expected, now_ms)
     last = state.newest.number if state is not None else 0
     settings = PLAIN if state is None else state.settings or PLAIN
@@ -114,7 +129,12 @@ def plan_set(
 def plan_delete(
     state: KeyState | None, key: str, *, expected: int | None, now_ms: int, version: int | None
 ) -> MarkDeleted:
-    """The change that deletes a version (None: the current one); raises Missing, Conflict."""
+    """Return the change that soft-deletes a version, by default the current one.
+
+    Raises:
+        MissingError: The version is not readable.
+        VersionConflictError: `expected` is not the current version.
+    """
     check_version(state, expected, now_ms)
     found = _find(state, version)
     if not found.readable(now_ms):
@@ -123,7 +143,7 @@ def plan_delete(
 
 
 def plan_undelete(state: KeyState | None, key: str, version: int | None) -> MarkDeleted:
-    """The change that brings a soft-deleted version back; raises Missing."""
+    """Return the change that restores a soft-deleted version, or raise `MissingError`."""
     found = _find(state, version)
     if not found.deleted_ms or found.destroyed:
         raise Missing
@@ -131,8 +151,7 @@ def plan_undelete(state: KeyState | None, key: str, version: int | None) -> Mark
 
 
 def plan_destroy(state: KeyState | None, key: str, version: int | None) -> Destroy:
-    """The change that forgets one version's value, or (no version) the whole key; raises
-    Missing."""
+    """Return the change that destroys a version or the whole key, or raise `MissingError`."""
     found = _find(state, version)
     if version is not None and found.destroyed:
         raise Missing
@@ -140,7 +159,7 @@ def plan_destroy(state: KeyState | None, key: str, version: int | None) -> Destr
 
 
 def plan_expiry(state: KeyState | None, key: str, version: int, now_ms: int) -> Destroy | None:
-    """The change that forgets a version whose time is over; None if it is not (any more) one."""
+    """Return the change that destroys an expired version, or None if the version is not due."""
     found = None if state is None else state.find(version)
     return Destroy(key, version) if found is not None and found.is_due(now_ms) else None
 
@@ -156,8 +175,10 @@ KeyChange = PutValue | MarkDeleted | Destroy
 
 
 def apply(state: KeyState | None, change: KeyChange) -> KeyState | None:
-    """The key's state after `change`; None: the key is gone. Versions beyond the kept ones fall
-    off."""
+    """Return the key's state after `change`, or None if the key no longer exists.
+
+    A new version evicts the oldest ones beyond the key's version limit.
+    """
     match change:
         case PutValue(_, number, _, created_ms, expires_ms):
             version = Version(number, created_ms, expires_ms)

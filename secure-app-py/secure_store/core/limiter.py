@@ -1,4 +1,4 @@
-"""Brute force: how many invalid tokens an address may send before it must wait."""
+"""Rate limiting of invalid tokens, to slow down brute-force attacks."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ MAX_ADDRESSES = 10_000
 
 
 class Limiter:
-    """A sliding window per address. Bounded: the addresses seen longest ago are forgotten first."""
+    """A sliding-window counter of invalid tokens per client address.
+
+    To bound memory, the least recently seen addresses are evicted.
+    """
 
     def __init__(self) -> None:
         self._seen: OrderedDict[str, deque[int]] = OrderedDict()
 
     def invalid(self, address: str, now_ms: int) -> int:
-        """Count an invalid token; 0, or how many ms to wait if there were too many."""
+        """Count an invalid token. Return the milliseconds to wait if over the limit, or else 0."""
         times = self._seen.setdefault(address, deque(maxlen=MAX_INVALID))
         self._seen.move_to_end(address)
         while len(self._seen) > MAX_ADDRESSES:

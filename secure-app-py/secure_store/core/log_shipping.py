@@ -1,5 +1,7 @@
-"""The primary ships its replica the log, bounded by what is under way, and takes it into step once
-it is near.
+"""Log shipping from the primary to the replica.
+
+A window limits the amount of unacknowledged data. When the replica has nearly caught up, the
+primary sets the in-step flag.
 """
 
 from __future__ import annotations
@@ -25,13 +27,14 @@ from secure_store.core.records import Position, Record
 
 
 def reached(state: PairState, fx: Effects) -> None:
-    """The replica follows us in this epoch: whatever a restart or a seal had stopped may go on."""
+    """Resume after a restart, conflict or handover, because the replica follows this primary."""
     state.refused = ""
     state.confirmed = True
     state.sealed = False
 
 
 def start_catchup(state: PairState, fx: Effects, at: Position, now_ms: int) -> None:
+    """Start sending the records that follow `position`."""
     session = state.session
     if session is None:
         return
@@ -40,14 +43,17 @@ def start_catchup(state: PairState, fx: Effects, at: Position, now_ms: int) -> N
     session.next_seq = at.seq + 1
     session.acked_seq = session.acked_shown_seq = at.seq
     session.progress_ms = now_ms
-    # The replica learns at once how far our disk is, and answers with what it shows.
+    # Send our durable position right away. The replica responds with its visible position.
     send(state, fx, Durable(state.durable_seq), now_ms)
     come_closer(state, fx, now_ms)
     pump(state, fx, now_ms)
 
 
 def start_snapshot(state: PairState, fx: Effects, *, set_aside: bool) -> None:
-    """`set_aside`: the replica's history is, or may be, another one (of an older epoch)."""
+    """Start a snapshot.
+
+    Pass `set_aside` if the replica's log may have diverged in an older epoch.
+    """
     session = state.session
     if session is not None:
         reached(state, fx)
@@ -56,14 +62,17 @@ def start_snapshot(state: PairState, fx: Effects, *, set_aside: bool) -> None:
 
 
 def on_snapshot_sent(state: PairState, fx: Effects, position: Position, now_ms: int) -> None:
+    """Continue with the records that follow the snapshot."""
     if state.session is not None and state.session.phase is Phase.SNAPSHOT:
         start_catchup(state, fx, position, now_ms)
         state.session.acked_seq = state.session.acked_shown_seq = 0
 
 
 def pump(state: PairState, fx: Effects, now_ms: int) -> None:
-    """Send what may be sent: up to the log's end if the durable mark says in step, else what is
-    durable."""
+    """Send as many records as the window allows.
+
+    Records that are not yet durable are sent only while the in-step flag is set.
+    """
     session = state.session
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
@@ -79,7 +88,7 @@ def pump(state: PairState, fx: Effects, now_ms: int) -> None:
 
 
 def has_room(session: Session) -> bool:
-    """Whether more may be under way: a replica that falls behind must not fill our memory."""
+    """Return whether more records may be sent. The window bounds memory if the replica is slow."""
     count = session.next_seq - session.acked_seq
     return count <= WINDOW_RECORDS and session.unacked_bytes <= WINDOW_BYTES
 
@@ -87,6 +96,7 @@ def has_room(session: Session) -> bool:
 def send_batch(
     state: PairState, fx: Effects, session: Session, batch: tuple[Record, ...], now_ms: int
 ) -> None:
+    """Send one batch and count it against the window."""
     size = sum(len(r.payload) for r in batch)
     session.unacked.append((batch[-1].seq, size))
     session.unacked_bytes += size
@@ -95,6 +105,7 @@ def send_batch(
 
 
 def batch_from(recent: dict[int, Record], first_seq: int, limit: int) -> tuple[Record, ...]:
+    """Return consecutive records from memory, or an empty tuple if `first_seq` is only on disk."""
     batch: list[Record] = []
     size = 0
     for seq in range(first_seq, min(limit, first_seq + BATCH_RECORDS - 1) + 1):
@@ -109,21 +120,23 @@ def batch_from(recent: dict[int, Record], first_seq: int, limit: int) -> tuple[R
 def on_fetched(
     state: PairState, fx: Effects, after_seq: int, records: tuple[Record, ...] | None, now_ms: int
 ) -> None:
+    """Send records that were read from disk."""
     session = state.session
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
     session.fetching = False
     if after_seq + 1 != session.next_seq:
         return
-    if records is None:  # trimmed meanwhile
+    if records is None:  # The records were trimmed in the meantime.
         start_snapshot(state, fx, set_aside=False)
         return
-    if records:  # else the next tick asks again
+    if records:  # If the result is empty, the next tick fetches again.
         send_batch(state, fx, session, records, now_ms)
         pump(state, fx, now_ms)
 
 
 def on_ack(state: PairState, fx: Effects, message: Ack, now_ms: int) -> None:
+    """Handle an acknowledgment: advance the window and decide writes."""
     session = state.session
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
@@ -142,7 +155,7 @@ def on_ack(state: PairState, fx: Effects, message: Ack, now_ms: int) -> None:
 
 
 def come_closer(state: PairState, fx: Effects, now_ms: int) -> None:
-    """Take the replica into step once it is near; the mark is durable before it counts."""
+    """Set the in-step flag when the replica is close, and go live once the flag is durable."""
     session = state.session
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
@@ -150,7 +163,8 @@ def come_closer(state: PairState, fx: Effects, now_ms: int) -> None:
     if not state.wished.in_step and not state.durable.in_step and near:
         state.barrier_seq = state.last.seq
         save(state, fx, in_step=True)
-    # What was acknowledged alone is on both disks, and shown on both, before anything is "in step".
+    # Writes that the primary acknowledged alone must be durable and visible on the replica before
+    # the session goes live.
     caught_up = near and session.acked_shown_seq >= state.barrier_seq
     if state.in_step and session.phase is Phase.CATCHUP and caught_up:
         session.phase = Phase.LIVE

@@ -1,4 +1,7 @@
-"""`step(state, event) -> Effects`: the pair machine's one door. See pair.py for its theory."""
+"""Entry points of the replication state machine: `start` and `step`.
+
+See `pair.py` for a description of the protocol.
+"""
 
 from __future__ import annotations
 
@@ -79,10 +82,11 @@ def start(
     genesis: bytes,
     now_ms: int,
 ) -> tuple[PairState, Effects]:
-    """A node's state from what its disk holds; the effects of starting.
+    """Build a node's initial state from its stored data, and return it with the startup effects.
 
-    `shown_seq` is what the disk knows to be decided. A replica, and a primary that was alone, may
-    show all they hold; a primary that was in step may not, until it has reached its replica again.
+    `visible_seq` is the last record that the database knows to be decided. A replica, or a primary
+    that was not in step, may make its whole log visible. A primary that was in step must reach its
+    replica first.
     """
     state = PairState(
         node_id=node_id,
@@ -109,7 +113,8 @@ def start(
         limit = last.seq if durable.shown_limit is None else durable.shown_limit
         state.shown_seq = max(shown_seq, min(last.seq, limit))
     if durable.role is Role.PRIMARY and mode_wanted is Mode.STRICT:
-        save(state, fx, mode=Mode.STRICT)  # before the replica hears of it
+        # The mode must be durable before the replica learns of it.
+        save(state, fx, mode=Mode.STRICT)
     if state.wished.role is Role.PRIMARY and state.wants_replica:
         state.making_until_ms = now_ms + WAIT_MS
     fx.shown = state.shown_seq
@@ -117,7 +122,7 @@ def start(
 
 
 def step(state: PairState, event: Event) -> Effects:
-    """Apply one event."""
+    """Apply one event to `state`, and return the effects that the node must carry out."""
     fx = Effects()
     match event:
         case Arrive(requests, now_ms):
@@ -199,7 +204,7 @@ def _persisted(state: PairState, fx: Effects, number: int, now_ms: int) -> None:
 
 def _link_up(state: PairState, fx: Effects, link: int, dialed: bool, now_ms: int) -> None:
     if not dialed:
-        return  # it is the dialer that speaks first: Hello decides what this link is worth
+        return  # The dialing node sends Hello, which determines whether this link is used.
     if state.wished.role is not Role.PRIMARY:
         fx.close.append((link, "this node is not the primary"))
         return
@@ -233,7 +238,8 @@ def _tick(state: PairState, fx: Effects, now_ms: int) -> None:
             send(state, fx, Ping(), now_ms)
     if state.promoting is not None and (now_ms >= state.promoting[2] or state.session is None):
         replica.promote_without_primary(state, fx, now_ms)
-        if state.promoted_by is None:  # refused: a primary that has stopped for it must go on
+        # The promotion was rejected. Closing the link lets the primary resume.
+        if state.promoted_by is None:
             end_session(state, fx, "the promotion was given up")
     if state.wished.role is Role.UNJOINED:
         if state.held and now_ms >= state.held[0][1] + WAIT_MS:

@@ -1,21 +1,7 @@
-"""What the two nodes say to each other. One ordered stream per link; a link is never reused.
+"""Messages between the primary and the replica.
 
-| who      | message        | means                                                                |
-| -------- | -------------- | -------------------------------------------------------------------- |
-| primary  | Hello          | who I am, which cluster and epoch, where my log ends                 |
-| replica  | Welcome        | where my (durable) log ends; or Refuse with the reason               |
-| primary  | Records        | the next part of the log; `durable_seq` is how far my own disk is    |
-| primary  | Durable        | my own disk has reached `seq`                                        |
-| replica  | Ack            | my disk has reached `durable_seq`; `shown_seq` is on both disks      |
-| primary  | InStep         | from now on I acknowledge nothing that you do not hold               |
-| primary  | TailRequest    | I restarted and you may hold more than I: send what follows `after`  |
-| replica  | Tail           | that                                                                 |
-| primary  | SnapshotBegin… | forget what you have, here is the whole state at a position          |
-| replica  | SealRequest    | I want to be promoted: stop, and tell me your last position          |
-| primary  | Sealed         | I stopped (`leaving`: I am shutting down); SealRefused: not now      |
-| replica  | SealNoted      | the seal of a leaving primary is on my disk                          |
-| replica  | Promoted       | I am the primary of a higher epoch: follow me                        |
-| both     | Ping           | nothing to say, still here                                           |
+Each link is one ordered stream. After a reconnection, the nodes start over with a new link and a
+new handshake.
 """
 
 from __future__ import annotations
@@ -28,14 +14,14 @@ from msgspec import Meta
 
 from secure_store.core.records import Position, Record
 
-DISK_FULL = "Disk full"  # said to clients, and by a replica to its primary
+DISK_FULL = "Disk full"  # The error sent to clients, and by a replica to its primary.
 
 Seq = Annotated[int, Meta(ge=0, le=1 << 62)]
 Name = Annotated[str, Meta(max_length=256)]
 
 
 class Role(Enum):
-    """What a node is. Durable: it beats every flag."""
+    """A node's role. It is stored on disk and takes precedence over command-line flags."""
 
     UNJOINED = "unjoined"
     PRIMARY = "primary"
@@ -43,97 +29,133 @@ class Role(Enum):
 
 
 class Mode(Enum):
-    """What the pair does while its replica is away."""
+    """The behavior of the primary while its replica is unreachable."""
 
     AVAILABLE = "available"
     STRICT = "strict"
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello"):
+    """Primary to replica: the first message, with the primary's identity and last log position."""
+
     node_id: Name
     cluster_id: Name
     epoch: Seq
     last: Position
     mode: Mode
-    in_step: bool  # the primary's durable mark
-    url: Annotated[str, Meta(max_length=512)]  # where the primary itself is reached
+    in_step: bool  # The primary's durable in-step flag.
+    url: Annotated[str, Meta(max_length=512)]  # The primary's own URL.
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
+    """Replica to primary: accepts a `Hello` and reports the replica's last durable position."""
+
     node_id: Name
-    cluster_id: Name  # "" before it ever joined one
+    cluster_id: Name  # Empty if the node has never joined a cluster.
     epoch: Seq
     last: Position
     url: Annotated[str, Meta(max_length=512)]
 
 
 class Refuse(msgspec.Struct, frozen=True, tag="refuse"):
+    """Replica to primary: rejects a `Hello`."""
+
     reason: Annotated[str, Meta(max_length=512)]
-    epoch: Seq  # the refuser's; higher than the primary's: the primary has been replaced
+    epoch: Seq  # The sender's epoch. If it is higher, the primary has been replaced.
 
 
 class Records(msgspec.Struct, frozen=True, tag="records"):
+    """Primary to replica: the next records, and how far the primary's log is durable."""
+
     epoch: Seq
     records: tuple[Record, ...]
     durable_seq: Seq
 
 
 class Durable(msgspec.Struct, frozen=True, tag="durable"):
+    """Primary to replica: the primary's log is durable up to `seq`."""
+
     seq: Seq
 
 
 class Ack(msgspec.Struct, frozen=True, tag="ack"):
+    """Replica to primary: how far the log is durable on the replica, and on both nodes."""
+
     durable_seq: Seq
     shown_seq: Seq
 
 
 class InStep(msgspec.Struct, frozen=True, tag="in_step"):
+    """Primary to replica: from now on, the primary acknowledges only writes that the replica has."""
+
     pass
 
 
 class TailRequest(msgspec.Struct, frozen=True, tag="tail_request"):
+    """Primary to replica: requests records that the primary may have lost in a restart."""
+
     after: Position
 
 
 class Tail(msgspec.Struct, frozen=True, tag="tail"):
+    """Replica to primary: the response to a `TailRequest`."""
+
     records: tuple[Record, ...]
 
 
 class SnapshotBegin(msgspec.Struct, frozen=True, tag="snapshot_begin"):
+    """Primary to replica: starts a snapshot that replaces all of the replica's data."""
+
     position: Position
-    set_aside: bool  # what the receiver holds may be another history's: keep a copy of it
+    set_aside: bool  # The replica's log may have diverged, so it must quarantine its data.
 
 
 class SnapshotRows(msgspec.Struct, frozen=True, tag="snapshot_rows"):
+    """Primary to replica: the next rows of a snapshot."""
+
     rows: tuple[bytes, ...]
 
 
 class SnapshotEnd(msgspec.Struct, frozen=True, tag="snapshot_end"):
+    """Primary to replica: completes a snapshot."""
+
     row_count: Seq
 
 
 class SealRequest(msgspec.Struct, frozen=True, tag="seal_request"):
+    """Replica to primary: asks the primary to stop, so that the replica can be promoted."""
+
     pass
 
 
 class Sealed(msgspec.Struct, frozen=True, tag="sealed"):
+    """Primary to replica: the primary has stopped at `last`. If `leaving`, it is shutting down."""
+
     last: Position
     leaving: bool
 
 
 class SealRefused(msgspec.Struct, frozen=True, tag="seal_refused"):
+    """Primary to replica: the primary cannot hand over now."""
+
     reason: Annotated[str, Meta(max_length=512)]
 
 
 class SealNoted(msgspec.Struct, frozen=True, tag="seal_noted"):
+    """Replica to primary: the final position of a primary that is shutting down is now durable."""
+
     pass
 
 
 class Promoted(msgspec.Struct, frozen=True, tag="promoted"):
+    """Replica to primary: the sender has become the primary of a higher epoch."""
+
     epoch: Seq
 
 
 class Ping(msgspec.Struct, frozen=True, tag="ping"):
+    """Either direction: a heartbeat on an idle link."""
+
     pass
 
 

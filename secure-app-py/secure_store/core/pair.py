@@ -1,22 +1,26 @@
-"""The state of one node of the pair, and what both roles share.
+"""The replication state of one node, and the operations that both roles use.
 
-Theory of operation. One node is primary and appends records to a log; the other, the replica, keeps
-the same log. The primary keeps a durable *mark* about its replica:
+The primary appends records to a log, and the replica stores a copy. A record is *decided* when the
+primary may acknowledge it, and only decided records are *visible* to reads. The primary stores a
+durable *in-step flag* that determines the commit rule:
 
-* **in step**: nothing is acknowledged unless both disks hold it. The primary may then send records
-  before its own disk has them (both fsyncs run at once). If it restarts so marked, it serves no
-  write before it has reached the replica and taken over what the replica holds beyond its own log.
-* **not in step** (stale): the primary acknowledges alone, and sends only what its own disk holds,
-  so that the replica can never be ahead of it.
+* **Flag set.** A record is decided when it is on both disks. The primary may send a record before
+  its own fsync, so that both fsyncs run in parallel. If the primary restarts with the flag set, it
+  accepts no write until it has reached the replica and recovered the records that only the replica
+  has.
+* **Flag clear.** A record is decided when it is on the primary's disk. The primary sends only
+  durable records, so the replica is never ahead of it.
 
-The mark is durable before anything that depends on it: not-in-step before the first lone
-acknowledgement, in-step before the first early send. That alone makes a fork within an epoch
-impossible. A new *epoch* begins with a promotion; whoever meets a higher epoch than its own as a
-primary becomes a replica, and what it had beyond the common history is quarantined.
+A change of the flag is durable before anything relies on it. The cleared flag is durable before the
+primary first acknowledges alone, and the set flag before it first sends a record early. This rule
+prevents the log from forking within an epoch.
 
-`step(state, event)` is the whole machine; primary.py and replica.py hold the two roles' parts. The
-invariants are in invariants.py. Time is passed in (`now_ms`, monotonic); there is no chance in
-here.
+Each promotion starts a new *epoch*. A primary that sees a higher epoch becomes a replica, and
+quarantines any data beyond the common history.
+
+The entry point is `machine.step()`. `primary.py` and `replica.py` implement the two roles, and
+`invariants.py` lists the invariants. The state machine is deterministic, and it receives the
+monotonic time as `now_ms`.
 """
 
 from __future__ import annotations
@@ -40,34 +44,37 @@ from secure_store.core.effects import (
 from secure_store.core.messages import Message, Mode, Role, SnapshotBegin
 from secure_store.core.records import Position, Record
 
-WAIT_MS = 1_000  # how long a write waits for its replica, from its arrival
+WAIT_MS = 1_000  # How long a write waits for the replica, counted from its arrival.
 PING_MS = 250
-SILENCE_MS = 1_500  # a link that says nothing for so long is dead
-SEAL_MS = 2_000  # a promotion waits so long for the old primary's seal
-WINDOW_RECORDS = 4_096  # sent and not yet acknowledged, while catching up
+SILENCE_MS = 1_500  # A link is closed after this long without a message.
+SEAL_MS = 2_000  # How long a promotion waits for the old primary to hand over.
+WINDOW_RECORDS = 4_096  # Maximum number of records that are sent but not acknowledged.
 WINDOW_BYTES = 16 << 20
 BATCH_RECORDS = 256
 BATCH_BYTES = 1 << 20
-NEAR_RECORDS = 256  # so close behind, the replica can be taken into step
-MAX_WAITING = 10_000  # held or undecided writes
+NEAR_RECORDS = 256  # The in-step flag may be set if the replica lags by at most this many records.
+MAX_WAITING = 10_000  # Maximum number of held and undecided writes.
 
 
 class Phase(Enum):
-    """Where a link is. The primary's side first, then the replica's."""
+    """The phase of a session.
 
-    GREETING = "greeting"  # Hello sent, or (replica) expected
-    LOOKING = "looking"  # comparing histories
-    TAIL = "tail"  # taking over what the replica has beyond us
-    SNAPSHOT = "snapshot"  # streaming the whole state
-    CATCHUP = "catchup"  # sending the log from where the replica is
-    LIVE = "live"  # in step
-    FOLLOWING = "following"  # replica
-    INSTALLING = "installing"  # replica, receiving a snapshot
+    The last two phases are the replica's, and the others the primary's.
+    """
+
+    GREETING = "greeting"  # Waiting for the handshake to complete.
+    LOOKING = "looking"  # Reading a log position from disk to compare the logs.
+    TAIL = "tail"  # Recovering records that only the replica has.
+    SNAPSHOT = "snapshot"  # Sending a snapshot.
+    CATCHUP = "catchup"  # Sending the records that the replica is missing.
+    LIVE = "live"  # The replica is in step.
+    FOLLOWING = "following"  # Receiving records.
+    INSTALLING = "installing"  # Receiving a snapshot.
 
 
 @dataclass(slots=True)
 class Session:
-    """One link to the other node."""
+    """The protocol state of one link to the peer."""
 
     link: int
     dialed: bool
@@ -75,22 +82,23 @@ class Session:
     sent_ms: int
     phase: Phase = Phase.GREETING
     peer_last: Position = field(default_factory=Position)
-    next_seq: int = 0  # primary: the next record to send
-    acked_seq: int = 0  # on the replica's disk
-    acked_shown_seq: int = 0  # on both, and the replica knows
-    unacked: deque[tuple[int, int]] = field(default_factory=deque)  # (last seq, bytes) per batch
+    next_seq: int = 0  # On the primary: the next record to send.
+    acked_seq: int = 0  # The last record that is durable on the replica.
+    acked_shown_seq: int = 0  # The last record that the replica knows to be on both disks.
+    # (last sequence number, size in bytes) of each unacknowledged batch.
+    unacked: deque[tuple[int, int]] = field(default_factory=deque)
     unacked_bytes: int = 0
     progress_ms: int = 0
     fetching: bool = False
     told_sealed: bool = False
-    primary_durable_seq: int = 0  # replica: how far the primary's disk is
+    primary_durable_seq: int = 0  # On the replica: the last record that is durable on the primary.
     rows_staged: int = 0
-    staging: SnapshotBegin | None = None  # replica: the snapshot being received
+    staging: SnapshotBegin | None = None  # On the replica: the snapshot being received.
 
 
 @dataclass(slots=True)
 class Waiting:
-    """A begun write whose outcome is open."""
+    """A write that has been appended but is not decided yet."""
 
     request: int
     seq: int
@@ -99,87 +107,96 @@ class Waiting:
 
 @dataclass(slots=True)
 class PairState:
-    """Everything the machine knows. Invariants (checked by invariants.py):
+    """The complete state of one node's replication state machine.
 
-    durable_seq <= last.seq; shown_seq <= durable_seq; `pending` is in order of seq, all > shown.
+    `visible_seq <= durable_seq <= last.seq` always holds. `pending` is ordered by sequence number
+    and contains only records after `visible_seq`.
     """
 
     node_id: str
     url: str
-    wants_replica: bool  # a --replica flag, or a peer known from before
-    may_found: bool  # a fresh node may become a lone primary (no --primary flag)
-    mode_wanted: Mode | None  # the flag; None: what the pair runs already
+    wants_replica: bool  # True with --replica, or if a peer is known from an earlier run.
+    may_found: bool  # Whether a new node may start a cluster alone. False with --primary.
+    mode_wanted: Mode | None  # From --replication. None keeps the current mode.
     fresh_cluster_id: str
     genesis: bytes
     durable: Durable
-    wished: Durable  # the last one handed to the disk
-    last: Position  # the last appended record
+    wished: Durable  # The latest state submitted to the disk. It becomes `durable` after the fsync.
+    last: Position  # The last appended record.
     durable_seq: int
     shown_seq: int
-    confirmed: bool = True  # False: restarted in step, replica not reached yet
-    open_seq: int = 0  # restarted in step: where the log ended; what is not shown of it is open
-    making_until_ms: int = 0  # a link is being made; writes wait for it
-    barrier_seq: int = 0  # records up to here were appended before the mark became in-step
+    confirmed: bool = True  # False after a restart in step, until the replica is reached.
+    open_seq: int = 0  # After a restart in step: the end of the log at that time.
+    making_until_ms: int = 0  # Until this time, writes wait for a link to be established.
+    barrier_seq: int = 0  # The last record appended before the in-step flag was set.
     sealed: bool = False
     leaving: int | None = None
-    refused: str = ""  # why this pair cannot work; writes are refused with it
-    turned_away: str = ""  # the last reason said to a node that called itself primary
+    refused: str = ""  # If set, the nodes are incompatible and writes fail with this reason.
+    turned_away: str = ""  # The last reason sent in a `Reject`, to avoid logging it repeatedly.
     session: Session | None = None
     last_contact_ms: int | None = None
-    numbers: int = 0  # persist operations handed out
+    numbers: int = 0  # The number of the latest persist operation.
     in_flight: deque[PersistOp] = field(default_factory=deque)
     after_persist: list[tuple[int, int, Message | None]] = field(default_factory=list)
-    recent: dict[int, Record] = field(default_factory=dict)  # appended, perhaps not yet everywhere
+    # Records that may not be on both disks yet.
+    recent: dict[int, Record] = field(default_factory=dict)
     recent_from: int = 1
-    held: deque[tuple[int, int]] = field(default_factory=deque)  # (request, arrived_ms)
-    admitted: dict[int, int] = field(
-        default_factory=dict
-    )  # request -> arrived_ms, not yet appended
+    # Writes that wait for admission, as (request, arrived_ms).
+    held: deque[tuple[int, int]] = field(default_factory=deque)
+    # Arrival times of writes that are admitted but not yet appended.
+    admitted: dict[int, int] = field(default_factory=dict)
     pending: deque[Waiting] = field(default_factory=deque)
-    promoting: tuple[int, bool, int] | None = None  # (request, force, deadline_ms)
-    promoted_by: tuple[int, bool] | None = None  # waiting for the disk: (request, forced)
+    # A promotion that waits for the handover, as (request, force, deadline_ms).
+    promoting: tuple[int, bool, int] | None = None
+    # A promotion that waits for the disk, as (request, forced).
+    promoted_by: tuple[int, bool] | None = None
 
     @property
     def is_primary(self) -> bool:
-        """Acting as primary: the role is on disk and no other is on its way there."""
+        """Whether the primary role is durable and no role change is in flight."""
         return self.durable.role is Role.PRIMARY and self.wished.role is Role.PRIMARY
 
     @property
     def in_step(self) -> bool:
-        """The durable mark, and no wish to change it."""
+        """Whether the in-step flag is durable and is not being cleared."""
         return self.durable.in_step and self.wished.in_step
 
     @property
     def degraded(self) -> bool:
-        """A primary that should have its replica in step and has not."""
+        """Whether this is a primary whose replica should be in step but is not."""
         live = self.session is not None and self.session.phase is Phase.LIVE
         return self.is_primary and self.wants_replica and not live
 
     def ambiguous(self) -> bool:
-        """Restarted in step, and the end of the log is not decided anew: it may have been shown
-        before the restart, so reads of what it touches must wait, not go back."""
+        """Return whether records from before a restart in step are still undecided.
+
+        These records may have been visible before the restart. Reads of the keys that they touch
+        must wait, because they could otherwise return older data.
+        """
         return self.wished.role is Role.PRIMARY and self.shown_seq < self.open_seq
 
 
 def persist(state: PairState, fx: Effects, op: PersistOp) -> int:
+    """Submit a persist operation and return its number."""
     state.in_flight.append(op)
     fx.persist.append(op)
     return op.number
 
 
 def next_number(state: PairState) -> int:
+    """Allocate the number of the next persist operation."""
     state.numbers += 1
     return state.numbers
 
 
 def save(state: PairState, fx: Effects, **changes: object) -> int:
-    """Change the durable state; returns the number of the operation that makes it so."""
+    """Change fields of the durable state, and return the number of the persist operation."""
     state.wished = msgspec.structs.replace(state.wished, **changes)
     return persist(state, fx, SaveState(next_number(state), state.wished))
 
 
 def append_records(state: PairState, fx: Effects, records: tuple[Record, ...]) -> int:
-    """Append to the log (already known to follow `state.last`)."""
+    """Append records that are known to follow `state.last`, and return the operation number."""
     for record in records:
         state.recent[record.seq] = record
     state.last = records[-1].position
@@ -187,20 +204,23 @@ def append_records(state: PairState, fx: Effects, records: tuple[Record, ...]) -
 
 
 def send(state: PairState, fx: Effects, message: Message, now_ms: int) -> None:
-    """Say something on the live link, if there is one."""
+    """Send a message on the current link, if there is one."""
     if state.session is not None:
         state.session.sent_ms = now_ms
         fx.send.append((state.session.link, message))
 
 
 def send_after(state: PairState, number: int, message: Message | None) -> None:
-    """Say it on the present link once operation `number` is durable (None: see on_durable)."""
+    """Send a message on the current link once operation `number` is durable.
+
+    None stands for the handshake message, which is built from the state at that time.
+    """
     if state.session is not None:
         state.after_persist.append((number, state.session.link, message))
 
 
 def settle(state: PairState, number: int) -> list[PersistOp]:
-    """Note that everything up to `number` is durable; returns the operations that became so."""
+    """Mark all persist operations up to `number` as durable, and return them."""
     became: list[PersistOp] = []
     while state.in_flight and state.in_flight[0].number <= number:
         op = state.in_flight.popleft()
@@ -219,7 +239,7 @@ def settle(state: PairState, number: int) -> list[PersistOp]:
 
 
 def end_session(state: PairState, fx: Effects, why: str | None) -> None:
-    """Forget the link; close it unless it is down already (`why` None)."""
+    """End the session. Close its link, unless `reason` is None because it is already closed."""
     if state.session is None:
         return
     if why is not None:
@@ -229,28 +249,31 @@ def end_session(state: PairState, fx: Effects, why: str | None) -> None:
 
 
 def trim_recent(state: PairState, up_to_seq: int) -> None:
-    """Drop records that nobody will ask for from memory."""
+    """Drop records that are no longer needed from the in-memory cache."""
     while state.recent_from <= up_to_seq:
         state.recent.pop(state.recent_from, None)
         state.recent_from += 1
 
 
 def reject_waiting(state: PairState, fx: Effects, reason: str, *, not_primary: bool) -> None:
-    """Turn away everything that waits: not begun, so a retry is safe."""
+    """Reject all held writes. They have not started, so clients can retry safely."""
     for request, _ in state.held:
         fx.reject.append(Rejected(request, reason, not_primary))
     state.held.clear()
 
 
 def give_up_pending(state: PairState, fx: Effects, reason: str) -> None:
-    """Begun writes whose outcome this node will not learn."""
+    """Report the outcome of all pending writes as unknown."""
     for waiting in state.pending:
         fx.unknown.append((waiting.request, reason))
     state.pending.clear()
 
 
 def demote(state: PairState, fx: Effects, epoch: int) -> None:
-    """Another node is primary of a higher epoch: become a replica. The log's end may be foreign."""
+    """Become a replica, because another node is the primary of a higher epoch.
+
+    The undecided end of the log may have diverged, so it stays invisible.
+    """
     fx.notes.append(("demoted", f"epoch {epoch} has another primary"))
     save(
         state,

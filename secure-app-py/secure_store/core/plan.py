@@ -1,9 +1,8 @@
-"""From what a client asks to the changes that a record carries. Pure: states are looked up by
-callables.
+"""Write planning: turns a client's operations into the changes of one log record.
 
-A plan is made when its write is admitted, on top of everything appended before it (decided or
-not), so checks such as `expected_version` are exact. Either all operations can be planned, or none
-happens.
+A write is planned when it is admitted. It sees all earlier records, whether or not they are
+decided, so checks such as `expected_version` are exact. If any operation fails, the whole write
+fails.
 """
 
 from __future__ import annotations
@@ -32,41 +31,51 @@ from secure_store.core.tokens import MAX_TOKENS, TokenSet, is_static
 
 @dataclass(frozen=True, slots=True)
 class SetOp:
+    """Store a new version of a key."""
+
     key: str
     value: bytes
     expected: int | None = None
     ttl_ms: int | None = None
-    newest: int | None = None  # as kv.plan_set has it
+    newest: int | None = None  # The required number of the newest version. See `kv.plan_set`.
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteOp:
+    """Soft-delete a version of a key."""
+
     key: str
     expected: int | None = None
-    version: int | None = None  # None: the current one
+    version: int | None = None  # None selects the current version.
 
 
 @dataclass(frozen=True, slots=True)
 class CheckOp:
+    """Fail the write unless the key's current version is `expected`."""
+
     key: str
     expected: int
 
 
 @dataclass(frozen=True, slots=True)
 class UndeleteOp:
+    """Restore a soft-deleted version."""
+
     key: str
     version: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class DestroyOp:
+    """Permanently remove one version, or the whole key if `version` is None."""
+
     key: str
     version: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class ExpireOp:
-    """Destroy a version if its time is over; else nothing happens."""
+    """Destroy a version if it has expired, and do nothing otherwise."""
 
     key: str
     version: int
@@ -74,7 +83,7 @@ class ExpireOp:
 
 @dataclass(frozen=True, slots=True)
 class SettingsOp:
-    """`change` makes a key's settings of those that it has."""
+    """Update a key's settings. `change` maps the current settings to the new ones."""
 
     key: str
     change: Callable[[Settings], Settings]
@@ -82,19 +91,21 @@ class SettingsOp:
 
 @dataclass(frozen=True, slots=True)
 class RevokeOp:
+    """Revoke a token and its descendants."""
+
     accessor: str
 
 
 @dataclass(frozen=True, slots=True)
 class SpendOp:
-    """Count one use of a token with a use limit."""
+    """Consume one use of a token that has a use limit."""
 
     accessor: str
 
 
 @dataclass(frozen=True, slots=True)
 class AddOp:
-    """A new token or policy, already validated."""
+    """Add a token or a policy that has already been validated."""
 
     change: PutToken | PutPolicy
 
@@ -105,7 +116,7 @@ Op = KeyOp | RevokeOp | SpendOp | AddOp
 
 @dataclass(frozen=True, slots=True)
 class Idempotency:
-    """Who repeats what: hashes of (principal, Idempotency-Key) and of the request."""
+    """Identifies retries: a hash of the principal and idempotency key, and a hash of the request."""
 
     scope_hash: bytes
     request_hash: bytes
@@ -114,54 +125,57 @@ class Idempotency:
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """The key's current version (0: none) must be one of these; or must not, if `is_not`. No
-    versions: any that there is."""
+    """A precondition on a key's current version, from `If-Match` or `If-None-Match`.
+
+    The version must be in `versions`. An empty set matches any existing version. If `negated` is
+    true, the version must not match.
+    """
 
     key: str
     versions: frozenset[int] = frozenset()
     is_not: bool = False
 
     def holds(self, current: int) -> bool:
+        """Return whether the condition holds. `current` is 0 if the key has no value."""
         found = current in self.versions if self.versions else current > 0
         return found is not self.is_not
 
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """A client's write. `render(versions)` gives the answer's body from each operation's
-    version."""
+    """A client's write. `render` builds the response body from the version of each operation."""
 
     ops: tuple[Op, ...]
     render: Callable[[list[int]], bytes]
     idempotency: Idempotency | None = None
     audited: Audited | None = None
     conditions: tuple[Condition, ...] = ()
-    is_lenient: bool = False  # an operation on what is not there is passed over
+    is_lenient: bool = False  # Skip operations on missing keys or versions instead of failing.
 
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """What to append, and what to answer once it is decided."""
+    """The changes to append, and the response to send once they are decided."""
 
     changes: tuple[Change, ...]
     body: bytes
-    version: int  # of the last operation; 0: none
+    version: int  # The version from the last operation, or 0.
     replayed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """A decided write."""
+    """The result of a decided write."""
 
     body: bytes
     version: int
     degraded: bool
     replayed: bool
-    line: int = 0  # the number of its audit line; 0: it has none yet
+    line: int = 0  # Sequence number of the write's audit entry, or 0 if it has none yet.
 
 
 class Rejected(Exception):
-    """The write was not begun: a retry is safe."""
+    """The write was rejected before it started, so a retry is safe."""
 
     def __init__(self, reason: str, *, not_primary: bool) -> None:
         super().__init__(reason)
@@ -170,19 +184,19 @@ class Rejected(Exception):
 
 
 class OutcomeUnknown(Exception):
-    """The write was begun; whether it will be decided is not known."""
+    """The write has started, and it may or may not be decided later."""
 
 
 class KeyReused(Exception):
-    """The Idempotency-Key was used for another request."""
+    """The idempotency key was already used for a different request."""
 
 
 class Full(Exception):
-    """A bound would be passed; the text says which."""
+    """The write would exceed the limit that the message names."""
 
 
 class ConditionFailed(Exception):
-    """The write is for another version than the `current` one (0: there is none)."""
+    """A `Condition` does not hold. `current` is the key's current version, or 0."""
 
     def __init__(self, current: int) -> None:
         super().__init__("Precondition failed")
@@ -190,39 +204,58 @@ class ConditionFailed(Exception):
 
 
 class OpFailed(Exception):
-    """Operation number `index` cannot be done; `cause` is kv.Conflict or kv.Missing."""
+    """The operation at `index` failed, for the reason given by `cause`."""
 
     def __init__(self, index: int, cause: kv.Conflict | kv.Missing) -> None:
         super().__init__(str(cause))
         self.index = index
         self.cause = cause
-        self.numbered = True  # whether its client counts operations
+        self.numbered = True  # Whether the error response includes `index`.
 
 
 class Stored(Protocol):
-    """A remembered answer, as the storage keeps it."""
+    """A stored response to a request with an idempotency key."""
 
     @property
-    def request_hash(self) -> bytes: ...
+    def request_hash(self) -> bytes:
+        """Hash of the original request."""
+
     @property
-    def body(self) -> bytes: ...
+    def body(self) -> bytes:
+        """The response body."""
+
     @property
-    def version(self) -> int: ...
+    def version(self) -> int:
+        """The version to report in the `ETag` header, or 0."""
+
     @property
-    def expires_ms(self) -> int: ...
+    def expires_ms(self) -> int:
+        """When the entry expires, in UTC milliseconds."""
 
 
 class HeadView(Protocol):
-    """The state after everything appended."""
+    """The state after all appended records, including undecided ones."""
 
-    def head_state(self, key: str) -> KeyState | None: ...
-    def head_remembered(self, scope_hash: bytes) -> Stored | None: ...
+    def head_state(self, key: str) -> KeyState | None:
+        """Return the state of a key, or None if it does not exist."""
+
+    def head_remembered(self, scope_hash: bytes) -> Stored | None:
+        """Return the cached response for an idempotency scope, or None."""
+
     @property
-    def head_tokens(self) -> TokenSet: ...
+    def head_tokens(self) -> TokenSet:
+        """All tokens."""
 
 
 def plan(write: Write, view: HeadView, now_ms: int) -> Planned:
-    """Raises OpFailed, ConditionFailed, KeyReused, Full."""
+    """Plan a write, or replay the cached response if it is a retry.
+
+    Raises:
+        OperationFailedError: An operation cannot be applied.
+        PreconditionFailedError: A condition does not hold.
+        IdempotencyKeyReusedError: The idempotency key belongs to a different request.
+        LimitExceededError: There are too many tokens.
+    """
     again = write.idempotency
     if again is not None:
         stored = view.head_remembered(again.scope_hash)
@@ -318,8 +351,11 @@ def _plan_op(
 
 
 def _plan_token(token: PutToken, tokens: TokenSet) -> PutToken:
-    """A token made with another one is revoked with it, so that one must still be there when this
-    one is appended: a child of a revoked token would live for ever. Nor does it live longer."""
+    """Check a new token against its parent, and cap its lifetime at the parent's.
+
+    The parent must still exist when the token is appended. Otherwise the child would miss the
+    parent's revocation and remain valid forever.
+    """
     if len(tokens.by_accessor) >= MAX_TOKENS:
         raise Full(f"There are {MAX_TOKENS} tokens already")
     if is_static(token.parent):

@@ -1,16 +1,18 @@
-"""Who may do what: rules over key patterns, default deny.
+"""Authorization: rules over key patterns, with default deny.
 
-Theory of operation. A key is a path of segments (`a/b/c`). A pattern is a path too; a segment of
-it is
+A key is a path of segments, such as `a/b/c`. A pattern is also a path, and each of its segments is
+one of:
 
-* a literal, which matches itself,
-* `+`, which matches exactly one segment,
-* `*`, allowed only as the last segment, which matches one or more remaining segments.
+* A literal, which matches itself.
+* `+`, which matches exactly one segment.
+* `*`, which must come last and matches one or more segments.
 
-So `a/*` matches `a/b` and `a/b/c`, never `a` and never `ab`. Among the rules that mention the verb
-and match the key, the most specific one decides: patterns are compared segment by segment from the
-left, literal before `+` before `*` (Vault's ACL order, made total). Where two equally specific
-rules disagree deny wins. No rule: denied.
+For example, `a/*` matches `a/b` and `a/b/c`, but not `a` or `ab`.
+
+Of the rules that match the verb and the key, the most specific one decides. Patterns are compared
+segment by segment from the left. A literal beats `+`, which beats `*`. This is Vault's ACL order,
+extended to a total order. If equally specific rules disagree, deny wins. If no rule matches, the
+request is denied.
 """
 
 from __future__ import annotations
@@ -26,18 +28,18 @@ VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list", "audit", "admin")
 
 MAX_KEY_BYTES = 256
 MAX_RULES = 256
-MAX_DECIDED = 8_192  # verdicts remembered; forgotten when any policy changes
+MAX_DECIDED = 8_192  # The cache is cleared whenever a policy changes.
 
 
 class Effect(Enum):
-    """What a rule does to the requests it decides."""
+    """Whether a rule allows or denies the requests that it matches."""
 
     ALLOW = "allow"
     DENY = "deny"
 
 
 class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One line of a policy: on keys like `pattern`, `verbs` are allowed or denied."""
+    """A policy rule, which allows or denies `verbs` on the keys that match `pattern`."""
 
     pattern: str
     verbs: tuple[Verb, ...]
@@ -45,14 +47,14 @@ class Rule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PolicyError(ValueError):
-    """A pattern, key or role name that this store does not accept; the message says why."""
+    """A key, pattern or role name is invalid."""
 
 
 def check_path(path: str, what: str) -> None:
-    """Raise PolicyError unless `path` is a clean key: 1..256 bytes, no control characters, no `..`.
+    """Raise `PolicyError` unless `path` is 1 to 256 bytes of printable text without `..`.
 
-    A key that could be read two ways (`a/../b`) would let a rule be passed by, and a line break
-    would let one request forge two log lines. Lone surrogates are not text and cannot be stored.
+    An ambiguous key such as `a/../b` could bypass a rule. A line break could forge a log line. Lone
+    surrogates cannot be encoded for storage.
     """
     try:
         size = len(path.encode())
@@ -69,13 +71,12 @@ def check_path(path: str, what: str) -> None:
 
 
 def check_key(key: str) -> None:
-    """Raise PolicyError unless `key` may name a value."""
+    """Raise `PolicyError` unless `key` is a valid key."""
     check_path(key, "key")
 
 
 def check_pattern(pattern: str) -> None:
-    """Raise PolicyError unless `pattern` is a path whose `+` and `*` are whole segments, `*`
-    last."""
+    """Raise `PolicyError` unless `pattern` is a valid path with correctly placed wildcards."""
     check_path(pattern, "pattern")
     segments = pattern.split("/")
     for index, segment in enumerate(segments):
@@ -86,7 +87,7 @@ def check_pattern(pattern: str) -> None:
 
 
 def matches(pattern: str, key: str) -> bool:
-    """Whether the pattern covers the key. Both are taken as already checked."""
+    """Return whether a valid pattern matches a valid key."""
     wanted = pattern.split("/")
     given = key.split("/")
     for index, segment in enumerate(wanted):
@@ -98,13 +99,15 @@ def matches(pattern: str, key: str) -> bool:
 
 
 def specificity(pattern: str) -> tuple[int, ...]:
-    """A sort key: the smaller, the more specific. Compared segment by segment from the left."""
+    """Return a sort key that orders patterns from most to least specific."""
     return tuple(2 if s == "*" else 1 if s == "+" else 0 for s in pattern.split("/"))
 
 
 def deciding(rules: Iterable[Rule], verb: Verb, key: str) -> Rule | None:
-    """The rule that decides `verb` on `key`; None if none does, which is a denial. Linear in the
-    rules; see PolicySet for the hot path."""
+    """Return the rule that decides `verb` on `key`, or None if no rule matches.
+
+    This scans all rules. Request handling uses the faster `PolicySet`.
+    """
     best: Rule | None = None
     best_rank: tuple[int, ...] = ()
     for rule in rules:
@@ -119,13 +122,20 @@ def deciding(rules: Iterable[Rule], verb: Verb, key: str) -> Rule | None:
 
 
 def decide(rules: Iterable[Rule], verb: Verb, key: str) -> bool:
-    """True if the rules allow `verb` on `key`."""
+    """Return whether the rules allow `verb` on `key`."""
     rule = deciding(rules, verb, key)
     return rule is not None and rule.effect is Effect.ALLOW
 
 
 class Branch:
-    """One segment deep in a compiled policy: literal children, a `+` child, and the `*` verdict."""
+    """A node in the trie of a compiled policy.
+
+    Attributes:
+        literal: The children for literal segments.
+        plus: The child for a `+` segment.
+        star: The decision of a `*` rule at this position, if any.
+        exact: The decision for a key that ends at this node, if any.
+    """
 
     __slots__ = ("here", "literal", "plus", "star")
 
@@ -137,9 +147,11 @@ class Branch:
 
 
 class CompiledRules:
-    """The rules of one set of roles as a tree per verb: a decision costs the key's depth, not the
-    number of rules. The search order *is* the rank (literal, `+`, `*` at each segment), so the
-    first verdict found is the most specific one; deny wins when two rules meet in one leaf.
+    """The rules of a set of roles, compiled to one trie per verb.
+
+    The cost of a decision depends on the depth of the key, not on the number of rules. The search
+    tries a literal, then `+`, then `*`, so the first decision that it finds is the most specific
+    one. If two rules end at the same node, deny wins.
     """
 
     __slots__ = ("_roots",)
@@ -165,11 +177,11 @@ class CompiledRules:
         branch.here = allow if branch.here is None else branch.here and allow
 
     def root(self, verb: Verb) -> Branch:
-        """The tree of one verb (see privilege_check.py)."""
+        """Return the trie for one verb."""
         return self._roots[verb]
 
     def allows(self, verb: Verb, key: str) -> bool:
-        """Whether `verb` on `key` is allowed; the same verdict as decide() over the same rules."""
+        """Return whether `verb` on `key` is allowed. The result always equals `is_allowed()`."""
         return self._search(self._roots[verb], key.split("/"), 0) or False
 
     def _search(self, branch: Branch, segments: list[str], depth: int) -> bool | None:
@@ -194,7 +206,7 @@ BUILT_IN_ROLES: dict[str, tuple[Rule, ...]] = {
 
 
 class PolicySet:
-    """Every role's rules. A role that nobody defined grants nothing."""
+    """The rules of all roles, with a cache of decisions. An undefined role grants nothing."""
 
     def __init__(self, roles: dict[str, tuple[Rule, ...]] | None = None) -> None:
         self.roles: dict[str, tuple[Rule, ...]] = dict(BUILT_IN_ROLES if roles is None else roles)
@@ -202,14 +214,13 @@ class PolicySet:
         self._decided: dict[tuple[tuple[str, ...], Verb, str], bool] = {}
 
     def put(self, role: str, rules: tuple[Rule, ...]) -> None:
-        """Replace one role's rules (already validated by check_rules)."""
+        """Replace the rules of a role. They must have passed `check_rules`."""
         self.roles[role] = rules
         self._compiled.clear()
         self._decided.clear()
 
     def allows(self, roles: tuple[str, ...], verb: Verb, key: str) -> bool:
-        """Whether a principal with these roles may do `verb` on `key`; the roles' rules are
-        pooled."""
+        """Return whether the combined rules of `roles` allow `verb` on `key`."""
         question = (roles, verb, key)
         verdict = self._decided.get(question)
         if verdict is None:
@@ -219,10 +230,11 @@ class PolicySet:
         return verdict
 
     def rules(self, roles: tuple[str, ...]) -> list[Rule]:
-        """The pooled rules of these roles."""
+        """Return the combined rules of `roles`."""
         return [rule for role in roles for rule in self.roles.get(role, ())]
 
     def compiled(self, roles: tuple[str, ...]) -> CompiledRules:
+        """Return the combined rules of `roles` in compiled form."""
         found = self._compiled.get(roles)
         if found is None:
             found = self._compiled[roles] = CompiledRules(self.rules(roles))
@@ -232,9 +244,10 @@ class PolicySet:
 
 
 def check_role_name(role: str) -> None:
-    """Raise PolicyError unless `role` is 1..64 of `a-z 0-9 . _ -`, starting with a letter.
+    """Raise `PolicyError` unless `role` is a valid role name.
 
-    Lower case only: two spellings of one role must not be two roles.
+    A name starts with a letter and has up to 64 characters from `a-z 0-9 . _ -`. Uppercase is
+    excluded so that two roles cannot differ only in case.
     """
     ok = 0 < len(role) <= 64 and "a" <= role[0] <= "z"
     if not ok or not all("a" <= c <= "z" or "0" <= c <= "9" or c in "._-" for c in role):
@@ -242,8 +255,7 @@ def check_role_name(role: str) -> None:
 
 
 def check_rules(rules: tuple[Rule, ...]) -> None:
-    """Raise PolicyError unless every pattern is sound, every rule names a verb, and there are
-    few."""
+    """Raise `PolicyError` if there are too many rules, or a rule has a bad pattern or no verb."""
     if len(rules) > MAX_RULES:
         raise PolicyError(f"a role may have at most {MAX_RULES} rules")
     for rule in rules:

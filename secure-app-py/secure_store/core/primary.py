@@ -1,8 +1,7 @@
-"""The primary's part: it founds the cluster, appends admitted writes, and gives up a replica that
-does not answer.
+"""The primary role: bootstrapping a cluster, appending writes and timing out the replica.
 
-Its other parts: admission.py (which writes may begin), handshake.py (a new link), log_shipping.py
-(the log to the replica), commit.py (when a write is decided), handover.py (leaving in order).
+The rest of the role is in `admission.py`, `handshake.py`, `log_shipping.py`, `commit.py` and
+`handover.py`.
 """
 
 from __future__ import annotations
@@ -28,8 +27,7 @@ from secure_store.core.records import Record, extend
 
 
 def found(state: PairState, fx: Effects) -> None:
-    """Make a new cluster with this node as its primary; the first record names its shared
-    secrets."""
+    """Create a new cluster with this node as its primary, and append the genesis record."""
     save(
         state,
         fx,
@@ -46,8 +44,10 @@ def found(state: PairState, fx: Effects) -> None:
 def append(
     state: PairState, fx: Effects, entries: tuple[tuple[int, bytes], ...], now_ms: int
 ) -> None:
-    """Begin admitted writes: `entries` answer one list of admitted requests, whole or in part (a
-    plan that changes nothing is not appended)."""
+    """Append the plans of the admitted writes.
+
+    `entries` may omit admitted writes, because a plan without changes needs no record.
+    """
     last = state.last
     records: list[Record] = []
     for request, payload in entries:
@@ -63,7 +63,7 @@ def append(
 
 
 def on_durable(state: PairState, fx: Effects, now_ms: int) -> None:
-    """Something reached our disk: tell the replica how far we are, decide, admit."""
+    """Handle a completed fsync: notify the replica, then decide, send and admit writes."""
     session = state.session
     if session is not None and session.phase in (Phase.CATCHUP, Phase.LIVE):
         send(state, fx, Durable(state.durable_seq), now_ms)
@@ -74,7 +74,11 @@ def on_durable(state: PairState, fx: Effects, now_ms: int) -> None:
 
 
 def tick(state: PairState, fx: Effects, now_ms: int) -> None:
-    """Time passed: a replica that does not answer is given up, or (strict) the write is."""
+    """Handle a timer tick, and time out writes that the replica has not acknowledged.
+
+    In `available` mode, the primary continues alone. In `strict` mode, it reports the outcome of
+    overdue writes as unknown.
+    """
     drain_held(state, fx, now_ms)
     pump(state, fx, now_ms)
     if not (state.pending and state.in_step):
@@ -86,7 +90,7 @@ def tick(state: PairState, fx: Effects, now_ms: int) -> None:
     if session is not None and session.phase in (Phase.CATCHUP, Phase.LIVE):
         end_session(state, fx, "the replica does not answer")
     if state.durable.mode is Mode.AVAILABLE and state.confirmed and not state.sealed:
-        save(state, fx, in_step=False)  # acknowledgements follow once this is on the disk
+        save(state, fx, in_step=False)  # The writes are acknowledged once this change is durable.
         return
     overdue = list(takewhile(lambda w: w.arrived_ms + WAIT_MS <= now_ms, state.pending))
     for waiting in overdue:

@@ -1,9 +1,10 @@
-"""Whether one set of roles may do anything that another may not.
+"""Detection of privilege escalation: whether one set of roles allows more than another.
 
-A token may not make a token that outranks it. Roles are names, so comparing names would not do: a
-role of another name can grant less, and a narrower pattern can be covered by a wider one. This
-compares what the rules *mean*: it walks both compiled policies at once, over every key that the two
-can tell apart (each literal segment that either mentions, and one that neither does).
+A token must not create a token with more permissions than it has itself. Comparing role names is
+not enough, because a different role may grant less, and a wide pattern may cover a narrow one. This
+module therefore walks both compiled policies in parallel, over every class of keys that they can
+distinguish. At each level, it tries every literal segment that either policy mentions, and one
+segment that neither mentions.
 """
 
 from __future__ import annotations
@@ -11,16 +12,18 @@ from __future__ import annotations
 from secure_store.core.policy import VERBS, Branch, CompiledRules, Verb
 
 MAX_STEPS = 50_000
-_OTHER = "\0"  # a segment that no pattern can name
+_OTHER = "\0"  # No valid pattern contains this segment.
 
-# What is left of a search after some segments, in order of rank: branches that may still decide,
-# and verdicts of `*` rules, which decide whatever follows.
+# The state of a trie search after some segments, from most to least specific. A trie node may still
+# yield a decision. A bool is the decision of a `*` rule, which applies to any further segments.
 _Left = tuple[Branch | bool, ...]
 
 
 def outranks(child: CompiledRules, parent: CompiledRules) -> bool:
-    """Whether `child` allows some verb on some key that `parent` does not. Also true if finding out
-    would take too long (policies made to be hard to compare)."""
+    """Return whether `child` allows any operation that `parent` denies.
+
+    To fail safe, this also returns True if the comparison needs more than `MAX_STEPS` steps.
+    """
     return any(_exceeds(verb, child, parent) for verb in VERBS)
 
 
@@ -39,9 +42,9 @@ def _exceeds(verb: Verb, child: CompiledRules, parent: CompiledRules) -> bool:
             if _verdict(after[0]) and not _verdict(after[1]):
                 return True
             if not after[0] or after[1][:1] == (True,) or after in seen:
-                continue  # nothing is granted from here on; or all is granted to the parent
+                continue  # Below this prefix, the child has nothing or the parent has everything.
             if all(isinstance(x, bool) for x in (*after[0], *after[1])):
-                continue  # longer keys get the same verdicts
+                continue  # All longer keys get the same decisions.
             seen.add(after)
             waiting.append(after)
     return False
@@ -54,7 +57,10 @@ def _segments(mine: _Left, theirs: _Left) -> set[str]:
 
 
 def _step(left: _Left, segment: str) -> _Left:
-    """The search after one more segment; nothing behind a `*` verdict can be reached."""
+    """Advance a search by one segment.
+
+    Anything after a `*` decision is unreachable and is dropped.
+    """
     after: list[Branch | bool] = []
     for each in left:
         if isinstance(each, bool):
@@ -72,7 +78,7 @@ def _step(left: _Left, segment: str) -> _Left:
 
 
 def _verdict(left: _Left) -> bool:
-    """What is decided for a key that ends here."""
+    """Return the decision for a key that ends at this search state."""
     for each in left:
         verdict = each if isinstance(each, bool) else each.here
         if verdict is not None:

@@ -1,8 +1,8 @@
-"""The replicated log: what both nodes keep in the same order, each record bound to the one before.
+"""Records of the replication log, which form a hash chain.
 
-`hash` covers the cluster, the epoch, the sequence number, the previous hash and the payload, so a
-position `(epoch, seq, hash)` names one whole history: two nodes that agree on a position agree on
-everything before it.
+A record's hash covers the cluster ID, epoch, sequence number, previous hash and payload. A position
+`(epoch, seq, hash)` therefore identifies a complete history: two nodes that agree on a position
+agree on all earlier records.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ HASH_BYTES = 32
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
-    """The end of a history: its last record's epoch, number and hash. `seq` 0 is the empty one."""
+    """The epoch, sequence number and hash of a log's last record. An empty log has `seq` 0."""
 
     epoch: int = 0
     seq: int = 0
@@ -27,7 +27,7 @@ ORIGIN = Position()
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
-    """One decided-or-to-be change. `payload` is opaque here (see changes.py)."""
+    """One entry of the replication log. `changes.py` defines the format of `payload`."""
 
     epoch: int
     seq: int
@@ -37,13 +37,12 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def position(self) -> Position:
-        """The history that ends with this record."""
+        """The position of a log that ends with this record."""
         return Position(self.epoch, self.seq, self.hash)
 
 
 def record_hash(cluster_id: str, epoch: int, seq: int, prev_hash: bytes, payload: bytes) -> bytes:
-    """SHA-256 over everything that makes the record what it is; each part's length is fixed or
-    given."""
+    """Return a record's SHA-256 hash. Lengths are encoded so that the input is unambiguous."""
     name = cluster_id.encode()
     head = b"secure-store/record/1\0%d\0" % len(name) + name
     numbers = epoch.to_bytes(8, "big") + seq.to_bytes(8, "big")
@@ -51,15 +50,14 @@ def record_hash(cluster_id: str, epoch: int, seq: int, prev_hash: bytes, payload
 
 
 def extend(cluster_id: str, last: Position, epoch: int, payload: bytes) -> Record:
-    """The record that follows `last` in `epoch`."""
+    """Build the record that follows `last`."""
     seq = last.seq + 1
     digest = record_hash(cluster_id, epoch, seq, last.hash, payload)
     return Record(epoch, seq, last.hash, digest, payload)
 
 
 def follows(cluster_id: str, last: Position, records: Iterable[Record]) -> bool:
-    """Whether `records` continue the history `last` without a gap, an epoch going back, or a
-    lie."""
+    """Return whether `records` continue from `last` with valid hashes and nondecreasing epochs."""
     for r in records:
         if r.seq != last.seq + 1 or r.epoch < last.epoch or r.prev_hash != last.hash:
             return False

@@ -1,4 +1,4 @@
-"""The replica's part: following one primary's log, and taking over when that is safe."""
+"""The replica role: joining a primary, following its log and being promoted."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ from secure_store.core.pair import (
 )
 from secure_store.core.records import Record, follows
 
-# --- joining --------------------------------------------------------------------------------------
+# Joining
 
 
 def on_hello(state: PairState, fx: Effects, link: int, hello: Hello, now_ms: int) -> None:
-    """A node that calls itself primary has dialed us: follow it, or say why not."""
+    """Handle a `Hello`: follow the primary that sent it, or reject it with a reason."""
     mine = state.wished
     if mine.role is not state.durable.role:
-        fx.close.append((link, "busy changing roles"))  # it dials again soon
+        fx.close.append((link, "busy changing roles"))  # The peer reconnects shortly.
         return
     if mine.cluster_id not in ("", hello.cluster_id) or not hello.cluster_id:
         turn_away(state, fx, link, "Replica belongs to another cluster")
@@ -62,15 +62,19 @@ def on_hello(state: PairState, fx: Effects, link: int, hello: Hello, now_ms: int
 
 
 def turn_away(state: PairState, fx: Effects, link: int, reason: str) -> None:
+    """Send a `Reject` and close the link."""
     fx.send.append((link, Refuse(reason, state.wished.epoch)))
     fx.close.append((link, reason))
-    if state.turned_away != reason:  # it dials on, five times a second
+    if state.turned_away != reason:  # The peer retries five times per second, so log only changes.
         state.turned_away = reason
         fx.notes.append(("turned_away", reason))
 
 
 def follow(state: PairState, fx: Effects, link: int, hello: Hello, now_ms: int) -> None:
-    """Everything that Hello changes is durable before Welcome: that is the primary's licence."""
+    """Become the replica of the primary that sent `hello`.
+
+    `Welcome` is sent only after all state changes are durable, because the primary relies on them.
+    """
     end_session(state, fx, "a newer link has replaced this one")
     state.turned_away = ""
     if state.promoting is not None:
@@ -100,6 +104,7 @@ def follow(state: PairState, fx: Effects, link: int, hello: Hello, now_ms: int) 
 
 
 def welcome(state: PairState, fx: Effects, now_ms: int) -> None:
+    """Complete the handshake and start following."""
     session = state.session
     if session is None:
         return
@@ -109,10 +114,11 @@ def welcome(state: PairState, fx: Effects, now_ms: int) -> None:
     send(state, fx, message, now_ms)
 
 
-# --- following ------------------------------------------------------------------------------------
+# Following
 
 
 def on_records(state: PairState, fx: Effects, message: Records, now_ms: int) -> None:
+    """Append records from the primary, or close the link if they do not continue the log."""
     session = state.session
     if session is None or session.phase is not Phase.FOLLOWING:
         end_session(state, fx, "Records out of turn")
@@ -128,8 +134,10 @@ def on_records(state: PairState, fx: Effects, message: Records, now_ms: int) -> 
 
 
 def on_primary_durable(state: PairState, fx: Effects, seq: int, now_ms: int) -> None:
-    """The primary's disk is at `seq`. (It speaks of it only once our log is a prefix of its
-    own.)"""
+    """Handle a report that the primary's log is durable up to `seq`.
+
+    The primary sends this only after it has verified that our log is a prefix of its own.
+    """
     session = state.session
     if session is None or session.phase is not Phase.FOLLOWING:
         return
@@ -141,7 +149,7 @@ def on_primary_durable(state: PairState, fx: Effects, seq: int, now_ms: int) -> 
 
 
 def show(state: PairState, fx: Effects) -> None:
-    """Reads may see what both disks hold."""
+    """Make the records that are durable on both nodes visible to reads."""
     if state.session is None:
         return
     both = min(state.durable_seq, state.session.primary_durable_seq)
@@ -152,8 +160,11 @@ def show(state: PairState, fx: Effects) -> None:
 
 
 def acknowledge(state: PairState, fx: Effects, now_ms: int) -> None:
-    """Tell the primary, if there is anything new. What its own disk does not hold yet is not: it
-    can decide nothing by that, and will say so in a moment."""
+    """Send an `Ack` if it would let the primary make progress.
+
+    The primary cannot decide records that are not yet on its own disk. The `Ack` for those is
+    deferred until the primary reports its fsync.
+    """
     session = state.session
     if session is None or session.phase is not Phase.FOLLOWING:
         return
@@ -167,11 +178,13 @@ def acknowledge(state: PairState, fx: Effects, now_ms: int) -> None:
 
 
 def on_durable(state: PairState, fx: Effects, now_ms: int) -> None:
+    """Handle a completed fsync."""
     show(state, fx)
     acknowledge(state, fx, now_ms)
 
 
 def on_snapshot_begin(state: PairState, fx: Effects, message: SnapshotBegin) -> None:
+    """Start receiving a snapshot."""
     session = state.session
     if session is None or session.phase is not Phase.FOLLOWING:
         end_session(state, fx, "Snapshot out of turn")
@@ -183,6 +196,7 @@ def on_snapshot_begin(state: PairState, fx: Effects, message: SnapshotBegin) -> 
 
 
 def on_snapshot_rows(state: PairState, fx: Effects, message: SnapshotRows) -> None:
+    """Stage the next rows of a snapshot."""
     session = state.session
     if session is None or session.phase is not Phase.INSTALLING:
         end_session(state, fx, "Snapshot out of turn")
@@ -192,6 +206,7 @@ def on_snapshot_rows(state: PairState, fx: Effects, message: SnapshotRows) -> No
 
 
 def on_snapshot_end(state: PairState, fx: Effects, row_count: int) -> None:
+    """Install a snapshot, provided that all of its rows have arrived."""
     session = state.session
     if session is None or session.staging is None or session.rows_staged != row_count:
         end_session(state, fx, "Snapshot is not whole")
@@ -199,7 +214,7 @@ def on_snapshot_end(state: PairState, fx: Effects, row_count: int) -> None:
     begin = session.staging
     session.phase = Phase.FOLLOWING
     session.staging = None
-    session.acked_seq = session.acked_shown_seq = -1  # whatever was said before is void
+    session.acked_seq = session.acked_shown_seq = -1  # Earlier acknowledgments no longer apply.
     session.primary_durable_seq = begin.position.seq
     state.wished = replace(state.wished, shown_limit=None)
     state.last = begin.position
@@ -213,7 +228,7 @@ def on_snapshot_end(state: PairState, fx: Effects, row_count: int) -> None:
 def send_tail(
     state: PairState, fx: Effects, records: tuple[Record, ...] | None, now_ms: int
 ) -> None:
-    """What the restarted primary lacks. (None: we no longer keep it, which ends this link.)"""
+    """Send records that the restarted primary is missing, or close the link if they were trimmed."""
     if not records:
         end_session(state, fx, "The tail that was asked for is not kept")
         return
@@ -226,12 +241,15 @@ def send_tail(
     send(state, fx, Tail(records[:count]), now_ms)
 
 
-# --- taking over ----------------------------------------------------------------------------------
+# Promotion
 
 
 def promote(state: PairState, fx: Effects, request: int, force: bool, now_ms: int) -> None:
-    """POST /admin/promote. Unforced only if the old primary cannot have acknowledged more than we
-    hold."""
+    """Handle a promotion request.
+
+    Without `force`, the promotion succeeds only if this node has every write that the old primary
+    may have acknowledged.
+    """
     refusal = None
     if state.promoting is not None or state.promoted_by is not None:
         refusal = "A promotion is already under way"
@@ -250,7 +268,11 @@ def promote(state: PairState, fx: Effects, request: int, force: bool, now_ms: in
 
 
 def promote_without_primary(state: PairState, fx: Effects, now_ms: int) -> None:
-    """The old primary does not answer (or will not seal): decide by what is known of it."""
+    """Accept or reject a pending promotion when the old primary does not hand over.
+
+    The promotion is safe if the primary shut down cleanly at our last position, or if this node is
+    in step in `strict` mode.
+    """
     if state.promoting is None:
         return
     _, force, _ = state.promoting
@@ -267,6 +289,7 @@ def promote_without_primary(state: PairState, fx: Effects, now_ms: int) -> None:
 
 
 def begin_promotion(state: PairState, fx: Effects, *, forced: bool) -> None:
+    """Persist the primary role and the next epoch."""
     if state.promoting is None:
         return
     request, _, _ = state.promoting
@@ -286,7 +309,7 @@ def begin_promotion(state: PairState, fx: Effects, *, forced: bool) -> None:
 
 
 def on_promoted_durable(state: PairState, fx: Effects, now_ms: int) -> None:
-    """The new epoch is on disk: from here on this node is the primary."""
+    """Complete a promotion after the new epoch has become durable."""
     if state.promoted_by is None:
         return
     request, forced = state.promoted_by
@@ -302,6 +325,7 @@ def on_promoted_durable(state: PairState, fx: Effects, now_ms: int) -> None:
 
 
 def answer_promotion(state: PairState, fx: Effects, ok: bool, reason: str, now_ms: int) -> None:
+    """Report the result of the pending promotion request, if there is one."""
     if state.promoting is not None:
         request, force, _ = state.promoting
         state.promoting = None
@@ -311,11 +335,13 @@ def answer_promotion(state: PairState, fx: Effects, ok: bool, reason: str, now_m
 def promotion(
     state: PairState, request: int, ok: bool, reason: str, now_ms: int, *, forced: bool
 ) -> Promotion:
+    """Build the result of a promotion request."""
     ago_ms = None if state.last_contact_ms is None else now_ms - state.last_contact_ms
     return Promotion(request, ok, reason, state.wished.epoch, state.last.seq, ago_ms, forced and ok)
 
 
 def on_sealed(state: PairState, fx: Effects, message: Sealed, now_ms: int) -> None:
+    """Handle the primary's final position: promote this node, or store the position for later."""
     if state.session is None or state.session.phase is not Phase.FOLLOWING:
         return
     if message.last != state.last:

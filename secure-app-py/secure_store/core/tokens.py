@@ -1,7 +1,8 @@
-"""Bearer tokens: who holds one, what it may be used for, and until when.
+"""Bearer tokens and the principals that they authenticate.
 
-A token is known by its keyed hash only. Revoking one revokes every token made with it. What is
-unknown, expired, used up and revoked cannot be told apart from outside: `find` gives None for all.
+Only a keyed hash of each token is stored. Revoking a token also revokes its descendants. Callers
+cannot distinguish unknown, expired, exhausted and revoked tokens, because `find` returns None for
+all of them.
 """
 
 from __future__ import annotations
@@ -18,58 +19,59 @@ MAX_TOKENS = 100_000
 
 
 class Principal(msgspec.Struct, frozen=True):
-    """Who a request comes from."""
+    """The authenticated sender of a request."""
 
-    name: str  # for the audit log: a token's accessor or a static token's name
+    name: str  # Identifies the token in the audit log.
     roles: tuple[str, ...]
-    accessor: str = ""  # "" for a static token
-    uses_left: int = -1  # -1: unlimited
-    expires_ms: int = 0  # 0: never
-    # What the token it was made with may do at most, and the one that was made with, and so on.
+    accessor: str = ""  # Empty for a static token.
+    uses_left: int = -1  # -1 means unlimited.
+    expires_ms: int = 0  # 0 means never.
+    # The roles of each ancestor token. Every ancestor must also allow a request.
     ceilings: tuple[tuple[str, ...], ...] = ()
 
 
 def is_static(parent: str) -> bool:
-    """Whether a token's parent is a static token (`file:…`, `demo:…`), or none: no accessor."""
+    """Return whether `parent` is empty or names a static token, such as `file:ops`."""
     return not parent or ":" in parent
 
 
 def token_hash(token_key: bytes, token: str) -> bytes:
-    """HMAC-SHA256 under the cluster's token key: a stolen database says nothing about tokens."""
+    """Return a token's HMAC-SHA256 under the cluster's token key, which is safe to store."""
     return hmac.digest(token_key, token.encode("utf-8", "surrogatepass"), "sha256")
 
 
 def plain_hash(token: str) -> bytes:
-    """SHA-256, for static tokens from a file (they are random, or demo ones that are public)."""
+    """Return a static token's SHA-256. These tokens are random or public, so no key is needed."""
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
 
 
 class TokenSet:
-    """All live tokens of the cluster, folded from the log's changes."""
+    """All tokens of the cluster, built by applying changes from the log."""
 
     def __init__(self) -> None:
         self.by_accessor: dict[str, PutToken] = {}
         self._by_hash: dict[bytes, str] = {}
         self._children: dict[str, set[str]] = {}
-        self._expiring: list[tuple[int, str]] = []  # a heap; entries of revoked tokens linger
+        # A heap of (expires_ms, accessor). Entries of revoked tokens are removed lazily.
+        self._expiring: list[tuple[int, str]] = []
 
     def __contains__(self, accessor: str) -> bool:
-        """Whether there is something to revoke: the token, or what was made with it."""
+        """Return whether the token or any of its children exists, so that it can be revoked."""
         return accessor in self.by_accessor or bool(self._children.get(accessor))
 
     def expired(self, now_ms: int, limit: int) -> list[str]:
-        """Up to `limit` accessors of tokens that expired before `now_ms`, oldest first."""
+        """Return the accessors of up to `limit` tokens that expired before `now_ms`, oldest first."""
         found: list[tuple[int, str]] = []
         while self._expiring and self._expiring[0][0] < now_ms and len(found) < limit:
             entry = heapq.heappop(self._expiring)
             if entry[1] in self.by_accessor:
                 found.append(entry)
-        for entry in found:  # they are gone once the revocation is applied
+        for entry in found:  # Keep the entries until their revocation is applied.
             heapq.heappush(self._expiring, entry)
         return [accessor for _, accessor in found]
 
     def find(self, hashed: bytes, now_ms: int) -> Principal | None:
-        """The principal behind a token's hash, if the token may be used now."""
+        """Return the principal for a token hash, or None if the token is not valid now."""
         accessor = self._by_hash.get(hashed)
         if accessor is None:
             return None
@@ -86,7 +88,7 @@ class TokenSet:
         )
 
     def apply(self, change: PutToken | RevokeToken | UseToken) -> list[str]:
-        """Fold one change; returns the accessors that are gone with it."""
+        """Apply a change, and return the accessors of any tokens that it revoked."""
         match change:
             case PutToken():
                 self.by_accessor[change.accessor] = change
