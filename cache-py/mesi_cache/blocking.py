@@ -36,7 +36,14 @@ from mesi_cache.errors import (
     VersionMismatch,
 )
 from mesi_cache.memoize import Memoized as AsyncMemoized
-from mesi_cache.vendor.nodekit.client.blocking import Blocking, like, method, plain, run, submit
+from mesi_cache.vendor.nodekit.client.blocking import (
+    Blocking,
+    run,
+    signature_of,
+    submit,
+    wrap_coroutine,
+    wrap_method,
+)
 
 ConfigError = config.ConfigError
 
@@ -61,19 +68,19 @@ INTERRUPTED = "the thread that computed this was interrupted"
 class CacheClient(Blocking[client.CacheClient]):
     """Asks the cluster by HTTP, and is no member of it."""
 
-    @like(client.CacheClient)
+    @signature_of(client.CacheClient)
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(partial(client.CacheClient, *arguments, **named))
 
-    get = method(client.CacheClient.get)
-    entry = method(client.CacheClient.entry)
-    ttl = method(client.CacheClient.ttl)
-    get_many = method(client.CacheClient.get_many)
-    set = method(client.CacheClient.set)
-    cas = method(client.CacheClient.cas)
-    delete = method(client.CacheClient.delete)
-    incr = method(client.CacheClient.incr)
-    set_many = method(client.CacheClient.set_many)
+    get = wrap_coroutine(client.CacheClient.get)
+    entry = wrap_coroutine(client.CacheClient.entry)
+    ttl = wrap_coroutine(client.CacheClient.ttl)
+    get_many = wrap_coroutine(client.CacheClient.get_many)
+    set = wrap_coroutine(client.CacheClient.set)
+    cas = wrap_coroutine(client.CacheClient.cas)
+    delete = wrap_coroutine(client.CacheClient.delete)
+    incr = wrap_coroutine(client.CacheClient.incr)
+    set_many = wrap_coroutine(client.CacheClient.set_many)
 
 
 class CacheNode(Blocking[embedded.CacheNode]):
@@ -81,7 +88,7 @@ class CacheNode(Blocking[embedded.CacheNode]):
 
     closes_at_exit = False
 
-    @like(embedded.CacheNode)
+    @signature_of(embedded.CacheNode)
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(partial(embedded.CacheNode, *arguments, **named))
 
@@ -99,19 +106,19 @@ class CacheNode(Blocking[embedded.CacheNode]):
         """Give the lines back, store what is logged, free the port; within 5 s."""
         self.close()
 
-    home = plain(embedded.CacheNode.home)
-    status = plain(embedded.CacheNode.status)
-    metrics = plain(embedded.CacheNode.metrics)
+    home = wrap_method(embedded.CacheNode.home)
+    status = wrap_method(embedded.CacheNode.status)
+    metrics = wrap_method(embedded.CacheNode.metrics)
 
-    get = method(embedded.CacheNode.get)
-    entry = method(embedded.CacheNode.entry)
-    ttl = method(embedded.CacheNode.ttl)
-    get_many = method(embedded.CacheNode.get_many)
-    set = method(embedded.CacheNode.set)
-    cas = method(embedded.CacheNode.cas)
-    delete = method(embedded.CacheNode.delete)
-    incr = method(embedded.CacheNode.incr)
-    set_many = method(embedded.CacheNode.set_many)
+    get = wrap_coroutine(embedded.CacheNode.get)
+    entry = wrap_coroutine(embedded.CacheNode.entry)
+    ttl = wrap_coroutine(embedded.CacheNode.ttl)
+    get_many = wrap_coroutine(embedded.CacheNode.get_many)
+    set = wrap_coroutine(embedded.CacheNode.set)
+    cas = wrap_coroutine(embedded.CacheNode.cas)
+    delete = wrap_coroutine(embedded.CacheNode.delete)
+    incr = wrap_coroutine(embedded.CacheNode.incr)
+    set_many = wrap_coroutine(embedded.CacheNode.set_many)
 
     @overload
     def memoize(self, function: Callable[P, T], /) -> Memoized[P, T]: ...

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from mesi_cache.core.counters import Counters
-from mesi_cache.vendor.nodekit.observability.metrics import Latency, prometheus
+from mesi_cache.vendor.nodekit.observability.metrics import Latency, format_prometheus
 
 _GAUGES = frozenset(
     {"hit_ratio", "lines", "bytes", "capacity", "peers_connected", "states", "latency_ms"}
@@ -70,4 +70,4 @@ def as_json(
 
 def as_prometheus(values: dict[str, object]) -> bytes:
     """`as_json`'s values as Prometheus text."""
-    return prometheus("mesi_cache", values, gauges=_GAUGES, labels=_LABELS)
+    return format_prometheus("mesi_cache", values, gauges=_GAUGES, labels=_LABELS)

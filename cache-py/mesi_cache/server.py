@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 def main(argv: Sequence[str]) -> int:
     """Returns the exit code: 0 stopped when asked, 1 halted by a fault, 2 could not start."""
-    return process.exit_code(lambda: run(argv))
+    return process.run_main(lambda: run(argv))
 
 
 def run(argv: Sequence[str]) -> int:
@@ -27,7 +27,7 @@ def run(argv: Sequence[str]) -> int:
     config.check_tokens("--addr", config.addr)
     logs.configure(config.node_id, config.log_format, config.log_level)
     configuration.warn(config)
-    most_connections = process.room_for_clients()
+    most_connections = process.raise_descriptor_limit()
     opened = open_member(config)
     try:
         with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
@@ -44,7 +44,7 @@ async def serve(opened: Opened, most_connections: int) -> int:
         stop.set()
 
     member = await Member.start(opened, halt, most_connections=most_connections, offloads=True)
-    process.spare_collector()
+    process.tune_garbage_collector()
     await stop.wait()
     if halted.is_set():
         log.error("stopped: a promise could not be kept")

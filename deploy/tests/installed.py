@@ -59,7 +59,7 @@ class Installed:
         found = subprocess.run(
             [self.python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"],
             capture_output=True,
-            text=True,
+            stdin=True,
             check=True,
         )
         libraries = Path(found.stdout.strip()) / "libraries.pth"
@@ -105,7 +105,7 @@ class Installed:
             self.found(command),
             input=text,
             capture_output=True,
-            text=True,
+            stdin=True,
             check=False,
             cwd=folder or self.folder,
             env={**self.environment, **env},

@@ -75,7 +75,7 @@ def test_a_lock_is_held_while_a_command_runs(
 def test_messages_are_worked_on_until_they_are_done(
     installed: Installed, running: Mapping[str, str]
 ) -> None:
-    installed.run("message-queue", "send", "jobs", "--lines", text="a\r\n\r\nb", env=running)
+    installed.run("message-queue", "send", "jobs", "--lines", stdin="a\r\n\r\nb", env=running)
     work = 'echo "$(cat) $MESSAGE_ATTEMPT"; test $MESSAGE_ATTEMPT = 2'
     said = installed.run(
         "message-queue",
@@ -103,7 +103,7 @@ def test_a_value_is_read_as_it_was_written(
 def test_a_secret_reaches_a_command_and_its_token_does_not(
     installed: Installed, running: Mapping[str, str]
 ) -> None:
-    installed.run("secure-store", "set", "app/db-password", text="s3cret\n", env=running)
+    installed.run("secure-store", "set", "app/db-password", stdin="s3cret\n", env=running)
     shown = "import json, os; print(json.dumps(dict(os.environ)))"
     said = installed.run(
         "secure-store",
@@ -238,7 +238,7 @@ def test_systemd_finds_nothing_wrong_with_the_units(installed: Installed, tmp_pa
     said = subprocess.run(
         ["systemd-analyze", "verify", *tmp_path.iterdir()],
         capture_output=True,
-        text=True,
+        stdin=True,
         check=False,
     )
     assert (said.returncode, said.stderr) == (0, "")
@@ -343,7 +343,7 @@ def test_one_machine_migrates_and_the_others_wait(
 def test_a_deployment_gets_its_own_secrets_and_no_token(
     installed: Installed, running: Mapping[str, str]
 ) -> None:
-    installed.run("secure-store", "set", "shop/db-password", text="s3cret", env=running)
+    installed.run("secure-store", "set", "shop/db-password", stdin="s3cret", env=running)
     show = "echo $DB_PASSWORD [$SECURE_STORE_TOKEN]"
     said = installed.run(
         installed.python, RECIPES / "deploy_secrets.py", "shop", "--", "sh", "-c", show, env=running

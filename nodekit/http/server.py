@@ -23,7 +23,7 @@ from typing import Any, cast
 from aiohttp import web
 from aiohttp.http_exceptions import LineTooLong
 
-from ..observability.logs import Sparing
+from ..observability.logs import RateLimitedLogger
 from .application import Api, make_response, notify_disconnect
 from .chunking import LARGE_BYTES
 from .errors import JSON, ApiError, Headers, internal_error, new_request_id
@@ -78,7 +78,7 @@ class HttpServer:
         self._close: Callable[[], None] = lambda: None
         self._timer: asyncio.TimerHandle | None = None
         self._all_closed: asyncio.Future[None] | None = None
-        self._rate_limiter = Sparing()
+        self._rate_limiter = RateLimitedLogger()
         self.serve_not_ready("starting")
 
     # --- Lifecycle ---
@@ -238,7 +238,7 @@ class HttpServer:
                 transport.abort()
 
     def _warn(self, message: str) -> None:
-        text = self._rate_limiter.again(message, self.loop.time())
+        text = self._rate_limiter.filter(message, self.loop.time())
         if text is not None:
             log.warning("%s", text)
 

@@ -12,13 +12,13 @@ from collections import deque
 from collections.abc import Callable
 from time import monotonic
 
-from .logs import LECTURE, Sparing
+from .logs import LECTURE, RateLimitedLogger
 
-MOST_A_SECOND = 20
-MESSAGE_S = 0.4  # Simulated network latency in classroom mode.
+MAX_LINES_PER_SECOND = 20
+MESSAGE_DELAY_S = 0.4  # Simulated network latency in classroom mode.
 
 
-class Lecture:
+class Explainer:
     """A logger for an algorithm's decisions.
 
     `publish` sends each explanation to the event stream.
@@ -27,52 +27,52 @@ class Lecture:
     def __init__(self, log: logging.Logger, publish: Callable[..., None]) -> None:
         self._log = log
         self._publish = publish
-        self._sparing = Sparing()
-        self._since_s, self._told = 0.0, 0
-        self.on = log.isEnabledFor(LECTURE)
+        self._rate_limiter = RateLimitedLogger()
+        self._window_start_s, self._lines_in_window = 0.0, 0
+        self.enabled = log.isEnabledFor(LECTURE)
         """Whether `step` has any effect. Check this before formatting a message."""
 
     def step(self, text: str) -> None:
         """Explain a routine step, if the log level is `lecture` or lower."""
-        if self.on:
+        if self.enabled:
             self._log.log(LECTURE, "%s", text)
             self._publish("lecture", text=text)
 
     def event(self, text: str) -> None:
         """Explain a rare event. Repeats are logged once per minute, unless `enabled` is true."""
-        told = text if self.on else self._sparingly(text, monotonic())
-        if told is not None:
-            self._log.info("%s", told)
+        line = text if self.enabled else self._rate_limit(text, monotonic())
+        if line is not None:
+            self._log.info("%s", line)
         self._publish("lecture", text=text)
 
-    def _sparingly(self, text: str, now_s: float) -> str | None:
-        if now_s - self._since_s >= 1:
-            self._since_s, self._told = now_s, 0
-        if self._told >= MOST_A_SECOND:
+    def _rate_limit(self, text: str, now_s: float) -> str | None:
+        if now_s - self._window_start_s >= 1:
+            self._window_start_s, self._lines_in_window = now_s, 0
+        if self._lines_in_window >= MAX_LINES_PER_SECOND:
             return None
-        told = self._sparing.again(text, now_s)
-        self._told += told is not None
-        return told
+        line = self._rate_limiter.filter(text, now_s)
+        self._lines_in_window += line is not None
+        return line
 
 
 class SlowMotion:
     """A queue that delays callbacks by a fixed time and preserves their order."""
 
-    def __init__(self, delay_s: float = MESSAGE_S) -> None:
+    def __init__(self, delay_s: float = MESSAGE_DELAY_S) -> None:
         self._delay_s = delay_s
         self._loop = asyncio.get_running_loop()
-        self._waiting: deque[Callable[[], None]] = deque()
+        self._callbacks: deque[Callable[[], None]] = deque()
 
-    def later(self, take: Callable[[], None]) -> None:
+    def delay(self, callback: Callable[[], None]) -> None:
         """Call `callback` after the delay."""
-        self._waiting.append(take)
-        self._loop.call_later(self._delay_s, self._next)
+        self._callbacks.append(callback)
+        self._loop.call_later(self._delay_s, self._run_next)
 
-    def _next(self) -> None:
+    def _run_next(self) -> None:
         # Timers with equal deadlines may fire in any order, so each timer runs the oldest callback.
-        if self._waiting:
-            self._waiting.popleft()()
+        if self._callbacks:
+            self._callbacks.popleft()()
 
     def stop(self) -> None:
         """Discard all pending callbacks."""
-        self._waiting.clear()
+        self._callbacks.clear()

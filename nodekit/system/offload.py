@@ -19,33 +19,39 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from .process import spare_collector
+from .process import tune_garbage_collector
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-MANY_PARTS = 4096  # Parsing takes at most a microsecond per token.
-_CHILD = f"import sys; sys.path[:] = sys.argv[1:]; from {__name__} import serve; serve()"
+MIN_OFFLOAD_TOKENS = 4096  # Parsing takes at most a microsecond per token.
+_WORKER_SCRIPT = f"import sys; sys.path[:] = sys.argv[1:]; from {__name__} import serve; serve()"
 
 
-async def offloaded(work: Callable[..., T], text: bytes, *more: object) -> T:
+async def run_offloaded(work: Callable[..., T], text: bytes, *args: object) -> T:
     """Return `work(text, *args)`, computed in the worker process if `text` is expensive to parse.
 
     `work` must be a module-level function without side effects. Its exceptions are raised here.
     """
-    if not has_many_parts(text):
-        return work(text, *more)
+    if not is_expensive_to_parse(text):
+        return work(text, *args)
     loop = asyncio.get_running_loop()
-    return await loop.run_in_executor(_worker.thread, _worker.do, partial(work, text, *more))
+    return await loop.run_in_executor(_worker.thread, _worker.run, partial(work, text, *args))
 
 
-def has_many_parts(text: bytes) -> bool:
+def is_expensive_to_parse(text: bytes) -> bool:
     """Return whether parsing `text` might block the event loop for more than a few milliseconds."""
-    if len(text) < MANY_PARTS:
+    if len(text) < MIN_OFFLOAD_TOKENS:
         return False
     # replace() skips from match to match and stops at the limit, whereas count() reads every byte.
-    marks = (b",", b"[", b"{", b"\\")
-    return sum(len(text) - len(text.replace(mark, b"", MANY_PARTS)) for mark in marks) >= MANY_PARTS
+    delimiters = (b",", b"[", b"{", b"\\")
+    return (
+        sum(
+            len(text) - len(text.replace(delimiter, b"", MIN_OFFLOAD_TOKENS))
+            for delimiter in delimiters
+        )
+        >= MIN_OFFLOAD_TOKENS
+    )
 
 
 class Worker:
@@ -55,13 +61,13 @@ class Worker:
         self.thread = ThreadPoolExecutor(1, "json")
         self.process: subprocess.Popen[bytes] | None = None
 
-    def do(self, work: Callable[[], T]) -> T:
+    def run(self, work: Callable[[], T]) -> T:
         """Run `work` in the worker process.
 
         If the process fails, run `work` in this process instead. The next call starts a new worker.
         """
         try:
-            outcome: T | Exception = self._ask(work)
+            outcome: T | Exception = self._run_in_process(work)
         except (OSError, EOFError, pickle.UnpicklingError) as e:
             log.warning(
                 "the JSON worker process failed, so the node parses this value itself and "
@@ -74,19 +80,19 @@ class Worker:
             raise outcome
         return outcome
 
-    def _ask(self, work: Callable[[], object]) -> Any:
+    def _run_in_process(self, work: Callable[[], object]) -> Any:
         if self.process is None:
             self.process = subprocess.Popen(  # noqa: S603 - runs this interpreter with a constant script
-                [sys.executable, "-c", _CHILD, *sys.path],
+                [sys.executable, "-c", _WORKER_SCRIPT, *sys.path],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 start_new_session=True,
             )
-        asking, answers = self.process.stdin, self.process.stdout
-        assert asking is not None and answers is not None  # noqa: S101, PT018 - both are pipes
-        asking.write(pickle.dumps(work))
-        asking.flush()
-        return pickle.load(answers)  # noqa: S301 - written by `serve`
+        requests, responses = self.process.stdin, self.process.stdout
+        assert requests is not None and responses is not None  # noqa: S101, PT018 - both are pipes
+        requests.write(pickle.dumps(work))
+        requests.flush()
+        return pickle.load(responses)  # noqa: S301 - written by `serve`
 
     def stop(self) -> None:
         """Kill the worker process if it is running."""
@@ -102,7 +108,7 @@ _worker = Worker()
 def serve() -> None:
     """Run the main loop of the worker process."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The node handles Ctrl-C.
-    spare_collector()
+    tune_garbage_collector()
     with suppress(EOFError, OSError, pickle.UnpicklingError):  # The node has exited.
         while True:
             work = pickle.load(sys.stdin.buffer)  # noqa: S301 - written by the node

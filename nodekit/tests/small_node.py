@@ -28,7 +28,7 @@ from nodekit.http.routes import Route
 from nodekit.http.server import HttpServer
 from nodekit.http.static import StaticFiles
 from nodekit.observability import logs
-from nodekit.observability.metrics import prometheus
+from nodekit.observability.metrics import format_prometheus
 from nodekit.peers.connections import Link, PeerLinks
 from nodekit.system import process
 from nodekit.system.data_dir import DataDir
@@ -98,7 +98,7 @@ class Node:
         return {"requests": self.requests, "errors": self.errors, "heard": len(self.heard)}
 
     def metrics_prometheus(self) -> bytes:
-        return prometheus("small", self.metrics_json(), labels={})
+        return format_prometheus("small", self.metrics_json(), labels={})
 
 
 def own_routes(node: Node) -> Sequence[Route]:
@@ -111,7 +111,7 @@ def own_routes(node: Node) -> Sequence[Route]:
 
 
 def main(argv: Sequence[str]) -> int:
-    return process.exit_code(lambda: run(argv))
+    return process.run_main(lambda: run(argv))
 
 
 def run(argv: Sequence[str]) -> int:
@@ -136,7 +136,7 @@ def run(argv: Sequence[str]) -> int:
 
 async def serve(config: Config, listening: socket.socket, tls: TlsContexts | None) -> int:
     stop, hub = process.stop_requested(), EventHub()
-    front = HttpServer(NAME, process.room_for_clients())
+    front = HttpServer(NAME, process.raise_descriptor_limit())
     await front.listen(listening, tls.server if tls else None)  # tells why it does not serve …
     front.serve_not_ready("reading its log")
     node = Node(config, hub, tls)
@@ -147,7 +147,7 @@ async def serve(config: Config, listening: socket.socket, tls: TlsContexts | Non
     origins = Origins(config.check_cluster_secret, config.addr)
     front.serve(Api(NAME, routes, node, origins=origins, tokens=tokens))  # … until now
     node.links.connect({url: url for url in config.peers})
-    process.spare_collector()
+    process.tune_garbage_collector()
     log.info("listening on %s://%s", config.check_cluster_secret, config.addr)
     await stop.wait()
     log.info("stopping")

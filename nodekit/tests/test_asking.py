@@ -47,7 +47,7 @@ async def test_redirects_in_a_circle_end():
 
 
 program = commands.Program(
-    dev_cluster.Cluster(package="small", plan=lambda *_: (), first_try=""), ""
+    dev_cluster.ClusterSpec(package="small", plan=lambda *_: (), example_command=""), ""
 )
 
 
@@ -55,7 +55,9 @@ program = commands.Program(
 @commands.as_json
 @click.option("--dedupe-id")
 def echo(as_json, dedupe_id):
-    terminal.put(commands.value(commands.given(dedupe_id, "VALUE"), as_json), always_json=True)
+    terminal.print_value(
+        commands.value(commands.given(dedupe_id, "VALUE"), as_json), always_json=True
+    )
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -18,7 +18,15 @@ from typing import Any, Self
 
 import pytest
 
-from nodekit.client.blocking import Blocking, block, iterator, like, method, run, same
+from nodekit.client.blocking import (
+    Blocking,
+    identity,
+    run,
+    signature_of,
+    wrap_context_manager,
+    wrap_coroutine,
+    wrap_iterator,
+)
 
 _around: ContextVar[tuple[str, ...]] = ContextVar("around", default=())
 
@@ -78,14 +86,14 @@ class Client:
 
 
 class BlockingClient(Blocking[Client]):
-    @like(Client)
+    @signature_of(Client)
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(partial(Client, *arguments, **named))
 
-    greet = method(Client.greet)
-    hang_up = method(Client.hang_up)
-    count = iterator(Client.count, same)
-    hold = block(Client.hold, same)
+    greet = wrap_coroutine(Client.greet)
+    hang_up = wrap_coroutine(Client.hang_up)
+    count = wrap_iterator(Client.count, identity)
+    hold = wrap_context_manager(Client.hold, identity)
 
 
 @pytest.fixture

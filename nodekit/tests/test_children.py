@@ -46,7 +46,7 @@ def _line(path: Path) -> str:
     [("exit 3", 3), ("kill -9 $$", 137), ('read x; test "$x$A" = hellob', 0)],
 )
 def test_its_exit_code_is_what_a_shell_would_say(command: str, code: int) -> None:
-    async def main(commands: subprocesses.Children) -> int:
+    async def main(commands: subprocesses.CommandRunner) -> int:
         return await commands.run(["sh", "-c", command], {"A": "b"}, b"hello\n")
 
     assert subprocesses.run(main) == code
@@ -56,7 +56,7 @@ def test_its_exit_code_is_what_a_shell_would_say(command: str, code: int) -> Non
 def test_what_cannot_be_run_has_the_codes_of_shells(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    async def main(commands: subprocesses.Children) -> int:
+    async def main(commands: subprocesses.CommandRunner) -> int:
         return await commands.run([str(tmp_path)], {}) * 1000 + await commands.run(["no-such"], {})
 
     assert subprocesses.run(main) == 126_127
@@ -68,13 +68,13 @@ def test_a_signal_reaches_the_command_and_all_that_it_started(tmp_path: Path) ->
     inner = f"trap 'echo got > {tmp_path}/inner; exit' TERM; echo up > {tmp_path}/up"
     script = f"({inner}; for i in $(seq 500); do sleep 0.01; done) & wait"
 
-    async def main(commands: subprocesses.Children) -> int:
+    async def main(commands: subprocesses.CommandRunner) -> int:
         running = asyncio.create_task(commands.run(["sh", "-c", script], {}, b""))
         await _wrote(tmp_path / "up")
         os.kill(os.getpid(), signal.SIGTERM)
         code = await running
         assert await _wrote(tmp_path / "inner") == "got"
-        assert commands.told.is_set()
+        assert commands.signaled.is_set()
         return code
 
     assert subprocesses.run(main) == 128 + signal.SIGTERM
@@ -82,7 +82,7 @@ def test_a_signal_reaches_the_command_and_all_that_it_started(tmp_path: Path) ->
 
 @posix
 def test_a_signal_while_nothing_runs_ends_the_wait() -> None:
-    async def main(_: subprocesses.Children) -> int:
+    async def main(_: subprocesses.CommandRunner) -> int:
         os.kill(os.getpid(), signal.SIGINT)
         await asyncio.Event().wait()
         return 0
@@ -96,7 +96,7 @@ def test_a_cancelled_command_leaves_no_process_behind(
 ) -> None:
     monkeypatch.setattr(subprocesses, "_owns_terminal", lambda: on_terminal)
 
-    async def main(commands: subprocesses.Children) -> int:
+    async def main(commands: subprocesses.CommandRunner) -> int:
         came: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
         server = await asyncio.start_server(lambda *both: came.put_nowait(both), "127.0.0.1", 0)
         command = [sys.executable, "-c", FAMILY, str(server.sockets[0].getsockname()[1])]
@@ -115,8 +115,8 @@ def test_a_cancelled_command_leaves_no_process_behind(
 def test_ctrl_c_on_a_terminal_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subprocesses, "_owns_terminal", lambda: True)
 
-    async def main(commands: subprocesses.Children) -> int:
-        commands.signalled(signal.SIGINT)
+    async def main(commands: subprocesses.CommandRunner) -> int:
+        commands.handle_signal(signal.SIGINT)
         await asyncio.Event().wait()
         return 0
 
@@ -130,7 +130,7 @@ def test_a_batch_file_is_found_by_its_name(tmp_path: Path, monkeypatch: pytest.M
     assert subprocesses.run(lambda commands: commands.run(["nightly"], {}, b"")) == 7
 
 
-@pytest.mark.skipif(not subprocesses.leash(), reason="a system that cannot do it")
+@pytest.mark.skipif(not subprocesses.parent_death_prefix(), reason="a system that cannot do it")
 def test_a_command_ends_when_this_process_is_killed(tmp_path: Path) -> None:
     program = (
         "import sys; from nodekit import children; children.run(lambda c: c.run(sys.argv[1:], {}))"

@@ -29,7 +29,7 @@ def test_a_file_that_is_held_for_a_moment_is_tried_again(monkeypatch: pytest.Mon
             raise refusals.pop()
         return "done"
 
-    assert files.patiently(action) == "done"
+    assert files.retry_while_busy(action) == "done"
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="its refusals have numbers of their own")
@@ -66,8 +66,8 @@ def test_a_file_that_stays_held_is_an_error_in_the_end(monkeypatch: pytest.Monke
     monkeypatch.setattr(time, "sleep", sleep)
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
     with pytest.raises(Held):
-        files.patiently(refuse)
-    assert files.PATIENCE_S < now_s < files.PATIENCE_S + 0.2
+        files.retry_while_busy(refuse)
+    assert files.RETRY_TIMEOUT_S < now_s < files.RETRY_TIMEOUT_S + 0.2
 
 
 def test_other_errors_are_told_at_once(tmp_path: Path) -> None:
@@ -137,8 +137,8 @@ def test_a_file_is_replaced_as_a_whole(tmp_path: Path) -> None:
 
 def test_a_private_file_is_the_owners_and_never_replaced(tmp_path: Path) -> None:
     folder = tmp_path / "a" / "keys"
-    files.private_directory(folder)
-    files.private_directory(folder)
+    files.create_private_directory(folder)
+    files.create_private_directory(folder)
     key = folder / "key.pem"
     files.write_private(key, b"secret")
     with pytest.raises(FileExistsError):
@@ -146,7 +146,7 @@ def test_a_private_file_is_the_owners_and_never_replaced(tmp_path: Path) -> None
     assert [p.name for p in folder.iterdir()] == ["key.pem"]
     assert key.read_bytes() == b"secret"
     if sys.platform == "win32":
-        listed = subprocess.run(["icacls", str(key)], capture_output=True, text=True, check=True)
+        listed = subprocess.run(["icacls", str(key)], capture_output=True, stdin=True, check=True)
         assert "(I)" not in listed.stdout  # nothing inherited
     else:
         assert folder.stat().st_mode & 0o777 == 0o700

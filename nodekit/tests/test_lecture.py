@@ -7,7 +7,7 @@ import logging
 
 import pytest
 
-from nodekit.observability.explain import Lecture, SlowMotion
+from nodekit.observability.explain import Explainer, SlowMotion
 from nodekit.observability.logs import LECTURE
 
 log = logging.getLogger("lecture")
@@ -15,7 +15,7 @@ log = logging.getLogger("lecture")
 
 def test_a_busy_node_tells_what_is_rare_and_that_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    lecture = Lecture(log, lambda *_, **__: None)
+    lecture = Explainer(log, lambda *_, **__: None)
     for _ in range(3):
         lecture.event("refused node2: already voted for node3")
         lecture.step("commit 21: on node1 and node3")
@@ -25,7 +25,7 @@ def test_a_busy_node_tells_what_is_rare_and_that_once(caplog: pytest.LogCaptureF
 def test_in_a_lecture_everything_is_told(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(LECTURE)
     told = list[str]()
-    lecture = Lecture(log, lambda _, text: told.append(text))
+    lecture = Explainer(log, lambda _, text: told.append(text))
     for _ in range(2):
         lecture.event("refused node2")
         lecture.step("commit 21")
@@ -36,11 +36,11 @@ async def test_slow_messages_keep_their_order_until_the_node_stops() -> None:
     taken = list[int]()
     slowly = SlowMotion(0.01)
     for number in range(50):
-        slowly.later(lambda number=number: taken.append(number))  # type: ignore[misc]
+        slowly.delay(lambda number=number: taken.append(number))  # type: ignore[misc]
     assert not taken
     await asyncio.sleep(0.05)
     assert taken == list(range(50))
-    slowly.later(lambda: taken.clear())
+    slowly.delay(lambda: taken.clear())
     slowly.stop()
     await asyncio.sleep(0.02)
     assert taken

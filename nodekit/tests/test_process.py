@@ -14,7 +14,7 @@ import pytest
 from nodekit.config.addresses import Address
 from nodekit.config.settings import ConfigError
 from nodekit.observability import logs
-from nodekit.observability.metrics import Latency, prometheus
+from nodekit.observability.metrics import Latency, format_prometheus
 from nodekit.system import process
 from nodekit.system.data_dir import DataDir
 
@@ -57,7 +57,7 @@ def test_an_incarnation_grows_whatever_the_clock_does(tmp_path: Path) -> None:
 def test_a_taken_port_is_named() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = Address("127.0.0.1", taken.getsockname()[1])
-        with pytest.raises(process.PortTaken, match=f"--addr: {address} is already in use"):
+        with pytest.raises(process.PortInUseError, match=f"--addr: {address} is already in use"):
             process.bind(address, "--addr")
     with pytest.raises(ConfigError, match="--addr: cannot"):
         process.bind(Address("192.0.2.1", 1), "--addr")
@@ -67,7 +67,7 @@ def test_a_mistake_is_one_line_and_exit_code_2(capsys: pytest.CaptureFixture[str
     def run() -> int:
         raise ConfigError("--addr: what\nis this")
 
-    assert process.exit_code(run) == 2
+    assert process.run_main(run) == 2
     assert capsys.readouterr().err == "main.py: error: --addr: what\\x0ais this\n"
 
 
@@ -87,7 +87,7 @@ def test_descriptors_are_asked_for_and_some_kept_in_reserve(
     told: list[int] = []
     monkeypatch.setattr("resource.getrlimit", lambda _: (soft, hard))
     monkeypatch.setattr("resource.setrlimit", lambda _, limits: told.append(limits[0]))
-    assert process.room_for_clients() == clients
+    assert process.raise_descriptor_limit() == clients
     assert told == ([asked] if asked else [])
 
 
@@ -109,8 +109,8 @@ def test_a_line_is_one_line(log_format: str, capsys: pytest.CaptureFixture[str])
 
 
 def test_what_happens_again_and_again_is_said_now_and_then() -> None:
-    sparing = logs.Sparing(every_s=60)
-    said = [sparing.again("refused", now_s) for now_s in (0, 1, 2, 61, 62)]
+    sparing = logs.RateLimitedLogger(interval_s=60)
+    said = [sparing.filter("refused", now_s) for now_s in (0, 1, 2, 61, 62)]
     assert said == ["refused", None, None, "refused (2 more times since the last line)", None]
 
 
@@ -126,7 +126,9 @@ def test_numbers_are_the_same_for_prometheus() -> None:
         "latency_ms": {"hit": latency.percentiles()},
     }
     labels = {"states": ("state",), "latency_ms": ("of", "quantile")}
-    text = prometheus("cache", values, gauges=("lines", "latency_ms"), labels=labels).decode()
+    text = format_prometheus(
+        "cache", values, gauges=("lines", "latency_ms"), labels=labels
+    ).decode()
     for line in (
         "cache_hits_total 3.0",
         "cache_lines 2.0",

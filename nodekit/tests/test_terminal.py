@@ -15,12 +15,12 @@ def test_a_terminal_is_told_nothing_by_what_clients_store(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-    terminal.put(EVIL + "\te")
+    terminal.print_value(EVIL + "\te")
     assert capsys.readouterr().out == "a\\x1b[2Jb\\u202ec\nd\te\n"
 
 
 def test_a_pipe_gets_every_byte(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
-    terminal.put(EVIL)
+    terminal.print_value(EVIL)
     assert capfdbinary.readouterr().out == EVIL.encode() + b"\n"
 
 
@@ -31,9 +31,9 @@ def test_a_table_is_columns_for_people_and_lines_of_json_for_scripts(
         {"lock_name": "a\nb", "waiters": 2, "more": 1},
         {"lock_name": "c", "waiters": None},
     ]
-    terminal.table(("lock_name", "waiters"), rows)
+    terminal.print_table(("lock_name", "waiters"), rows)
     assert capfd.readouterr().out == "LOCK NAME  WAITERS\na\\x0ab     2\nc          -\n"
-    terminal.table(("lock_name", "waiters"), rows[1:], always_json=True)
+    terminal.print_table(("lock_name", "waiters"), rows[1:], always_json=True)
     assert capfd.readouterr().out == '{"lock_name":"c","waiters":null}\n'
 
 

@@ -32,11 +32,11 @@ from message_queue.client.leases import mind_sigterm
 from message_queue.vendor.nodekit.client.blocking import (
     Blocking,
     Wrapped,
-    iterator,
-    like,
-    method,
     run,
+    signature_of,
     submit,
+    wrap_coroutine,
+    wrap_iterator,
 )
 
 __all__ = [
@@ -62,10 +62,10 @@ class Message(Wrapped[client.Message]):
         """The asynchronous one."""
         return self._inner
 
-    ack = method(client.Message.ack)
-    nack = method(client.Message.nack)
-    extend = method(client.Message.extend)
-    give_back = method(client.Message.give_back)
+    ack = wrap_coroutine(client.Message.ack)
+    nack = wrap_coroutine(client.Message.nack)
+    extend = wrap_coroutine(client.Message.extend)
+    give_back = wrap_coroutine(client.Message.give_back)
 
     def __enter__(self) -> Self:
         self._inner.worker = current_thread()
@@ -133,7 +133,7 @@ class Message(Wrapped[client.Message]):
 class QueueClient(Blocking[client.QueueClient]):
     """Connects by itself, and gives back what was fetched ahead when it is closed."""
 
-    @like(client.QueueClient)
+    @signature_of(client.QueueClient)
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(partial(client.QueueClient, *arguments, **named))
         mind_sigterm()
@@ -147,6 +147,6 @@ class QueueClient(Blocking[client.QueueClient]):
         else:
             super().close(within_s)
 
-    produce = method(client.QueueClient.produce)
-    produce_many = method(client.QueueClient.produce_many)
-    consume = iterator(client.QueueClient.consume, Message)
+    produce = wrap_coroutine(client.QueueClient.produce)
+    produce_many = wrap_coroutine(client.QueueClient.produce_many)
+    consume = wrap_iterator(client.QueueClient.consume, Message)

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from message_queue.vendor.nodekit.observability.metrics import Latency, prometheus
+from message_queue.vendor.nodekit.observability.metrics import Latency, format_prometheus
 
 PREFIX = "queue"
 
@@ -62,7 +62,7 @@ class Metrics:
             "depth": {q["queue"]: {state: q[state] for state in _STATES} for q in queues},
             "oldest_age_seconds": {q["queue"]: (q["oldest_age_ms"] or 0) / 1000 for q in queues},
         }
-        return prometheus(PREFIX, values, gauges=_GAUGES, labels=_LABELS)
+        return format_prometheus(PREFIX, values, gauges=_GAUGES, labels=_LABELS)
 
 
 _STATES = ("ready", "in_flight", "delayed")

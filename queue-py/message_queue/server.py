@@ -53,7 +53,7 @@ def main(argv: Sequence[str]) -> int:
         logs.configure(config.node_id, config.log_format, config.log_level)
         return run(config)
 
-    return process.exit_code(configured)
+    return process.run_main(configured)
 
 
 def run(config: Config) -> int:
@@ -72,7 +72,7 @@ async def live(
     config: Config, listening: socket.socket, tls: TlsContexts | None, tokens: Tokens | None
 ) -> int:
     """From the first explanation of why the node does not serve yet to its end."""
-    front = HttpServer(NAME, process.room_for_clients())
+    front = HttpServer(NAME, process.raise_descriptor_limit())
     client_ssl = tls.client if tls else None
 
     async def explain(reason: str) -> None:
@@ -170,7 +170,7 @@ async def serve(
     )
     await front.listen(listening, tls.server if tls else None)
     stop = asyncio.ensure_future(process.stop_requested().wait())
-    process.spare_collector()
+    process.tune_garbage_collector()
     retain_freed_memory()
     node.start()
     links.start()

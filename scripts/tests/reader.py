@@ -120,7 +120,7 @@ class Reader(ExitStack):
             cwd=self._folder,
             env=env,
             capture_output=True,
-            text=True,
+            stdin=True,
             timeout=60,
             check=False,
         )

@@ -20,7 +20,7 @@ from secure_store.storage.keyring import OVERHEAD_BYTES, Keyring
 from secure_store.storage.view import View
 from secure_store.storage.writer import Writer
 from secure_store.vendor.nodekit.http import server as front
-from secure_store.vendor.nodekit.system.batching import Batching
+from secure_store.vendor.nodekit.system.batching import BatchScheduler
 
 
 def nothing(*_: Any, **__: Any) -> None:
@@ -61,8 +61,8 @@ def switch_off(part: str) -> None:
             target = front
             target.read_head = nothing
         case "batching":
-            target = Batching
-            target.begin = lambda self: self._loop.call_soon(self._go)
+            target = BatchScheduler
+            target.begin = lambda self: self._loop.call_soon(self._release)
         case "loop":
             target = Writer
             target._may_commit = lambda *_: False

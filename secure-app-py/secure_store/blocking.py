@@ -29,7 +29,13 @@ from secure_store.client import (
     Written,
 )
 from secure_store.client.trust import Trust
-from secure_store.vendor.nodekit.client.blocking import Blocking, iterator, like, method, same
+from secure_store.vendor.nodekit.client.blocking import (
+    Blocking,
+    identity,
+    signature_of,
+    wrap_coroutine,
+    wrap_iterator,
+)
 
 __all__ = [
     "Change",
@@ -52,7 +58,7 @@ __all__ = [
 class SecureClient(Blocking[client.SecureClient]):
     """One client of the pair."""
 
-    @like(client.SecureClient)
+    @signature_of(client.SecureClient)
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(partial(client.SecureClient, *arguments, **named))
 
@@ -61,21 +67,21 @@ class SecureClient(Blocking[client.SecureClient]):
         """Where writes went last."""
         return self.inner().primary
 
-    get = method(client.SecureClient.get)
-    get_json = method(client.SecureClient.get_json)
-    set = method(client.SecureClient.set)
-    delete = method(client.SecureClient.delete)
-    undelete = method(client.SecureClient.undelete)
-    destroy = method(client.SecureClient.destroy)
-    txn = method(client.SecureClient.txn)
-    list = iterator(client.SecureClient.list, same)
-    history = method(client.SecureClient.history)
-    watch = iterator(client.SecureClient.watch, same)
-    create_token = method(client.SecureClient.create_token)
-    tokens = method(client.SecureClient.tokens)
-    revoke_token = method(client.SecureClient.revoke_token)
-    policies = method(client.SecureClient.policies)
-    policy = method(client.SecureClient.policy)
-    put_policy = method(client.SecureClient.put_policy)
-    check_policy = method(client.SecureClient.check_policy)
-    ask = method(client.SecureClient.ask)
+    get = wrap_coroutine(client.SecureClient.get)
+    get_json = wrap_coroutine(client.SecureClient.get_json)
+    set = wrap_coroutine(client.SecureClient.set)
+    delete = wrap_coroutine(client.SecureClient.delete)
+    undelete = wrap_coroutine(client.SecureClient.undelete)
+    destroy = wrap_coroutine(client.SecureClient.destroy)
+    txn = wrap_coroutine(client.SecureClient.txn)
+    list = wrap_iterator(client.SecureClient.list, identity)
+    history = wrap_coroutine(client.SecureClient.history)
+    watch = wrap_iterator(client.SecureClient.watch, identity)
+    create_token = wrap_coroutine(client.SecureClient.create_token)
+    tokens = wrap_coroutine(client.SecureClient.tokens)
+    revoke_token = wrap_coroutine(client.SecureClient.revoke_token)
+    policies = wrap_coroutine(client.SecureClient.policies)
+    policy = wrap_coroutine(client.SecureClient.policy)
+    put_policy = wrap_coroutine(client.SecureClient.put_policy)
+    check_policy = wrap_coroutine(client.SecureClient.check_policy)
+    ask = wrap_coroutine(client.SecureClient.ask)

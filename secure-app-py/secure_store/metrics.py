@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from secure_store.vendor.nodekit.observability.metrics import Latency, prometheus
+from secure_store.vendor.nodekit.observability.metrics import Latency, format_prometheus
 
 PREFIX = "secure_store"
 _LABELS = {"latency_ms": ("of", "quantile")}
@@ -44,4 +44,4 @@ class Metrics:
 
     def as_prometheus(self) -> bytes:
         gauges = (*self.gauges, "latency_ms")
-        return prometheus(PREFIX, self.as_json(), gauges=gauges, labels=_LABELS)
+        return format_prometheus(PREFIX, self.as_json(), gauges=gauges, labels=_LABELS)

@@ -68,7 +68,7 @@ def main(argv: Sequence[str]) -> int:
         logs.configure(config.node_id, config.log_format, config.log_level)
         return run(config)
 
-    return process.exit_code(started)
+    return process.run_main(started)
 
 
 def run(config: Config) -> int:
@@ -207,7 +207,7 @@ async def serve(
         action="peer/stream",
         streams=True,
     )
-    room = process.room_for_clients()
+    room = process.raise_descriptor_limit()
     front = HttpServer("secure-store", room * 4 // 5)
     front.serve(SecureApi(node, config, [peer, *vault.ROUTES]))
     listener = Listener(
@@ -227,7 +227,7 @@ async def serve(
         engine.start(writer, links, recovered, fx)
         node.begin(agreed)
         await front.listen(listening, None, listener.accept)
-        process.spare_collector()
+        process.tune_garbage_collector()
         log.info("listening on https://%s", config.addr)
         await stop.wait()
         log.info("stopping")

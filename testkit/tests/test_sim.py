@@ -68,7 +68,7 @@ def test_the_seed_alone_decides_in_any_process_whatever_its_hash_seed() -> None:
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             check=True,
             capture_output=True,
-            text=True,
+            stdin=True,
         ).stdout
         for hash_seed in ("1", "2")
     }
@@ -99,7 +99,7 @@ def test_the_command_line_replays_a_seed_and_fails_with_it() -> None:
             [sys.executable, "-m", "testkit.sim", toy + arguments[0], *arguments[1:]],
             cwd=ROOT,
             capture_output=True,
-            text=True,
+            stdin=True,
             check=False,
         )
 
@@ -113,7 +113,7 @@ def test_the_command_line_replays_a_seed_and_fails_with_it() -> None:
     told = bad.stderr.splitlines()[-1]
     assert told.startswith("replay: python -m testkit.sim testkit/tests/toy_sim.py:"), told
     again = subprocess.run(
-        [sys.executable, *told.split()[2:]], cwd=ROOT, capture_output=True, text=True, check=False
+        [sys.executable, *told.split()[2:]], cwd=ROOT, capture_output=True, stdin=True, check=False
     )
     assert again.returncode == 1
     assert "forgot an answered addition" in again.stderr

@@ -25,7 +25,7 @@ from mesi_cache.vendor.nodekit.http.errors import ApiError
 from mesi_cache.vendor.nodekit.http.health import not_ready
 from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Handler, Route
-from mesi_cache.vendor.nodekit.system.offload import has_many_parts, offloaded
+from mesi_cache.vendor.nodekit.system.offload import is_expensive_to_parse, run_offloaded
 
 CLUSTER_SECRET = "X-Cluster-Secret"  # noqa: S105 - the header's name
 MOST_READ_BYTES = 4 << 20  # of values in one answer to /mread; the last of them may go beyond
@@ -83,7 +83,7 @@ class Handlers:
         return self._change(call, schemas.decode_incr)
 
     def _change(self, call: Request, decode: Callable[[bytes], schemas.Asked]) -> Maybe:
-        if self._offloads and has_many_parts(call.body):
+        if self._offloads and is_expensive_to_parse(call.body):
             return self._change_large(call, decode)
         key, operation = decode(call.body)
         name = idempotency_key(call.headers) if call.headers else None
@@ -93,7 +93,7 @@ class Handlers:
         return None
 
     async def _change_large(self, call: Request, decode: Callable[[bytes], schemas.Asked]) -> None:
-        key, operation = await offloaded(decode, call.body)
+        key, operation = await run_offloaded(decode, call.body)
         await self._change_once(call, key, operation, idempotency_key(call.headers))
 
     async def _change_once(
@@ -127,7 +127,7 @@ class Handlers:
             field = schemas.IDEMPOTENCY_KEY
             raise ApiError(400, "Idempotency-Key is for single changes", field=field)
         decode = schemas.decode_write_many
-        changes = await offloaded(decode, call.body) if self._offloads else decode(call.body)
+        changes = await run_offloaded(decode, call.body) if self._offloads else decode(call.body)
         answers = await self._service.change_many(changes)
         results = [
             one_of_many(key, operation, answer)

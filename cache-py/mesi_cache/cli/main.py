@@ -19,11 +19,11 @@ from mesi_cache.vendor.nodekit.cli import commands, dev_cluster, terminal
 T = TypeVar("T")
 
 
-def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
+def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.NodeSpec]:
     every = [f"http://{dev_cluster.HOST}:{port + place}" for place in range(count)]
     names = [f"node{'ABCDEFG'[place]}" for place in range(count)]
     return [
-        dev_cluster.Node(
+        dev_cluster.NodeSpec(
             name,
             (port + place,),
             (
@@ -38,10 +38,10 @@ def _plan(port: int, count: int, folder: Path) -> list[dev_cluster.Node]:
 
 
 main = commands.program(
-    dev_cluster.Cluster(
+    dev_cluster.ClusterSpec(
         package="mesi_cache",
         plan=_plan,
-        first_try="mesi-cache set city Balikpapan && mesi-cache get city",
+        example_command="mesi-cache set city Balikpapan && mesi-cache get city",
     ),
     "A cache that several nodes share and that is never stale.",
 )
@@ -59,7 +59,7 @@ def get(url: tuple[str, ...], token: str | None, as_json: bool, key: str) -> Non
         commands.stop(f"{key}: {row.reason}", commands.AWAY)
     if not row.value:
         sys.exit(1)
-    terminal.put(_as_json(row) if as_json else _as_text(row))
+    terminal.print_value(_as_json(row) if as_json else _as_text(row))
 
 
 @main.command("set", short_help="Write a key.")
@@ -86,7 +86,7 @@ def set_(
     once = secrets.token_hex(16)
     version = _ask(url, token, lambda cache: cache.set(key, given, ttl=ttl_s, once=once))
     if as_json:
-        terminal.put({"key": key, "version": version}, always_json=True)
+        terminal.print_value({"key": key, "version": version}, always_json=True)
 
 
 @main.command(short_help="Print the values of keys whenever they change.")
@@ -116,7 +116,7 @@ def watch(
                 if row.version != seen.get(key) and row.definite is None:
                     seen[key] = row.version
                     line = f"{key}\t{row.version or '-'}\t{_as_text(row)}"
-                    terminal.put(_as_json(row) if as_json else line)
+                    terminal.print_value(_as_json(row) if as_json else line)
                     sys.stdout.flush()
             await asyncio.sleep(every_s)
 

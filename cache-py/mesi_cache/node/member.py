@@ -183,7 +183,7 @@ def bind(addr: Address, flag: str) -> socket.socket:
     """A listening socket on `addr`; raises ConfigError naming `flag` if it cannot be had."""
     try:
         return process.bind(addr, flag)
-    except process.PortTaken as e:
+    except process.PortInUseError as e:
         raise PortTaken(str(e)) from e
 
 

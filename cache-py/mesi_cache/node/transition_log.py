@@ -9,7 +9,7 @@ from collections.abc import Callable
 from mesi_cache import explain
 from mesi_cache.core.messages import Message
 from mesi_cache.core.step import Transition
-from mesi_cache.vendor.nodekit.observability.explain import Lecture
+from mesi_cache.vendor.nodekit.observability.explain import Explainer
 
 TRANSITIONS_PER_S = 50
 
@@ -48,8 +48,8 @@ class Narrator:
         self._level = level
         self._name = name
         self._log = logging.getLogger("mesi_cache.transitions")
-        self._lecture = Lecture(self._log, publish)
-        self.explains = self._lecture.on
+        self._lecture = Explainer(self._log, publish)
+        self.explains = self._lecture.enabled
         self._window_s = 0.0
         self._left = 0
         self._skipped = 0

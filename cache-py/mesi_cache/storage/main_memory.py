@@ -42,7 +42,7 @@ from mesi_cache.storage.store import (
     StoreUnavailable,
 )
 from mesi_cache.storage.write_log import WriteLog
-from mesi_cache.vendor.nodekit.observability.logs import Sparing
+from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
 from mesi_cache.vendor.nodekit.system.files import write_durably
 
 log = logging.getLogger(__name__)
@@ -86,7 +86,7 @@ class MainMemory:
         self._trouble = ""  # why it does not take what was logged
         self.has_asked = not store.due  # whether a store elsewhere answers is known
         self._said = ""
-        self._sparing = Sparing()
+        self._sparing = RateLimitedLogger()
         self._store = store
         self._log = write_log
         # Under back_unsafe the log is only read, for what an earlier life has left in it.
@@ -288,7 +288,7 @@ class MainMemory:
             try:
                 await loop.run_in_executor(self._writer, write_log.prepare)
             except OSError as e:  # a full disk, or no descriptor left: this segment will do
-                if text := self._sparing.again(f"no new segment of the log: {e}", loop.time()):
+                if text := self._sparing.filter(f"no new segment of the log: {e}", loop.time()):
                     log.warning("%s", text)
                 await self._save()
                 return

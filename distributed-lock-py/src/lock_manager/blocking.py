@@ -25,7 +25,13 @@ from lock_manager.client import (
     Refused,
     Unavailable,
 )
-from lock_manager.vendor.nodekit.client.blocking import Blocking, Wrapped, block, like, method
+from lock_manager.vendor.nodekit.client.blocking import (
+    Blocking,
+    Wrapped,
+    signature_of,
+    wrap_context_manager,
+    wrap_coroutine,
+)
 
 __all__ = [
     "DeadlockDetected",
@@ -58,21 +64,21 @@ class Held(Wrapped[client.Held]):
         """Whether somebody else may have it by now."""
         return self._inner.lost
 
-    wait_lost = method(client.Held.wait_lost)
+    wait_lost = wrap_coroutine(client.Held.wait_lost)
 
 
 class LockClient(Blocking[client.LockClient]):
     """One client of the cluster; make it once and use it everywhere."""
 
-    @like(client.LockClient)
+    @signature_of(client.LockClient)
     def __init__(self, *arguments: Any, **named: Any) -> None:
         # One for good: it takes another id in a forked process, where a new one would take the
         # given `client_id` again and share its parent's locks.
         inner = self._inner = client.LockClient(*arguments, **named)
         super().__init__(lambda: inner)
 
-    lock = block(client.LockClient.lock, Held)
-    locks = block(client.LockClient.locks, Held)
+    lock = wrap_context_manager(client.LockClient.lock, Held)
+    locks = wrap_context_manager(client.LockClient.locks, Held)
 
     @property
     def client_id(self) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from lock_manager.vendor.nodekit.observability.metrics import Latency, prometheus
+from lock_manager.vendor.nodekit.observability.metrics import Latency, format_prometheus
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class Metrics:
 
     def as_prometheus(self) -> bytes:
         labels = {"latency_ms": ("of", "quantile")}
-        return prometheus("lock", self.as_json(), gauges=GAUGES, labels=labels)
+        return format_prometheus("lock", self.as_json(), gauges=GAUGES, labels=labels)
 
 
 GAUGES = ("is_leader", "term", "applied_index", "locks", "waiters", "peers_connected", "latency_ms")

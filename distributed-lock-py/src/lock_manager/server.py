@@ -47,7 +47,7 @@ PEER_CONNECTIONS = 16  # at least
 
 def main(argv: Sequence[str]) -> int:
     """Returns the exit code: 0 stopped when asked, 1 halted by a fault, 2 could not start."""
-    return process.exit_code(lambda: run(configuration.parse(argv)))
+    return process.run_main(lambda: run(configuration.parse(argv)))
 
 
 def run(config: Config) -> int:
@@ -96,7 +96,7 @@ async def serve(
         slow_motion=config.classroom,
     )
     stop = process.stop_requested()
-    connections = process.room_for_clients()
+    connections = process.raise_descriptor_limit()
     neighbours = PeerProxy(node.others, tls.client if tls else None)
     own = (
         *routes(node, connections - connections // WAITING_ONE_IN, neighbours),
@@ -124,7 +124,7 @@ async def serve(
     node.start(links)
     for front, listening in ((peers, raft), (clients, http)):
         await front.listen(listening, tls.server if tls else None)
-    process.spare_collector()
+    process.tune_garbage_collector()
     log.info("serving clients on %s://%s", config.check_cluster_secret, config.http_addr)
     log.info("serving peers on %s (position %d)", config.raft_addr, config.position)
     for doubt in doubts(config, raft.getsockname()[0], http.getsockname()[0]):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from msgspec.structs import replace
 
 from message_queue.core.replication import Committed, Note, ReplicationConfig
-from message_queue.vendor.nodekit.observability.explain import Lecture
+from message_queue.vendor.nodekit.observability.explain import Explainer
 
 CLASSROOM_TIMINGS = {
     "heartbeat_ms": 2_000,
@@ -55,7 +55,7 @@ class ReplicationExplainer:
 
     def __init__(
         self,
-        explainer: Lecture,
+        explainer: Explainer,
         me: int,
         name: Callable[[int], str],
         connected: Callable[[], Collection[int]],
@@ -69,7 +69,7 @@ class ReplicationExplainer:
         self._leaders: dict[int, int] = {}
         self._last_heard_s: dict[int, float] = {}
         self._reported_silence_s: dict[int, int] = {}
-        self.enabled = explainer.on
+        self.enabled = explainer.enabled
 
     def observe_leader(self, partition: int, leader: int) -> None:
         """Record a partition's current leader, and explain the change if it is a new one.

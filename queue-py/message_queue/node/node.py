@@ -70,7 +70,7 @@ from message_queue.storage.log import Fsync, Trouble
 from message_queue.storage.store import Store
 from message_queue.transport.peers import Hello, Links
 from message_queue.vendor.nodekit.http.events import EventHub
-from message_queue.vendor.nodekit.observability.explain import Lecture
+from message_queue.vendor.nodekit.observability.explain import Explainer
 from message_queue.vendor.nodekit.system.data_dir import DataDir
 
 log = logging.getLogger(__name__)
@@ -149,7 +149,7 @@ class QueueNode:
         """Only these leaders are ticked, so an idle node does no work per partition."""
         self._reporter = EventReporter(metrics, events)
         self.explainer = ReplicationExplainer(
-            Lecture(log, events.publish),
+            Explainer(log, events.publish),
             config.position,
             lambda position: self.ids.get(position, f"node {position}"),
             lambda: self.links.connected,

@@ -49,7 +49,7 @@ from secure_store.core.plan import (
 from secure_store.core.policy import Verb
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
 from secure_store.vendor.nodekit.http.request import unquote_utf8
-from secure_store.vendor.nodekit.system.offload import offloaded
+from secure_store.vendor.nodekit.system.offload import run_offloaded
 
 IDEMPOTENCY_MS = 24 * 3_600_000
 _delete = msgspec.json.Decoder(DeleteBody)
@@ -107,7 +107,7 @@ def _found(asked: Asked, key: str, wanted: int | None) -> Answer:
 async def set_value(asked: Asked) -> Answer:
     body = await read_values(asked, SetBody)
     key = asked.key = checked_key(body.key)
-    text = await offloaded(compact, bytes(body.value))
+    text = await run_offloaded(compact, bytes(body.value))
     access.require(asked, "write", key)
     answer = b'{"status":"ok","key":%s,"value":%s}' % (_encode(key), text)
     op = SetOp(key, text, body.expected_version, body.ttl_ms)
@@ -140,7 +140,7 @@ async def destroy(asked: Asked) -> Answer:
 
 async def txn(asked: Asked) -> Answer:
     body = await read_values(asked, TxnBody)
-    ops = await offloaded(_txn_ops, asked.body, body)
+    ops = await run_offloaded(_txn_ops, asked.body, body)
     asked.key = " ".join(dict.fromkeys(op.key for op in body.ops))
     for op in body.ops:
         access.require(asked, _VERBS[op.op], op.key)

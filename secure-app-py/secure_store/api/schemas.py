@@ -18,7 +18,7 @@ from secure_store.vendor.nodekit.formats import encoding as text
 from secure_store.vendor.nodekit.formats import strict_json
 from secure_store.vendor.nodekit.http import json_body
 from secure_store.vendor.nodekit.http.errors import ApiError
-from secure_store.vendor.nodekit.system.offload import offloaded
+from secure_store.vendor.nodekit.system.offload import run_offloaded
 
 MAX_JSON_DEPTH = json_body.MAX_DEPTH
 MAX_VALUE_BYTES = 1 << 20
@@ -179,7 +179,7 @@ def read_json(
 
 def read_values(asked: Asked, kind: type[T]) -> Awaitable[T]:
     """`read_json` of a body with values in it, which may be large."""
-    return offloaded(_decoded_as, asked.body, kind)
+    return run_offloaded(_decoded_as, asked.body, kind)
 
 
 def _decoded_as(body: bytes, kind: Any) -> Any:

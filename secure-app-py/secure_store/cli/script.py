@@ -30,7 +30,7 @@ def main(argv: Sequence[str]) -> int:
     code = 0
     try:
         try:
-            code = process.exit_code(lambda: admin.run(argv))
+            code = process.run_main(lambda: admin.run(argv))
         finally:
             sys.stdout.flush()
     except BrokenPipeError:  # The reader closed the pipe, as `head` does.

@@ -56,8 +56,8 @@ from secure_store.storage.state_tables import Decided
 from secure_store.storage.view import View
 from secure_store.storage.writer import Writer
 from secure_store.transport.link import AuditCheckpoint, Links
-from secure_store.vendor.nodekit.observability.explain import Lecture, SlowMotion
-from secure_store.vendor.nodekit.system.batching import Batching
+from secure_store.vendor.nodekit.observability.explain import Explainer, SlowMotion
+from secure_store.vendor.nodekit.system.batching import BatchScheduler
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class Owner(Protocol):
     audit: AuditLog
     outbox: AuditOutbox
     checkpoints: AuditCheckpoints
-    lecture: Lecture
+    lecture: Explainer
     on_fatal: Callable[[str], None]
 
     def on_shown(self, changes: tuple[Change, ...], position: Position) -> int: ...
@@ -125,7 +125,7 @@ class Engine:
         self._viewed_seq = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
-        self._batching = Batching(self._loop, lambda: len(self._arriving), self._arrive)
+        self._batching = BatchScheduler(self._loop, lambda: len(self._arriving), self._arrive)
         self.last_checkpoint_s = 0.0
 
     def start(self, writer: Writer, links: Links, recovered: Iterable[Record], fx: Effects) -> None:
@@ -186,7 +186,7 @@ class Engine:
         if self._slow_motion is None:
             self._take(link, messages)
         else:
-            self._slow_motion.later(lambda: self._take(link, messages))
+            self._slow_motion.delay(lambda: self._take(link, messages))
 
     def _take(self, link: int, messages: Sequence[Message | AuditCheckpoint]) -> None:
         for message in messages:
@@ -302,7 +302,7 @@ class Engine:
     def _send(self, messages: list[tuple[int, Message]]) -> None:
         for link, message in messages:
             self.links.send(link, message)
-            if self._node.lecture.on and (text := explain.sent(message)) is not None:
+            if self._node.lecture.enabled and (text := explain.sent(message)) is not None:
                 self._node.lecture.step(text)
         self._send_checkpoint(messages[-1][0])
 

@@ -50,7 +50,7 @@ from secure_store.storage.reencryption import Reseal
 from secure_store.storage.view import View
 from secure_store.transport.peer_proxy import OtherNode
 from secure_store.transport.tls import Tls
-from secure_store.vendor.nodekit.observability.explain import Lecture
+from secure_store.vendor.nodekit.observability.explain import Explainer
 
 log = logging.getLogger(__name__)
 
@@ -107,7 +107,7 @@ class Node:
         self._showing = Showing(self, self.events)
         self._other = OtherNode(tls, lambda: state.wished.peer_url or config.replica or "")
         # Names of keys are for those who may read the log, not for all who may listen to /events.
-        self.lecture = Lecture(log, lambda *_, **__: None)
+        self.lecture = Explainer(log, lambda *_, **__: None)
         self._known: dict[bytes, Principal] = {}  # by a token's hash; void with any change of one
         self.engine = Engine(
             state,
@@ -482,7 +482,7 @@ class Node:
 
     def on_shown(self, changes: tuple[Change, ...], position: Position) -> int:
         """A record was decided; gives the number of its audit line, if this node is to write it."""
-        if self.lecture.on:
+        if self.lecture.enabled:
             state = self.engine.state
             alone = state.is_primary and (state.degraded or not state.wants_replica)
             self.lecture.step(explain.decided(position.seq, changes, self.audit_key, alone=alone))

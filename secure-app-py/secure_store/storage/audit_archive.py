@@ -15,9 +15,9 @@ import msgspec
 from secure_store.core.audit import Begin, as_written, read_line
 from secure_store.storage.audit_files import older_numbers, segment_name, segments
 from secure_store.vendor.nodekit.system.files import (
+    copy_mode_and_owner,
     sync,
     sync_directory,
-    take_after,
     unlink,
     write_durably,
 )
@@ -89,7 +89,7 @@ def _first(segment: Path) -> tuple[int, bytes] | None:
 def _copy(source: Path, target: Path) -> None:
     scratch = target.with_name(f".{target.name}.new")
     with source.open("rb") as f, scratch.open("wb") as out:
-        take_after(out.fileno(), os.fstat(f.fileno()))
+        copy_mode_and_owner(out.fileno(), os.fstat(f.fileno()))
         while piece := f.read(_CHUNK):
             out.write(piece)
         out.flush()

@@ -19,7 +19,12 @@ from pathlib import Path
 from typing import BinaryIO
 
 from secure_store.core.audit import FIRST_MAC, Line, mac_of, read_line
-from secure_store.vendor.nodekit.system.files import rename, sync, sync_directory, take_after
+from secure_store.vendor.nodekit.system.files import (
+    copy_mode_and_owner,
+    rename,
+    sync,
+    sync_directory,
+)
 
 SEGMENT_BYTES = 64 << 20
 _TAIL_BYTES = 64 << 10
@@ -162,7 +167,7 @@ class Sink:
         if self.path.exists() and self.path.stat().st_size:
             rename(self.path, segment_name(self.path, max(older_numbers(self.path), default=0) + 1))
         self.open()
-        take_after(self._fd, like)
+        copy_mode_and_owner(self._fd, like)
 
 
 def segment_name(path: Path, number: int) -> Path:

@@ -36,8 +36,8 @@ from lock_manager.core.raft import (
 )
 from lock_manager.metrics import Metrics
 from lock_manager.vendor.nodekit.http.events import EventHub
-from lock_manager.vendor.nodekit.observability.explain import Lecture
-from lock_manager.vendor.nodekit.observability.logs import Sparing
+from lock_manager.vendor.nodekit.observability.explain import Explainer
+from lock_manager.vendor.nodekit.observability.logs import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
@@ -53,9 +53,9 @@ class Reporter:
         self._metrics = metrics
         self._events = events
         self._directory = directory
-        self._sparing = Sparing()
+        self._sparing = RateLimitedLogger()
         self._is_rare = False  # something in a batch that is told to who comes later, too
-        self.lecture = Lecture(log, events.publish)
+        self.lecture = Explainer(log, events.publish)
 
     def noted(self, note: Note) -> None:
         """Something happened in Raft."""
@@ -100,7 +100,7 @@ class Reporter:
         return self._directory.name(position) or f"node {position}"
 
     def _complain(self, what: str) -> None:
-        if (text := self._sparing.again(what, monotonic())) is not None:
+        if (text := self._sparing.filter(what, monotonic())) is not None:
             log.error("%s", text)
 
     def applied(self, batch: Batch, outcomes: Outcomes) -> None:
@@ -125,7 +125,7 @@ class Reporter:
             self._count(answer)
         for resolution in outcomes.resolutions:
             self._count(resolution.reply)
-        if self.lecture.on:
+        if self.lecture.enabled:
             self._explain(batch, outcomes)
         if self._events.has_subscribers or self._is_rare:
             self._is_rare = False

@@ -47,7 +47,7 @@ from lock_manager.vendor.nodekit.http import json_body
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.request import Request
 from lock_manager.vendor.nodekit.http.routes import Handler, Route
-from lock_manager.vendor.nodekit.observability.logs import Sparing
+from lock_manager.vendor.nodekit.observability.logs import RateLimitedLogger
 from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
 
 log = logging.getLogger(__name__)
@@ -176,7 +176,7 @@ class Handlers:
         self._service = service
         self._neighbours = neighbours
         self._crowd = Crowd(most_waiting)
-        self._sparing = Sparing()
+        self._sparing = RateLimitedLogger()
 
     # --- commands ---------------------------------------------------------------------------------
 
@@ -192,7 +192,7 @@ class Handlers:
         crowd = self._crowd if command.wait_ms else None
         if crowd is not None and crowd.waiting >= crowd.most:
             what = f"refused clients: {crowd.most} are waiting, and descriptors allow no more"
-            if (text := self._sparing.again(what, monotonic())) is not None:
+            if (text := self._sparing.filter(what, monotonic())) is not None:
                 log.warning("%s", text)
             raise ApiError(503, "Too many clients are waiting", headers={"Retry-After": "1"})
         self._command(call, command, crowd)

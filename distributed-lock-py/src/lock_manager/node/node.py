@@ -63,8 +63,8 @@ from lock_manager.storage.snapshots import Snapshots
 from lock_manager.transport.peers import Peers
 from lock_manager.vendor.nodekit.http.errors import ApiError
 from lock_manager.vendor.nodekit.http.events import EventHub
-from lock_manager.vendor.nodekit.observability.logs import LECTURE, Sparing
-from lock_manager.vendor.nodekit.system.batching import Batching
+from lock_manager.vendor.nodekit.observability.logs import LECTURE, RateLimitedLogger
+from lock_manager.vendor.nodekit.system.batching import BatchScheduler
 
 log = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ class Node:
         self._behind: deque[Entry] = deque()  # committed, and not applied yet
         self._clock = ClusterClock()
         self._proposals = Proposals()
-        self._batching = Batching(self._loop, lambda: self._proposals.unproposed, self._wake)
+        self._batching = BatchScheduler(self._loop, lambda: self._proposals.unproposed, self._wake)
         self._reads = Reads()
         self._begun_term = 0  # the last one that this node led
         self._logged_ms = 0  # cluster time of the last stamp that this leader proposed
@@ -132,7 +132,7 @@ class Node:
             self._why_no_leader,
             lambda: self.links.connected if self.links is not None else frozenset(),
         )
-        self._sparing = Sparing()
+        self._sparing = RateLimitedLogger()
         self.links: Peers | None = None
 
     @property
@@ -178,7 +178,7 @@ class Node:
     def on_missing(self) -> None:
         """Peers have been away for some time: one line a minute says which, and why."""
         missing = self.links.missing if self.links is not None else {}
-        if missing and self._sparing.again(str(list(missing)), self._loop.time()) is not None:
+        if missing and self._sparing.filter(str(list(missing)), self._loop.time()) is not None:
             log.warning("%s", why_no_leader(self._core, self._directory, missing))
 
     def on_broken(self, position: int) -> None:
@@ -310,7 +310,7 @@ class Node:
             self._propose_batch([], cluster_ms)
 
     def _may_propose(self) -> bool:
-        return self._proposals.batches_under_way < BATCHES_UNDER_WAY and self._batching.is_over()
+        return self._proposals.batches_under_way < BATCHES_UNDER_WAY and self._batching.is_ready()
 
     def _begin_term(self) -> None:
         """Go on with cluster time; and before any other command of this term, also of requests

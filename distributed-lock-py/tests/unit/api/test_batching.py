@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from lock_manager.vendor.nodekit.system.batching import TURNS, Batching
+from lock_manager.vendor.nodekit.system.batching import MAX_ITERATIONS, BatchScheduler
 
 
 class Inbox:
@@ -12,7 +12,7 @@ class Inbox:
         """One request arrives in each of so many turns."""
         self.waiting, self.arriving, self.went = 1, arriving, 0
         self.loop = asyncio.get_running_loop()
-        self.batching = Batching(self.loop, lambda: self.waiting, self.go)
+        self.batching = BatchScheduler(self.loop, lambda: self.waiting, self.go)
 
     def go(self) -> None:
         self.went += 1
@@ -31,30 +31,30 @@ async def turns(count: int) -> None:
 
 async def test_after_a_batch_of_one_nothing_is_waited_for() -> None:
     inbox = Inbox(arriving=0)
-    assert inbox.batching.is_over()
+    assert inbox.batching.is_ready()
     inbox.batching.proposed(1)
-    assert inbox.batching.is_over()
+    assert inbox.batching.is_ready()
 
 
 async def test_after_a_larger_one_a_turn_without_requests_lets_the_batch_go_once() -> None:
     inbox = Inbox(arriving=5)
     inbox.batching.proposed(2)
     inbox.arrive()
-    assert not inbox.batching.is_over()
-    assert not inbox.batching.is_over()  # asked twice, looked once
+    assert not inbox.batching.is_ready()
+    assert not inbox.batching.is_ready()  # asked twice, looked once
     await turns(4)
     assert inbox.went == 0
     await turns(10)
     assert (inbox.went, inbox.waiting) == (1, 6)
-    assert inbox.batching.is_over()
+    assert inbox.batching.is_ready()
     inbox.batching.proposed(6)
-    assert not inbox.batching.is_over()
+    assert not inbox.batching.is_ready()
 
 
 async def test_requests_without_end_do_not_hold_a_batch_back() -> None:
-    inbox = Inbox(arriving=10 * TURNS)
+    inbox = Inbox(arriving=10 * MAX_ITERATIONS)
     inbox.batching.proposed(2)
     inbox.arrive()
-    assert not inbox.batching.is_over()
-    await turns(TURNS + 2)
+    assert not inbox.batching.is_ready()
+    await turns(MAX_ITERATIONS + 2)
     assert inbox.went == 1

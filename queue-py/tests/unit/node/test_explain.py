@@ -8,7 +8,7 @@ import pytest
 
 from message_queue.core.replication import Committed, Note
 from message_queue.node.explain import ReplicationExplainer
-from message_queue.vendor.nodekit.observability.explain import Lecture
+from message_queue.vendor.nodekit.observability.explain import Explainer
 from message_queue.vendor.nodekit.observability.logs import LECTURE
 
 QUEUES = {11: ["nama-antrean"], 12: ["a", "b", "c", "d", "e"]}
@@ -16,7 +16,7 @@ NAMES = ("nodeA", "nodeB", "nodeC")
 
 
 def commentary(connected: set[int]) -> ReplicationExplainer:
-    lecture = Lecture(logging.getLogger("queue"), lambda *_, **__: None)
+    lecture = Explainer(logging.getLogger("queue"), lambda *_, **__: None)
     return ReplicationExplainer(
         lecture, 1, NAMES.__getitem__, lambda: connected, lambda p: QUEUES.get(p, [])
     )

@@ -7,9 +7,9 @@ import pytest
 from secure_store.api.schemas import compact
 from secure_store.vendor.nodekit.http.errors import ApiError
 from secure_store.vendor.nodekit.system import offload
-from secure_store.vendor.nodekit.system.offload import MANY_PARTS, Worker, offloaded
+from secure_store.vendor.nodekit.system.offload import MIN_OFFLOAD_TOKENS, Worker, run_offloaded
 
-MANY = b"[%s-0]" % (rb'{"\u00e9": 1.50}, ' * MANY_PARTS)
+MANY = b"[%s-0]" % (rb'{"\u00e9": 1.50}, ' * MIN_OFFLOAD_TOKENS)
 
 
 @pytest.fixture
@@ -22,23 +22,23 @@ def worker(monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
 
 async def test_a_long_text_needs_no_process(worker: Worker) -> None:
     text = b'"%s"' % (b"x" * 1_000_000)
-    assert await offloaded(compact, text) == text
+    assert await run_offloaded(compact, text) == text
     assert worker.process is None
 
 
 async def test_values_and_refusals_come_back_and_the_process_ends_with_the_node(worker) -> None:
-    assert await offloaded(compact, MANY) == compact(MANY)
+    assert await run_offloaded(compact, MANY) == compact(MANY)
     with pytest.raises(ApiError) as refused:
-        await offloaded(compact, MANY.replace(b"-0", b"1e999"), "data")
+        await run_offloaded(compact, MANY.replace(b"-0", b"1e999"), "data")
     assert (refused.value.status, refused.value.details["field"]) == (400, "data")
     worker.process.stdin.close()
     assert worker.process.wait() == 0
 
 
 async def test_a_process_that_is_gone_fails_no_request_and_is_replaced(worker) -> None:
-    await offloaded(compact, MANY)
+    await run_offloaded(compact, MANY)
     worker.process.kill()
     worker.process.wait()
     for _ in range(2):
-        assert await offloaded(compact, MANY) == compact(MANY)
+        assert await run_offloaded(compact, MANY) == compact(MANY)
     assert worker.process.poll() is None

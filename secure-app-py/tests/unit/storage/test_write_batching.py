@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from secure_store.vendor.nodekit.system.batching import TURNS, Batching
+from secure_store.vendor.nodekit.system.batching import MAX_ITERATIONS, BatchScheduler
 
 
 async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() -> None:
@@ -17,7 +17,7 @@ async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() 
         batching.proposed(len(waiting))
         waiting.clear()
 
-    batching = Batching(loop, lambda: len(waiting), go)
+    batching = BatchScheduler(loop, lambda: len(waiting), go)
 
     async def turns(arrivals: list[int]) -> None:
         for count in arrivals:
@@ -26,7 +26,7 @@ async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() 
                     batching.begin()
                 waiting.append(1)
             await asyncio.sleep(0)
-        for _ in range(TURNS + 2):
+        for _ in range(MAX_ITERATIONS + 2):
             await asyncio.sleep(0)
 
     await turns([1, 1])
@@ -37,6 +37,6 @@ async def test_a_lone_write_leaves_in_the_next_turn_and_a_crowd_is_waited_for() 
     assert left == [1, 1, 5, 4], "while each turn brings one"
     await turns([2, 0, 3])
     assert left[4:] == [2, 3], "a turn that brought none lets it go"
-    await turns([2, *[1] * (TURNS * 3)])
-    assert max(left[6:]) <= 2 + TURNS, "and it does not wait for ever"
-    assert sum(left) == 2 + 5 + 4 + 5 + 2 + TURNS * 3
+    await turns([2, *[1] * (MAX_ITERATIONS * 3)])
+    assert max(left[6:]) <= 2 + MAX_ITERATIONS, "and it does not wait for ever"
+    assert sum(left) == 2 + 5 + 4 + 5 + 2 + MAX_ITERATIONS * 3
