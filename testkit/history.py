@@ -107,7 +107,7 @@ class History:
         operation.completed_us = self._next_timestamp()
 
     def _next_timestamp(self) -> int:
-        """Return a strictly increasing time, so that order is preserved even with a coarse clock."""
+        """Return a strictly increasing time, which preserves order even with a coarse clock."""
         self._last_us = max(self._clock(), self._last_us + 1)
         return self._last_us
 

@@ -127,7 +127,7 @@ class Cluster:
         self.close()
 
     def prepare(self) -> None:
-        """Reserve ports, open the proxies and build the command lines, without starting any node."""
+        """Reserve ports, open the proxies and build the command lines. Start no node."""
         for index in range(self.size):
             for channel in self._channels:
                 self._reservations[index, channel] = Reservation()

@@ -243,7 +243,7 @@ class NodeProcess:
         )
 
     async def wait_log(self, text: str, timeout_s: float = DEFAULT_TIMEOUT_S) -> str:
-        """Wait until the current incarnation logs a line that contains `text`, and return the line."""
+        """Wait until the current incarnation logs a line containing `text`, and return it."""
         deadline = time.monotonic() + timeout_s * TIMEOUT_SCALE
         while True:
             has_exited = not self.running

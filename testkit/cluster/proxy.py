@@ -281,7 +281,7 @@ async def _pump(
 
 
 def _abort(writer: asyncio.StreamWriter) -> None:
-    """Close a connection with RST instead of FIN, like the kernel of a crashed or firewalled peer."""
+    """Close a connection with RST instead of FIN, as a crashed peer's kernel would."""
     sock = writer.get_extra_info("socket")
     if sock.fileno() < 0:  # The socket is already closed.
         return

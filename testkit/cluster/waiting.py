@@ -72,8 +72,7 @@ def record_outcome(
     *,
     success: Container[int] = SUCCESS_STATUSES,
 ) -> bool:
-    """Complete `operation` in `history` according to an HTTP outcome, and return whether it
-    succeeded.
+    """Record the HTTP outcome of `operation` in `history`, and return whether it succeeded.
 
     If the status is in `success`, the operation is recorded as `ok` with the value `result(reply)`.
     If the response is a definite error or the request was never sent, it is recorded as `fail`.

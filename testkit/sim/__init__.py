@@ -1,4 +1,4 @@
-"""Deterministic simulation of a whole cluster in one process: one seed decides everything."""
+"""Deterministic simulation of a whole cluster in one process. The seed determines the run."""
 
 from testkit.sim.clock import Clock, Timer
 from testkit.sim.coverage import Coverage

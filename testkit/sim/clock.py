@@ -1,7 +1,8 @@
-"""Virtual time: a heap of (due time, sequence number), so that equal times run in the order asked.
+"""The virtual clock and event queue of a simulation.
 
-Time is an integer count of microseconds since the run began; delays are given in milliseconds and
-may be fractions. Nothing here knows the wall clock, which is why a seed replays exactly.
+Time is an integer number of microseconds since the start of the run. Delays are given in
+milliseconds and may be fractional. Events that are due at the same time run in the order in which
+they were scheduled. The wall clock is never read, so a seed replays exactly.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Any
 
 
 class Timer:
-    """One scheduled call. `cancel()` is free: the heap drops the entry when it comes up."""
+    """A scheduled call. Canceling is cheap, because the clock skips the entry when it is due."""
 
     __slots__ = ("_action", "_args", "due_us")
 
@@ -23,16 +24,16 @@ class Timer:
 
     @property
     def active(self) -> bool:
-        """True until it ran or was cancelled."""
+        """Whether the timer has neither fired nor been canceled."""
         return self._action is not None
 
     def cancel(self) -> None:
-        """Never run; harmless if it already ran."""
+        """Prevent the call. Do nothing if it has already run."""
         self._action = None
         self._args = ()
 
     def fire(self) -> bool:
-        """Run the action once; False if it was cancelled."""
+        """Run the action once. Return False if the timer was no longer active."""
         action = self._action
         if action is None:
             return False
@@ -43,7 +44,7 @@ class Timer:
 
 
 class Clock:
-    """The run's only source of time and order."""
+    """The only source of time and event order in a simulation."""
 
     __slots__ = ("_heap", "_sequence", "now_us")
 
@@ -54,24 +55,25 @@ class Clock:
 
     @property
     def now_ms(self) -> float:
-        """Milliseconds since the run began."""
+        """Milliseconds since the start of the run."""
         return self.now_us / 1000
 
     def call_at(self, due_us: int, action: Callable[..., None], *args: Any) -> Timer:
-        """Run `action(*args)` at `due_us` (now, if that is past)."""
+        """Schedule `action(*args)` for `due_us`, or for now if that time has passed."""
         timer = Timer(max(due_us, self.now_us), action, args)
         self._sequence += 1
         heapq.heappush(self._heap, (timer.due_us, self._sequence, timer))
         return timer
 
     def call_later(self, delay_ms: float, action: Callable[..., None], *args: Any) -> Timer:
-        """Run `action(*args)` after `delay_ms` of virtual time."""
+        """Schedule `action(*args)` to run after `delay_ms` of virtual time."""
         return self.call_at(self.now_us + round(delay_ms * 1000), action, *args)
 
     def step(self, until_us: int | None = None) -> bool:
-        """Run the next event; False when none is left (or none is due by `until_us`).
+        """Run the next event and return True, or return False if there is none.
 
-        When nothing is due by `until_us` the clock moves to it.
+        If `until_us` is given and no event is due by then, the clock advances to `until_us` and the
+        method returns False.
         """
         heap = self._heap
         while heap:

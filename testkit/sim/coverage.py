@@ -1,4 +1,8 @@
-"""Counts of what a simulation met. A suite that met no election has proven nothing about them."""
+"""Counters for the situations that a simulation reached.
+
+A passing suite proves nothing about elections if no election took place, so tests assert on these
+counters as well.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +10,21 @@ from collections import Counter
 
 
 class Coverage(Counter[str]):
-    """A counter of named happenings, summed over seeds."""
+    """A counter of named events, which can be summed over many seeds."""
 
     def hit(self, name: str, count: int = 1) -> None:
-        """It happened."""
+        """Count an occurrence of the event `name`."""
         self[name] += count
 
     def require(self, name: str, at_least: int = 1) -> None:
-        """Fail unless `name` happened `at_least` times over all seeds."""
+        """Raise AssertionError unless the event `name` occurred at least `at_least` times."""
         if self[name] < at_least:
             met = ", ".join(f"{key}={self[key]}" for key in sorted(self)) or "nothing"
             raise AssertionError(
-                f"coverage: {name!r} happened {self[name]} times, {at_least} required; met: {met}"
+                f"coverage: {name!r} occurred {self[name]} times, {at_least} required; observed: "
+                f"{met}"
             )
 
     def table(self) -> str:
-        """One `name count` line each, in order of name."""
+        """Format the counters as one line each, sorted by name."""
         return "\n".join(f"{name:<32} {self[name]}" for name in sorted(self))

@@ -1,9 +1,14 @@
-"""A disk that loses what was not synced.
+"""A simulated disk that loses unsynced writes in a crash.
 
-Three levels, as on a real machine: *buffered* (put, append … were called), *flushed* (`flush()`:
-the write call returned; it survives the death of the process) and *synced* (`sync(token)` has
-completed; it survives a power cut). A crash keeps a random prefix of what its level does not
-protect, and may tear the next append. Operations are applied in order: a prefix is a possible disk.
+As on a real machine, a write passes through three levels of durability:
+
+* Buffered: a method such as `put()` or `append()` was called.
+* Flushed: `flush()` was called, which models a completed write system call. The data survives a
+  process crash.
+* Synced: `sync()` has completed. The data survives a power failure.
+
+A crash keeps a random prefix of the unprotected operations, and may leave the next append torn.
+Operations reach the disk in order, so every prefix is a possible state.
 """
 
 from __future__ import annotations
@@ -18,9 +23,15 @@ from testkit.sim.clock import Clock
 
 @dataclass(frozen=True, slots=True)
 class DiskSettings:
-    """`atomic`: what lies between two syncs is one transaction (SQLite), kept whole or not at all.
+    """The latency and crash behavior of a disk.
 
-    `torn` is the chance that the first append that was lost left half of itself behind.
+    Attributes:
+        sync_ms: Minimum and maximum duration of a normal sync.
+        slow: Probability that a sync is slow.
+        slow_ms: Maximum duration of a slow sync.
+        atomic: Whether the operations between two syncs form a transaction, as in SQLite. A crash
+            keeps either all of a transaction or none of it.
+        torn: Probability that the first append lost in a crash is partially written.
     """
 
     sync_ms: tuple[float, float] = (0.1, 1.0)
@@ -32,15 +43,17 @@ class DiskSettings:
 
 @dataclass(frozen=True, slots=True)
 class Damaged:
-    """What recovery finds in place of a record that is torn or corrupt (a checksum would tell).
+    """A placeholder for a torn or corrupt record, which a real node would detect by checksum.
 
-    A torn record of `bytes` is simply shorter; any other type becomes this.
+    A torn `bytes` record is truncated instead of being replaced by this class.
     """
 
     why: str
 
 
 class _Image:
+    """The contents of a disk at one point in time."""
+
     __slots__ = ("logs", "values")
 
     def __init__(self) -> None:
@@ -72,9 +85,10 @@ class _Image:
 
 
 class Disk:
-    """One node's disk. Values and records must be immutable: they are kept by reference.
+    """The disk of one node, with a key-value store and named append-only logs.
 
-    Reads see everything written, synced or not, as a process sees its own page cache.
+    Values and records must be immutable, because they are stored by reference. Reads see all
+    writes, synced or not, just as a process sees its own page cache.
     """
 
     def __init__(
@@ -92,66 +106,68 @@ class Disk:
         self._durable = _Image()
         self._visible = _Image()
         self._pending: list[tuple[Any, ...]] = []
-        self._flushed = 0  # so many of _pending survive the death of the process
-        self._boundaries: list[int] = []  # where syncs cut _pending into transactions
+        self._flushed = 0  # Number of pending operations that survive a process crash.
+        self._boundaries: list[int] = []  # Positions in _pending at which a sync was requested.
         self._free_at_us = 0
         self._life = 0
         self._fail_next = False
 
-    # -- what a node calls -----------------------------------------------------------------------
+    # Interface for the node
 
     def get(self, key: str, default: Any = None) -> Any:
-        """The value of `key`, or `default`."""
+        """Return the value of `key`, or `default` if it does not exist."""
         return self._visible.values.get(key, default)
 
     def items(self, prefix: str = "") -> Iterator[tuple[str, Any]]:
-        """(key, value) pairs in order of key."""
+        """Yield the key-value pairs whose key starts with `prefix`, sorted by key."""
         for key in sorted(self._visible.values):
             if key.startswith(prefix):
                 yield key, self._visible.values[key]
 
     def log(self, name: str = "log") -> list[Any]:
-        """A copy of the records of one append-only log."""
+        """Return a copy of the records in a log."""
         return list(self._visible.logs.get(name, ()))
 
     def logs(self) -> list[str]:
-        """The names of the logs, in order."""
+        """Return the sorted names of all logs."""
         return sorted(self._visible.logs)
 
     def put(self, key: str, value: Any) -> None:
-        """Write a value (buffered)."""
+        """Store a value. The write is buffered."""
         self._write(("put", key, value))
 
     def delete(self, key: str) -> None:
-        """Remove a value (buffered)."""
+        """Delete a value. The write is buffered."""
         self._write(("delete", key))
 
     def append(self, record: Any, name: str = "log") -> None:
-        """Add a record at the end of a log (buffered)."""
+        """Append a record to a log. The write is buffered."""
         self._write(("append", name, record))
 
     def truncate(self, keep: int, name: str = "log") -> None:
-        """Keep only the first `keep` records."""
+        """Remove all but the first `keep` records of a log."""
         self._write(("truncate", name, keep))
 
     def drop_prefix(self, count: int, name: str = "log") -> None:
-        """Forget the first `count` records (compaction)."""
+        """Remove the first `count` records of a log, as compaction does."""
         self._write(("drop_prefix", name, count))
 
     def remove_log(self, name: str) -> None:
-        """Delete a whole log (a segment)."""
+        """Delete a whole log, such as one segment."""
         self._write(("remove_log", name))
 
     def flush(self) -> None:
-        """All that was written so far survives the death of the process (not a power cut)."""
+        """Make all writes so far survive a process crash, but not a power failure."""
         self._flushed = len(self._pending)
 
     def sync(self, token: Any = None) -> None:
-        """Make all that was written so far durable; the node hears `on_sync_done(token)` later.
+        """Start making all writes so far durable, and call `on_sync_done(token)` when done.
 
-        A sync that is under way protects nothing: the process may die before its write call.
-        Syncs complete in order. A failed one is told by `on_sync_failed(token)`; what it covered
-        is lost from the cache as on Linux (a second fsync would lie), so the node must halt.
+        A sync in progress protects nothing, because the process may die before its write system
+        call. Syncs complete in order.
+
+        If the sync fails, the node's `on_sync_failed(token)` is called instead. As on Linux, the
+        affected writes may be lost even if a later fsync succeeds, so the node must halt.
         """
         self.syncs += 1
         position = len(self._pending)
@@ -165,21 +181,21 @@ class Disk:
 
     @property
     def unsynced(self) -> int:
-        """How many operations a power cut could lose now."""
+        """The number of operations that a power failure could lose right now."""
         return len(self._pending)
 
-    # -- faults ----------------------------------------------------------------------------------
+    # Faults
 
     def fail_next_sync(self) -> None:
-        """The next sync to complete reports an error instead."""
+        """Make the next sync that completes report an error."""
         self._fail_next = True
 
     def heal(self) -> None:
-        """Take back `fail_next_sync`."""
+        """Cancel a failure requested with `fail_next_sync()`."""
         self._fail_next = False
 
     def crash(self, *, power: bool = False) -> None:
-        """The process dies (`power`: the machine does). The surviving prefix becomes the disk."""
+        """Simulate a process crash, or a power failure if `power` is true."""
         safe = 0 if power else self._flushed
         if self.settings.atomic:
             ends = [0, *self._boundaries, safe]
@@ -193,18 +209,18 @@ class Disk:
         self._restart_from_durable()
 
     def wipe(self) -> None:
-        """Everything is gone: a new disk."""
+        """Erase everything, as if the disk had been replaced."""
         self._durable = _Image()
         self._restart_from_durable()
 
     def corrupt(self, index: int, name: str = "log") -> None:
-        """Bit rot: the record at `index` is found damaged from now on."""
+        """Corrupt the record at `index`, as bit rot would."""
         for image in (self._durable, self._visible):
             records = image.logs.get(name, [])
             if -len(records) <= index < len(records):
                 records[index] = Damaged("corrupt")
 
-    # -- inside ----------------------------------------------------------------------------------
+    # Internals
 
     def _write(self, operation: tuple[Any, ...]) -> None:
         self._visible.apply(operation)
@@ -219,8 +235,8 @@ class Disk:
         self._flushed = max(0, self._flushed - position)
         self._boundaries = [boundary - position for boundary in self._boundaries]
         if self._fail_next:
-            # fsyncgate: the pages are marked clean though they never reached the platter, so each
-            # of the covered operations may be there or not; a prefix stands for that here.
+            # After a failed fsync, Linux marks the pages clean even if they never reached the disk
+            # ("fsyncgate"). Any of the writes may be lost. A random prefix approximates that.
             self._fail_next = False
             kept = 0 if self.settings.atomic else self._rng.randint(0, len(covered))
             for operation in covered[:kept]:

@@ -1,8 +1,14 @@
-"""Runs a scenario for a seed, or for many; a failure carries what replays it.
+"""Run a simulation scenario for one seed or for many.
 
-A run: start all nodes, `harness.begin()`, faults for `duration_ms`, then everything is healed and
-started and left alone for `settle_ms`, then `harness.finish()`. `harness.check(name)` runs after
-every event that entered node `name`.
+A run has these phases:
+
+1. Start all nodes and call `harness.begin()`.
+2. Inject faults for `duration_ms`.
+3. Heal all faults, restart all nodes, and run undisturbed for `settle_ms`.
+4. Call `harness.finish()`.
+
+Throughout the run, `harness.check(name)` is called after every event that node `name` handles. A
+failure reports the command that replays it.
 """
 
 from __future__ import annotations
@@ -30,29 +36,48 @@ N = TypeVar("N", bound=Node)
 
 
 class Harness(Generic[N]):
-    """A service's side of a simulation; one object a run. Override `build`, and what you need."""
+    """The service-specific part of a simulation. Each run creates one instance.
+
+    Subclasses must override `build()`. The other methods are optional.
+    """
 
     def __init__(self, world: World[N]) -> None:
         self.world = world
 
     def build(self, host: Host) -> N:
-        """A node object for one incarnation (`start(disk)` follows)."""
+        """Create the node object for one incarnation. Its `start()` method is called next."""
         raise NotImplementedError
 
     def begin(self) -> None:
-        """Spawn clients, schedule scripted faults."""
+        """Spawn clients and schedule scripted faults."""
 
     def check(self, name: str) -> None:
-        """Invariants; raise AssertionError. Called after each event at node `name` (which may be
-        down by now, if it halted)."""
+        """Check invariants after an event at node `name`, and raise AssertionError if one fails.
+
+        The node may be down if the event made it halt.
+        """
 
     def finish(self) -> None:
-        """Judge the whole run (histories, convergence) after the quiet time."""
+        """Check the whole run, such as its history and convergence, after the settle period."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario(Generic[N]):
-    """What to run. The seed draws one of `links`; `wire` passes every message through a codec."""
+    """The definition of a simulation.
+
+    Attributes:
+        name: Name used in reports and on the command line.
+        nodes: Names of the nodes.
+        harness: Factory for the harness.
+        duration_ms: Length of the period with faults.
+        settle_ms: Length of the fault-free period at the end.
+        faults: Which faults to inject.
+        links: Candidate network settings. Each run picks one at random.
+        disk: Settings for every node's disk.
+        wire: Function applied to every message, typically to pass it through the real codec.
+        reset_hints: Whether the peers of a crashed node see their connection reset.
+        max_events: Number of events after which the run fails as a livelock.
+    """
 
     name: str
     nodes: tuple[str, ...]
@@ -69,7 +94,7 @@ class Scenario(Generic[N]):
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What a passing run met."""
+    """The statistics of a successful run."""
 
     seed: int
     events: int
@@ -78,20 +103,20 @@ class Result:
 
 
 class SimFailure(AssertionError):
-    """A run that broke a rule. `seed` replays it; `report` holds the last events."""
+    """A run that violated an invariant. `seed` replays it, and `report` holds its last events."""
 
     def __init__(
         self, scenario: str, seed: int, reason: str, report: str, where: str = "SERVICE"
     ) -> None:
         super().__init__(scenario, seed, reason, report, where)
         self.scenario = scenario
-        self.where = where  # what `python -m testkit.sim` finds the scenario in
+        self.where = where  # The target to pass to `python -m testkit.sim`.
         self.seed = seed
         self.reason = reason
         self.report = report
 
     def __str__(self) -> str:
-        # First for a summary that shows one line, last for a reader of the end of a log.
+        # Print the headline twice: summaries show the first line, and people read the end of a log.
         head = f"{self.scenario} seed {self.seed}: {self.reason}"
         replay = (
             f"replay: python -m testkit.sim {self.where}:{self.scenario}"
@@ -101,13 +126,13 @@ class SimFailure(AssertionError):
 
 
 class Watcher(Protocol):
-    """Looks at a run, and changes nothing."""
+    """An observer of a run. It must not modify the world."""
 
     def begin(self, world: World[Any]) -> None:
-        """Before the first node starts."""
+        """Handle the start of a run, before the first node starts."""
 
     def stepped(self) -> None:
-        """After each step of the clock, also one that broke an invariant."""
+        """Handle a step of the clock, including a step that violated an invariant."""
 
 
 def run(
@@ -118,7 +143,18 @@ def run(
     fingerprint: bool = False,
     watcher: Watcher | None = None,
 ) -> Result:
-    """One run; raises SimFailure. `fingerprint` sums up every event (slower)."""
+    """Run a scenario with one seed.
+
+    Args:
+        scenario: The scenario to run.
+        seed: The seed that determines the run.
+        verbose: Print every event.
+        fingerprint: Compute a checksum of all events, which slows the run down.
+        watcher: An observer to call after every step.
+
+    Raises:
+        SimFailure: An invariant was violated or a node raised an exception.
+    """
     trace = Trace(verbose=verbose, fingerprint=fingerprint)
     rng = Random(f"{seed}/run")
     harness: Harness[N]
@@ -162,7 +198,10 @@ def run(
 
 
 def _home(scenario: Scenario[Any]) -> str:
-    """The file that defines `scenario`, as the command line takes it (tests only import it)."""
+    """Return the path of the file that defines `scenario`, for use in a replay command.
+
+    Test modules rank last, because they usually only import the scenario.
+    """
     root = Path(__file__).resolve().parents[2]
     holders = [
         Path(file).resolve()
@@ -183,7 +222,8 @@ def _advance(world: World[Any], until_ms: float, max_events: int, watcher: Watch
     while step(until_us):
         if world.events > max_events:
             raise AssertionError(
-                f"more than {max_events} events: a livelock, or a longer max_events"
+                f"more than {max_events} events: either the cluster is in a livelock or "
+                "max_events is too low"
             )
 
 
@@ -194,26 +234,32 @@ def _watched(world: World[Any], watcher: Watcher) -> Callable[[int], bool]:
         finally:
             watcher.stepped()
 
-    watcher.stepped()  # what was done to the world since its last step
+    watcher.stepped()  # Report changes that were made to the world since the last step.
     return step
 
 
 def _plain(error: Exception) -> bool:
-    """An assertion with its own words needs no traceback when it comes from a check."""
+    """Return whether `error` is an assertion with a message, which needs no traceback."""
     return isinstance(error, AssertionError) and bool(str(error))
 
 
 def seeds(default: int) -> range:
-    """The seeds a suite should run: `SIM_SEEDS` many (else `default`), from `SIM_SEED_FROM` (0)."""
+    """Return the range of seeds that a test should run.
+
+    The range starts at `SIM_SEED_FROM`, or 0. Its length is `SIM_SEEDS`, or `default`.
+    """
     first = int(os.environ.get("SIM_SEED_FROM", "0"))
     return range(first, first + int(os.environ.get("SIM_SEEDS", str(default))))
 
 
 def many(scenario: Scenario[Any], numbers: Iterable[int], workers: int = 2) -> Coverage:
-    """Run all seeds on `workers` processes; the summed coverage, or SimFailure of the lowest seed.
+    """Run a scenario for many seeds in parallel and return the combined coverage.
 
-    Processes are forked, so a scenario may hold closures; where fork does not exist (Windows), or
-    with one worker, all run here.
+    The workers are forked, so a scenario may contain closures. The seeds run in the current process
+    if fork is unavailable, as on Windows, or if parallelism would not pay off.
+
+    Raises:
+        SimFailure: The failure of the first seed that failed.
     """
     numbers = list(numbers)
     total = Coverage()
@@ -244,7 +290,7 @@ def _adopt(scenario: Scenario[Any]) -> None:
 
 
 def _run_chunk(chunk: list[int]) -> Coverage | SimFailure:
-    """A failure travels as a value: raised in a worker, it would be printed twice."""
+    """Run seeds in a worker. Return a failure, because raising it would print it twice."""
     total = Coverage()
     for seed in chunk:
         try:
@@ -255,7 +301,7 @@ def _run_chunk(chunk: list[int]) -> Coverage | SimFailure:
 
 
 def main_run(scenarios: Sequence[Scenario[Any]], first: int, count: int, *, verbose: bool) -> int:
-    """The command line's work: 0 if all seeds passed, 1 after printing the first failure."""
+    """Run scenarios for the command line, print the results and return the exit code."""
     for scenario in scenarios:
         began = time.perf_counter()
         try:

@@ -1,7 +1,8 @@
-"""A schedule of faults drawn from the seed: every kind is opt-in, by weight.
+"""A random schedule of faults, determined by the seed.
 
-One fault at a time is begun every `every_ms`; its end (restart, heal, resume) has its own time, so
-faults overlap. At most `max_down` nodes are dead or paused at once, except in a power cut.
+A new fault starts every `every_ms`. Each fault ends on its own schedule, with a restart, a heal or
+a resume, so faults can overlap. At most `max_down` nodes are down or paused at the same time,
+except after a power failure.
 """
 
 from __future__ import annotations
@@ -30,11 +31,21 @@ KINDS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Faults:
-    """Weights of the kinds (0: never) and how long each lasts.
+    """The relative weight and the duration of each kind of fault.
 
-    `drift_ppm` makes every node's monotonic clock run wrong by up to that, from an arbitrary start.
-    `max_down` None: a minority. `max_wipes` bounds lost disks per run; `corrupt` kills a node and
-    damages one record of one of its logs (bit rot), `max_corruptions` times a run.
+    The fields named in `KINDS` are weights. A weight of 0 disables that kind. The `corrupt` fault
+    crashes a node and damages one record in one of its logs.
+
+    Attributes:
+        drift_ppm: Maximum drift of each node's monotonic clock. If it is set, each clock also
+            starts at an arbitrary value.
+        every_ms: Range of the interval between two faults.
+        down_ms: Range of the time until a stopped node restarts.
+        pause_ms: Range of the duration of a pause.
+        cut_ms: Range of the duration of a network fault.
+        max_down: Maximum number of nodes that are down or paused. None means a minority.
+        max_wipes: Maximum number of lost disks per run.
+        max_corruptions: Maximum number of corrupted records per run.
     """
 
     crash: int = 0
@@ -58,7 +69,7 @@ class Faults:
     max_corruptions: int = 1
 
     def weights(self) -> list[int]:
-        """In the order of KINDS."""
+        """Return the weights in the order of `KINDS`."""
         return [int(getattr(self, kind)) for kind in KINDS]
 
 
@@ -66,7 +77,7 @@ NONE: Final = Faults()
 
 
 class FaultPlan:
-    """Applies `Faults` to a world until `stop()`."""
+    """A scheduler that injects faults into a world until `stop()` is called."""
 
     def __init__(self, world: World[Any], faults: Faults) -> None:
         self._world = world
@@ -80,12 +91,12 @@ class FaultPlan:
         self._max_down = minority if faults.max_down is None else faults.max_down
 
     def begin(self) -> None:
-        """Schedule the first fault (none if every weight is 0)."""
+        """Schedule the first fault, unless all weights are 0."""
         if any(self._weights):
             self._next()
 
     def stop(self) -> None:
-        """No new faults; `World.heal_everything` ends the present ones."""
+        """Stop injecting faults. Call `World.heal_everything()` to end the active ones."""
         self._running = False
 
     def _next(self) -> None:
@@ -108,14 +119,14 @@ class FaultPlan:
         self._world.clock.call_later(self._rng.uniform(*span_ms), undo)
 
     def _victim(self) -> str | None:
-        """An up, running node, if one more may go."""
+        """Return a random running node, or None if no further node may go down."""
         world = self._world
         running = [n for n in world.names if world.is_up(n) and not world.is_paused(n)]
         if len(world.names) - len(running) >= self._max_down or not running:
             return None
         return self._rng.choice(running)
 
-    # -- one method a kind; each returns whether it did anything ---------------------------------
+    # One method per kind, looked up by name in _inject(). Each returns whether it had an effect.
 
     def _crash(self) -> bool:
         victim = self._victim()
@@ -174,7 +185,8 @@ class FaultPlan:
         victim = self._victim()
         if victim is not None:
             self._world.disks[victim].fail_next_sync()
-            # The node halts at some later sync; this restarts it, whenever that was.
+            # The node halts at its next sync, whose time is unknown, so restart it after a long
+            # delay.
             self._later(
                 (self._faults.down_ms[1], 2 * self._faults.down_ms[1]), self._world.start, victim
             )

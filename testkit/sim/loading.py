@@ -1,6 +1,6 @@
-"""Finds a service's scenarios by a short name, wherever the test was started.
+"""Load a service's simulation harness by name, regardless of the working directory.
 
-pytest runs with --import-mode=importlib, so a test cannot import the harness beside it by name.
+pytest runs with --import-mode=importlib, so a test cannot import a sibling module by name.
 """
 
 from __future__ import annotations
@@ -26,9 +26,15 @@ SOURCES: Final = ("distributed-lock-py/src", "queue-py", "cache-py", "secure-app
 
 
 def load(what: str) -> ModuleType:
-    """The module that holds scenarios: `lock` (tests/sim/harness.py), a .py path, or a module.
+    """Import a module that defines scenarios. Each file is loaded once per process.
 
-    A file is loaded once per process. FileNotFoundError or ImportError if there is none.
+    Args:
+        target: A service name such as `lock`, which stands for its tests/sim/harness.py, or the
+            path of a Python file, or a module name.
+
+    Raises:
+        FileNotFoundError: The file does not exist.
+        ImportError: The module cannot be imported.
     """
     for source in (*SOURCES, *(f"{service}/tests" for service in SERVICES.values())):
         if str(ROOT / source) not in sys.path:
@@ -40,7 +46,8 @@ def load(what: str) -> ModuleType:
     path = Path(what).resolve()
     if not path.is_file():
         raise FileNotFoundError(f"no such simulation: {path}")
-    # One name per path: four services have a harness.py, and one pytest process loads them all.
+    # Derive the module name from the path, because one pytest process loads the harness.py of all
+    # four services.
     name = f"{path.stem}_{zlib.crc32(str(path).encode()):08x}"
     if name in sys.modules:
         return sys.modules[name]
@@ -56,7 +63,7 @@ def load(what: str) -> ModuleType:
 
 
 def scenarios(what: str) -> dict[str, Scenario[Any]]:
-    """The module's scenarios by their name, in order of definition; also those in its lists."""
+    """Return a module's scenarios by name, in definition order, including those in lists."""
     found: dict[str, Scenario[Any]] = {}
     for value in vars(load(what)).values():
         for scenario in value if isinstance(value, list | tuple) else (value,):

@@ -1,6 +1,7 @@
-"""A datagram network between named nodes that delays, reorders, duplicates, loses and cuts.
+"""A simulated datagram network that delays, reorders, duplicates and drops messages.
 
-A link is an ordered pair: a->b and b->a fail apart, as they do behind one TCP proxy each.
+Links are directional. The link from a to b can fail independently of the link from b to a, as it
+can in the process tests, where each direction has its own proxy.
 """
 
 from __future__ import annotations
@@ -20,10 +21,16 @@ Fate = Literal["sent", "lost", "arrived"]
 
 @dataclass(frozen=True, slots=True)
 class LinkSettings:
-    """How one direction of one link behaves; probabilities are per message.
+    """The behavior of one directional link.
 
-    `slow` of the messages take up to `slow_ms` instead, which is what reorders across round trips.
-    `fifo` keeps the order of sending (a TCP stream without reconnects).
+    Attributes:
+        delay_ms: Minimum and maximum delay of a normal message.
+        slow: Probability that a message is slow. Slow messages are what causes reordering across
+            round trips.
+        slow_ms: Maximum delay of a slow message.
+        drop: Probability that a message is lost.
+        duplicate: Probability that a message is delivered twice.
+        fifo: Whether messages arrive in order, as on a TCP connection that never reconnects.
     """
 
     delay_ms: tuple[float, float] = (0.1, 2.0)
@@ -50,7 +57,7 @@ class _Link:
 
 
 class DropRule:
-    """A targeted loss: messages that match `predicate` vanish, at most `times` of them."""
+    """A rule that drops the messages matching `predicate`, at most `times` times."""
 
     __slots__ = ("hits", "predicate", "times")
 
@@ -60,6 +67,7 @@ class DropRule:
         self.hits = 0
 
     def takes(self, source: str, target: str, message: Any) -> bool:
+        """Return whether this rule drops the message, and count it if so."""
         if self.times is not None and self.hits >= self.times:
             return False
         if not self.predicate(source, target, message):
@@ -69,11 +77,16 @@ class DropRule:
 
 
 class Network:
-    """Carries messages by reference: they must be immutable, or pass through `wire`.
+    """The network between the nodes of a simulation.
 
-    `wire` (for example `lambda m: decode(encode(m))`) makes every message cross the real codec.
-    `counters` says what happened: sent, delivered, dropped, duplicated, cut, reordered, targeted.
-    `tap` is told the fate of each message, with its link and its number on that link.
+    Messages are passed by reference, so they must be immutable unless `wire` copies them. Pass a
+    function such as `lambda m: decode(encode(m))` as `wire` to exercise the real codec.
+
+    Attributes:
+        counters: Message counts under the keys sent, delivered, dropped, duplicated, cut, reordered
+            and targeted. The last one counts messages dropped by a `DropRule`.
+        tap: Optional callback for every message that is sent, lost or delivered. It receives the
+            event, the source, the target, the sequence number on the link, and the message.
     """
 
     def __init__(
@@ -96,10 +109,10 @@ class Network:
         self._links = {(a, b): _Link(default) for a in self.names for b in self.names}
         self._rules: list[DropRule] = []
 
-    # -- traffic ---------------------------------------------------------------------------------
+    # Traffic
 
     def send(self, source: str, target: str, message: Any) -> None:
-        """Hand a message to the link; whether and when it arrives is the link's business."""
+        """Send a message. The link's settings determine whether and when it arrives."""
         link = self._links[source, target]
         link.sent += 1
         counters, rng, settings = self.counters, self._rng, link.settings
@@ -139,7 +152,7 @@ class Network:
         self._clock.call_at(arrival_us, self._arrive, source, target, link, link.sent, message)
 
     def _arrive(self, source: str, target: str, link: _Link, number: int, message: Any) -> None:
-        # A cut also kills what is in flight: bytes inside a reset connection never arrive.
+        # A cut also drops messages in flight, like data buffered in a connection that is reset.
         if link.cut:
             self._lose("cut", source, target, number, message)
             return
@@ -151,7 +164,7 @@ class Network:
         link.last_delivered = number
         self._deliver(source, target, message)
 
-    # -- faults ----------------------------------------------------------------------------------
+    # Faults
 
     def configure(
         self,
@@ -159,31 +172,31 @@ class Network:
         sources: Iterable[str] | None = None,
         targets: Iterable[str] | None = None,
     ) -> None:
-        """Give new settings to the links from `sources` to `targets` (None means all)."""
+        """Apply `settings` to the links from `sources` to `targets`. None means all nodes."""
         targets = None if targets is None else tuple(targets)
         for source in self.names if sources is None else sources:
             for target in self.names if targets is None else targets:
                 self._links[source, target].settings = settings
 
     def cut(self, source: str, target: str, *, one_way: bool = False) -> None:
-        """Nothing passes from `source` to `target` (nor back, unless `one_way`)."""
+        """Block the link from `source` to `target`, and the reverse link unless `one_way`."""
         self._links[source, target].cut = True
         if not one_way:
             self._links[target, source].cut = True
 
     def heal(self, source: str, target: str) -> None:
-        """Undo `cut` in both directions."""
+        """Restore the links between two nodes in both directions."""
         self._links[source, target].cut = False
         self._links[target, source].cut = False
 
     def isolate(self, name: str) -> None:
-        """Cut every link of one node, both ways."""
+        """Cut all links to and from one node."""
         for other in self.names:
             if other != name:
                 self.cut(name, other)
 
     def partition(self, *groups: Iterable[str]) -> None:
-        """Only nodes of one group hear each other; nodes not named are groups of their own."""
+        """Allow traffic only within each group. A node that is in no group is isolated."""
         side = {name: number for number, group in enumerate(groups) for name in group}
         for a in self.names:
             for b in self.names:
@@ -191,20 +204,23 @@ class Network:
                 self._links[a, b].cut = not same
 
     def heal_all(self) -> None:
-        """Undo every cut; settings and targeted drops stay."""
+        """Restore all links. Link settings and drop rules remain in effect."""
         for link in self._links.values():
             link.cut = False
 
     def is_cut(self, source: str, target: str) -> bool:
-        """True if nothing passes from `source` to `target` now."""
+        """Return whether the link from `source` to `target` is cut."""
         return self._links[source, target].cut
 
     def drop_if(self, predicate: Predicate, times: int | None = None) -> DropRule:
-        """Lose messages for which `predicate(source, target, message)`; `times` bounds it."""
+        """Drop messages for which `predicate(source, target, message)` is true.
+
+        If `times` is given, the rule drops at most that many messages.
+        """
         rule = DropRule(predicate, times)
         self._rules.append(rule)
         return rule
 
     def remove(self, rule: DropRule) -> None:
-        """Take a targeted drop back."""
+        """Remove a rule that `drop_if()` returned."""
         self._rules.remove(rule)

@@ -1,18 +1,23 @@
-"""TCP in memory for the virtual loop: asyncio's own `create_server` and `create_connection`, so
-that aiohttp's client and server run in simulation as they are.
+"""In-memory TCP for the virtual event loop.
 
+`StreamLoop` implements asyncio's `create_server()` and `create_connection()`, so aiohttp's client
+and server run in a simulation unmodified.
+
+Example:
     async def main(loop: StreamLoop) -> None:
         node = loop.process("node1")
-        node.spawn(serve("10.0.0.1", 8000))        # web.TCPSite(runner, "10.0.0.1", 8000).start()
+        node.spawn(serve("10.0.0.1", 8000))          # Uses aiohttp.web.TCPSite.
         client = loop.process("client")
-        client.spawn(ask("http://10.0.0.1:8000"))  # aiohttp.ClientSession
+        client.spawn(fetch("http://10.0.0.1:8000"))  # Uses aiohttp.ClientSession.
         await asyncio.sleep(1)
-        loop.net.reset()                           # every connection breaks now
+        loop.net.reset()                             # Reset every connection.
+
     run_streaming(main, Random(seed))
 
-Any address can be listened on. A killed process's connections are reset and its ports are closed; a
-paused one's kernel still accepts. Data comes whole and in order, in pieces as they were written,
-after a delay drawn from the seed. TLS is not spoken: both sides are told that it is.
+A server can listen on any address. When a process is killed, its connections are reset and its
+ports are closed. A paused process still accepts connections, as its kernel would. Data arrives
+intact and in order, one chunk per write, after a random delay. TLS is not performed, but both sides
+see a connection that appears to use it.
 """
 
 from __future__ import annotations
@@ -36,36 +41,39 @@ ANY = "0.0.0.0"  # noqa: S104 - no real socket is bound here
 
 
 class Network:
-    """Who listens where, what is connected, and what goes wrong."""
+    """The listeners, connections and injected faults of a `StreamLoop`."""
 
     def __init__(self, loop: StreamLoop, rng: Random) -> None:
         self._loop = loop
         self._rng = rng
         self.delay_ms: tuple[float, float] = (0.05, 1.0)
         self.break_chance = 0.0
-        """Of each write: that it arrives in part, and then the connection is reset."""
+        """Probability that a write is only partly delivered before the connection is reset."""
         self.idle_limit_s: float | None = None
-        """A balancer's: a connection on which nothing is said for so long is closed."""
+        """Time after which an idle connection is reset, as a load balancer would do."""
         self.silent: set[Address] = set()
-        """Nothing comes from there and nothing arrives, and nobody is told (see `speak`)."""
+        """Blackholed addresses.
+
+        Their traffic is held back silently until `unsilence()` is called.
+        """
         self.refusing: set[Address] = set()
-        """Connections to there are refused, whoever listens."""
+        """Addresses that refuse connections, even if a server is listening."""
         self.certificates: dict[Address, bytes] = {}
-        """What a server shows to a client that speaks TLS, in DER."""
+        """The DER-encoded certificate that the server at each address presents to TLS clients."""
         self.listening: dict[Address, Server] = {}
         self.connections: list[Connection] = []
         self._next_port = 40_000
         self._wake = asyncio.Event()
 
     def reset(self, of: Callable[[Connection], bool] = lambda _: True) -> int:
-        """Break the connections that `of` says, both sides are told; how many there were."""
+        """Reset the connections that match `predicate`, and return how many there were."""
         broken = [each for each in self.connections if of(each)]
         for connection in broken:
             connection.reset()
         return len(broken)
 
     def speak(self, address: Address) -> None:
-        """An end of its silence: what waited goes on its way."""
+        """Remove `address` from `silent` and deliver the traffic that was held back."""
         self.silent.discard(address)
         self._wake.set()
         self._wake = asyncio.Event()
@@ -75,28 +83,33 @@ class Network:
                 connection.server.move()
 
     def buried(self, process: Process) -> None:
-        """It was killed: its kernel closes its ports and resets its connections."""
+        """Close the ports and reset the connections of a killed process, as its kernel would."""
         for address, server in list(self.listening.items()):
             if server.process is process:
                 del self.listening[address]
         self.reset(lambda each: process in (each.client.process, each.server.process))
 
     def free_port(self) -> int:
-        """One that nobody had."""
+        """Return a port number that has not been used before."""
         self._next_port += 1
         return self._next_port
 
     def moment_s(self) -> float:
+        """Return a random network delay."""
         return self._rng.uniform(*self.delay_ms) / 1000
 
     def piece(self, size: int) -> int | None:
-        """How many bytes of a write arrive before the connection breaks; None: it does not."""
+        """Return how many bytes of a write arrive before a reset, or None for no reset."""
         if self.break_chance and self._rng.random() < self.break_chance:
             return self._rng.randrange(size + 1)
         return None
 
     async def reached(self, address: Address) -> Server:
-        """Who listens there; raises as `connect` does, or hangs while the address is silent."""
+        """Return the server that listens on `address`.
+
+        Like a real connect(), this blocks while the address is blackholed, and raises
+        ConnectionRefusedError if nothing listens there.
+        """
         await asyncio.sleep(self.moment_s())
         while address in self.silent:
             await self._wake.wait()
@@ -107,7 +120,7 @@ class Network:
 
 
 class Connection:
-    """Two ends. `address` is the one that was called."""
+    """A pair of connected endpoints. `address` is the address that the client connected to."""
 
     def __init__(
         self, loop: StreamLoop, address: Address, server: Server, context: Context
@@ -123,10 +136,11 @@ class Connection:
             loop.call_later(loop.net.idle_limit_s, self._grow_tired, loop.net.idle_limit_s)
 
     def other(self, end: End) -> End:
+        """Return the endpoint at the other side of the connection."""
         return self.server if end is self.client else self.client
 
     def reset(self) -> None:
-        """Both sides learn of it; what was under way is lost."""
+        """Reset the connection on both sides and discard the data in flight."""
         if self in self._loop.net.connections:
             self._loop.net.connections.remove(self)
         for end in (self.client, self.server):
@@ -143,7 +157,7 @@ class Connection:
 
 
 class End(asyncio.Transport):
-    """One side of a connection, as its protocol sees it."""
+    """The transport for one side of a connection."""
 
     def __init__(self, loop: StreamLoop, connection: Connection, context: Context) -> None:
         super().__init__()
@@ -154,7 +168,7 @@ class End(asyncio.Transport):
         self._protocol: asyncio.Protocol
         self._begun = False
         self._coming: deque[bytes | None] = deque()
-        """Written over there, not received yet; None: the end."""
+        """Chunks that the peer has written and that have not arrived yet. None stands for EOF."""
         self._coming_bytes = 0
         self._moving = False
         self._reads = True
@@ -166,43 +180,51 @@ class End(asyncio.Transport):
         self._facts: dict[str, Any] = {}
 
     def begin(self, protocol: asyncio.BaseProtocol, facts: dict[str, Any]) -> None:
-        """Connected. Runs in this side's context."""
+        """Attach `protocol` to this transport. The caller must run in this side's context."""
         if self._lost:
-            return  # it broke before this side got to it: a kernel's `accept` skips it
+            return  # The connection was reset before it was accepted, so accept() skips it.
         self._begun = True
         self._facts = facts
         self._protocol = cast(asyncio.Protocol, protocol)
         protocol.connection_made(self)
 
     def accepted(self, factory: Callable[[], asyncio.BaseProtocol], facts: dict[str, Any]) -> None:
-        """`begin`, when this side's process gets to it."""
+        """Create and attach the protocol as soon as this side's process runs."""
         self._soon(lambda: self.begin(factory(), facts))
 
-    # -- what asyncio.Transport promises ---------------------------------------------------------
+    # The asyncio.Transport interface
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Return optional information about the transport."""
         return self._facts.get(name, default)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        """Replace the protocol."""
         self._protocol = cast(asyncio.Protocol, protocol)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
+        """Return the current protocol."""
         return self._protocol
 
     def is_closing(self) -> bool:
+        """Return whether the transport is closing or closed."""
         return self._closing
 
     def is_reading(self) -> bool:
+        """Return whether the transport is receiving data."""
         return self._reads and not self._closing
 
     def pause_reading(self) -> None:
+        """Stop delivering data to the protocol."""
         self._reads = False
 
     def resume_reading(self) -> None:
+        """Resume delivering data to the protocol."""
         self._reads = True
         self.move()
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Send data to the peer, and pause the protocol if too much is buffered."""
         if self._closing or self._ended or not data:
             return
         other = self._connection.other(self)
@@ -216,49 +238,58 @@ class End(asyncio.Transport):
             self._protocol.pause_writing()
 
     def writelines(self, list_of_data: Any) -> None:
+        """Send several buffers as a single write."""
         self.write(b"".join(list_of_data))
 
     def can_write_eof(self) -> bool:
+        """Return True, because half-closing is supported."""
         return True
 
     def write_eof(self) -> None:
+        """Close the write side after the buffered data has been delivered."""
         if not self._ended and not self._closing:
             self._ended = True
             self._connection.other(self).send(None)
 
     def get_write_buffer_size(self) -> int:
+        """Return the number of bytes that the peer has not received yet."""
         return self._connection.other(self).waiting_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Set the high-water mark. The low-water mark is always a quarter of it."""
         self._high_water = HIGH_WATER if high is None else high
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
+        """Return the low-water and high-water marks."""
         return self._high_water // 4, self._high_water
 
     def close(self) -> None:
+        """Close the transport gracefully. Buffered data is still delivered."""
         if not self._closing:
             self.write_eof()
             self._closing = True
             self._soon(self.lose, None)
 
     def abort(self) -> None:
+        """Reset the connection."""
         self._connection.reset()
 
-    # -- between the ends ------------------------------------------------------------------------
+    # Methods used by the peer endpoint and the network
 
     @property
     def waiting_bytes(self) -> int:
+        """The number of bytes in flight to this endpoint."""
         return self._coming_bytes
 
     def send(self, data: bytes | None) -> None:
-        """From the other side."""
+        """Queue a chunk that the peer wrote, or None for EOF."""
         self._connection.spoke_s = self._loop.time()
         self._coming.append(data)
         self._coming_bytes += len(data or b"")
         self.move()
 
     def move(self) -> None:
-        """What comes next arrives in a moment."""
+        """Schedule the delivery of the next queued chunk after a random delay."""
         if self._coming and not self._moving and not self._lost:
             self._moving = True
             delay_s = self._loop.net.moment_s()
@@ -273,7 +304,7 @@ class End(asyncio.Transport):
         self._coming_bytes -= len(data or b"")
         self._connection.other(self).drained()
         if self._closing:
-            pass  # nobody listens here any more
+            pass  # This side has closed, so the data is discarded.
         elif data is not None:
             self._protocol.data_received(data)
         elif not self._protocol.eof_received():
@@ -281,13 +312,13 @@ class End(asyncio.Transport):
         self.move()
 
     def drained(self) -> None:
-        """The other side took something."""
+        """Resume a paused writer once the buffer has drained to the low-water mark."""
         if self._told_to_pause and self.get_write_buffer_size() <= self._high_water // 4:
             self._told_to_pause = False
             self._soon(self._protocol.resume_writing)
 
     def lose(self, error: Exception | None) -> None:
-        """The connection is over for this side."""
+        """Mark this side as disconnected and notify its protocol."""
         if self._lost:
             return
         self._lost = self._closing = True
@@ -303,9 +334,9 @@ class End(asyncio.Transport):
 
 
 class _Socket:
-    """What servers and transports are asked for by this name."""
+    """A stand-in for the socket object that servers and transports expose."""
 
-    family = socket.AF_UNSPEC  # so that nobody sets options of TCP
+    family = socket.AF_UNSPEC  # Keeps callers from setting TCP options.
 
     def __init__(self, address: Address) -> None:
         self._address = address
@@ -317,7 +348,7 @@ class _Socket:
 
 
 class Server(asyncio.AbstractServer):
-    """What `create_server` returns."""
+    """The server object that `StreamLoop.create_server()` returns."""
 
     def __init__(
         self,
@@ -336,30 +367,36 @@ class Server(asyncio.AbstractServer):
 
     @property
     def sockets(self) -> Sequence[_Socket]:
+        """The listening sockets, which are empty once the server is closed."""
         return (_Socket(self.address),) if self.is_serving() else ()
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
+        """Return the server's event loop."""
         return self._loop
 
     def is_serving(self) -> bool:
+        """Return whether the server accepts connections."""
         return self._loop.net.listening.get(self.address) is self
 
     async def start_serving(self) -> None:
-        """It does from the start."""
+        """Do nothing, because the server accepts connections as soon as it is created."""
 
     async def serve_forever(self) -> None:
+        """Wait until the task is canceled."""
         await self._loop.create_future()
 
     def close(self) -> None:
+        """Stop listening. Existing connections stay open."""
         if self.is_serving():
             del self._loop.net.listening[self.address]
 
     async def wait_closed(self) -> None:
+        """Yield to the event loop once, because closing takes effect immediately."""
         await asyncio.sleep(0)
 
 
 class _Certificate:
-    """Stands for the `ssl_object` of a connection."""
+    """A stand-in for the `ssl_object` of a TLS connection."""
 
     def __init__(self, der: bytes) -> None:
         self._der = der
@@ -372,7 +409,7 @@ class _Certificate:
 
 
 class StreamLoop(VirtualLoop):
-    """A virtual loop with a network, `net`."""
+    """A virtual event loop with an in-memory network, available as `net`."""
 
     def __init__(self, rng: Random, executor_ms: tuple[float, float] = (0.05, 2.0)) -> None:
         super().__init__(rng, executor_ms)
@@ -380,14 +417,15 @@ class StreamLoop(VirtualLoop):
         self._dialled: dict[int, Address] = {}
 
     def buried(self, process: Process) -> None:
+        """Close the ports and reset the connections of a killed process."""
         self.net.buried(process)
 
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
-        """The real socket stays unconnected: it stands for the address."""
+        """Remember the address for `create_connection()`. The real socket stays unconnected."""
         await self.net.reached(address[:2])
         self._dialled[sock.fileno()] = address[:2]
 
-    async def create_connection(  # type: ignore[override]  # the base class's overloads
+    async def create_connection(  # type: ignore[override]  # The base class has overloads.
         self,
         protocol_factory: Callable[[], asyncio.BaseProtocol],
         host: str | None = None,
@@ -397,6 +435,7 @@ class StreamLoop(VirtualLoop):
         sock: socket.socket | None = None,
         **_: Any,
     ) -> tuple[asyncio.Transport, asyncio.BaseProtocol]:
+        """Open an in-memory connection and return its transport and protocol."""
         if sock is not None:
             address = self._dialled.pop(sock.fileno())
             sock.close()
@@ -418,13 +457,14 @@ class StreamLoop(VirtualLoop):
             "sockname": address,
             "sslcontext": server.tls,
         }
-        # In the server's own time: a paused process has a kernel that accepts, and answers later.
+        # Accept in the server's context. If its process is paused, the connection is established
+        # now, as the kernel would do, but is handled only after the process resumes.
         connection.server.accepted(server.factory, to_client)
         protocol = protocol_factory()
         connection.client.begin(protocol, to_server)
         return connection.client, protocol
 
-    async def create_server(  # type: ignore[override]  # the base class's overloads
+    async def create_server(  # type: ignore[override]  # The base class has overloads.
         self,
         protocol_factory: Callable[[], asyncio.BaseProtocol],
         host: Any = None,
@@ -434,6 +474,7 @@ class StreamLoop(VirtualLoop):
         ssl: ssl.SSLContext | None = None,
         **_: Any,
     ) -> Server:
+        """Start an in-memory server."""
         if sock is not None:
             address: Address = sock.getsockname()[:2]
         else:
@@ -448,5 +489,5 @@ def _tls_error() -> ssl.SSLError:
 
 
 def run_streaming(main: Callable[[StreamLoop], Coroutine[Any, Any, T]], rng: Random) -> T:
-    """As `run_virtually`, on a loop with a network."""
+    """Run `main(loop)` like `run_virtually()`, but on a `StreamLoop`."""
     return run_virtually(main, rng, StreamLoop)

@@ -1,12 +1,13 @@
-"""Coroutines on the virtual clock, so that a sequential client reads like one.
+"""Coroutines driven by the virtual clock, for writing simulated clients as sequential code.
 
+Example:
     async def client(world):
         reply = world.promise(timeout_ms=500)
-        world.tell("n1", lambda node: node.submit("x", reply))
-        outcome = await reply            # the value, or TIMED_OUT
+        world.submit("n1", lambda node: node.add("x", reply))
+        outcome = await reply            # The value, or TIMED_OUT.
         await world.sleep_ms(10)
 
-No asyncio: `spawn` drives the coroutine by hand, in the clock's order.
+asyncio is not involved. `spawn()` steps each coroutine directly, in the order of the clock.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ TIMED_OUT: Final = _TimedOut()
 
 
 class Promise:
-    """A value that arrives once; later arrivals are ignored (a reply after the timeout)."""
+    """An awaitable value that is set once. Later values, such as a late reply, are ignored."""
 
     __slots__ = ("_listener", "done", "value")
 
@@ -36,7 +37,7 @@ class Promise:
         self._listener: Callable[[Any], None] | None = None
 
     def resolve(self, value: Any) -> bool:
-        """Deliver; False if a value (or the timeout) was there before."""
+        """Set the value. Return False if the promise was already resolved or has timed out."""
         if self.done:
             return False
         self.done = True
@@ -46,11 +47,14 @@ class Promise:
         return True
 
     def on_done(self, listener: Callable[[Any], None]) -> None:
-        """Call `listener(value)` at the arrival (at once if it was). One listener only."""
+        """Call `listener(value)` when the promise resolves, or now if it already has.
+
+        A promise supports only one listener.
+        """
         if self.done:
             listener(self.value)
             return
-        assert self._listener is None, "a promise has one listener"
+        assert self._listener is None, "a promise supports only one listener"
         self._listener = listener
 
     def __await__(self) -> Generator[Promise, Any, Any]:
@@ -60,7 +64,7 @@ class Promise:
 
 
 def promise(clock: Clock, timeout_ms: float | None = None) -> Promise:
-    """A promise that resolves to TIMED_OUT after `timeout_ms`, if given."""
+    """Create a promise. If `timeout_ms` is given, it resolves to TIMED_OUT after that time."""
     made = Promise()
     if timeout_ms is not None:
         clock.call_later(timeout_ms, lambda: void(made.resolve(TIMED_OUT)))
@@ -68,13 +72,13 @@ def promise(clock: Clock, timeout_ms: float | None = None) -> Promise:
 
 
 def void(_: object) -> None:
-    """Discard a result where a callback must return nothing."""
+    """Discard a value, for use in a callback that must return None."""
 
 
 def spawn(clock: Clock, coroutine: Coroutine[Promise, Any, Any]) -> Promise:
-    """Run a coroutine that awaits promises; the returned promise holds what it returns.
+    """Run a coroutine that awaits promises, and return a promise for its result.
 
-    An exception inside it leaves through the clock's step and ends the run, as it should.
+    An exception in the coroutine propagates out of `Clock.step()` and fails the run.
     """
     finished = Promise()
 
@@ -84,7 +88,7 @@ def spawn(clock: Clock, coroutine: Coroutine[Promise, Any, Any]) -> Promise:
         except StopIteration as stop:
             finished.resolve(stop.value)
             return
-        # Resuming through the clock keeps stacks flat and the order that of the events.
+        # Resume through the clock, which avoids deep recursion and preserves the event order.
         awaited.on_done(lambda result: void(clock.call_later(0, resume, result)))
 
     clock.call_later(0, resume, None)

@@ -1,4 +1,4 @@
-"""The last events of a run, kept unformatted (a run that passes never pays for their text)."""
+"""The most recent events of a run, stored unformatted so that passing runs stay fast."""
 
 from __future__ import annotations
 
@@ -11,14 +11,18 @@ Event = tuple[int, str, tuple[Any, ...]]
 
 
 def render(event: Event) -> str:
-    """One line: time in ms, kind, details."""
+    """Format an event as one line with its time in milliseconds, its kind and its details."""
     at_us, kind, details = event
     text = " ".join(detail if isinstance(detail, str) else repr(detail) for detail in details)
     return f"{at_us / 1000:12.3f} {kind:<10} {text}"
 
 
 class Trace:
-    """A ring of events; `verbose` prints each at once, `fingerprint` sums up all of them."""
+    """A ring buffer of events.
+
+    If `verbose` is true, each event is printed immediately. If `fingerprint` is true, the trace
+    maintains a checksum of all events.
+    """
 
     __slots__ = ("_ring", "_sum", "fingerprinting", "tap", "verbose")
 
@@ -29,9 +33,10 @@ class Trace:
         self._sum = 0
         self.verbose = verbose
         self.fingerprinting = fingerprint
-        self.tap: Callable[[Event], None] | None = None  # is told of every event
+        self.tap: Callable[[Event], None] | None = None  # Called with every event.
 
     def add(self, at_us: int, kind: str, *details: Any) -> None:
+        """Record an event."""
         event = (at_us, kind, details)
         self._ring.append(event)
         if self.tap is not None:
@@ -45,9 +50,9 @@ class Trace:
 
     @property
     def fingerprint(self) -> int:
-        """A checksum of every line so far (0 unless fingerprinting)."""
+        """The checksum of all events so far, or 0 if fingerprinting is disabled."""
         return self._sum
 
     def tail(self) -> str:
-        """The remembered events as text."""
+        """Format the buffered events, one per line."""
         return "\n".join(render(event) for event in self._ring)

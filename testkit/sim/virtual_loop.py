@@ -1,11 +1,16 @@
-"""An asyncio event loop on virtual time, in which whole processes are played: code that is not
-sans-IO runs as it is, and can be stopped, let go on and killed at any await.
+"""An asyncio event loop that runs on virtual time and simulates whole processes.
 
-A *process* is a context: what is called in it, and every task, timer and callback that comes of it,
-belongs to it. A paused process's callbacks wait; a killed one's never run again, not even a
-`finally`: that is what kill -9 leaves. Blocking calls (`run_in_executor`) are done at once and
-answered after a virtual moment. Nothing waits for the real clock or a socket, so a second takes as
-long as its work, and one seed gives one run, as far as the code draws its chances from that seed.
+Ordinary asyncio code runs on this loop unmodified, and can be paused, resumed or killed at any
+`await`.
+
+A simulated *process* is a context. Every task, timer and callback that is created in that context
+belongs to the process. The callbacks of a paused process are deferred. Those of a killed process
+never run, not even `finally` blocks, which matches the effect of SIGKILL.
+
+Blocking calls passed to `run_in_executor()` run immediately, and their result is delivered after a
+short virtual delay. The loop never waits for the real clock or for a socket, so a run takes only as
+long as its computation. A run is reproducible as long as the code derives all of its randomness
+from the seed.
 """
 
 from __future__ import annotations
@@ -29,7 +34,7 @@ _current: ContextVar[Process | None] = ContextVar("process", default=None)
 
 
 class Process:
-    """One life of something that may be killed. Make it by `VirtualLoop.process`."""
+    """One incarnation of a simulated process. Create it with `VirtualLoop.process()`."""
 
     def __init__(self, loop: VirtualLoop, name: str, rate: float, offset_ms: int) -> None:
         self.name = name
@@ -43,55 +48,61 @@ class Process:
         self.context.run(_current.set, self)
 
     def now_ms(self) -> int:
-        """Its monotonic clock."""
+        """Return the process's monotonic clock, including its drift and offset."""
         return self._offset_ms + int(self._loop.time() * 1000 * self._rate)
 
     def call(self, function: Callable[..., object], *arguments: Any) -> None:
-        """Have it call something soon; ignored when it is dead, later when it is paused."""
+        """Schedule a call in this process.
+
+        The call is deferred while the process is paused, and dropped if the process is dead.
+        """
         self._loop.call_soon(function, *arguments, context=self.context)
 
     def later(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
-        """`call` after a virtual while."""
+        """Schedule a call in this process after `delay_s` of virtual time."""
         self._loop.call_later(delay_s, function, *arguments, context=self.context)
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a task in it."""
+        """Start a task in this process."""
         return self._loop.create_task(work, context=self.context)
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Suspend the process, like SIGSTOP."""
         self.paused = True
 
     def resume(self) -> None:
-        """SIGCONT: everything that became due meanwhile, in order."""
+        """Resume the process, like SIGCONT. Its deferred callbacks run in order."""
         self.paused = False
         parked, self._parked = self._parked, []
         self._loop.unpark(parked)
 
     def kill(self) -> None:
-        """kill -9."""
+        """Kill the process, like SIGKILL."""
         self.alive = False
         self._parked.clear()
         self._loop.keep_tasks()
         self._loop.buried(self)
 
     def park(self, handle: asyncio.Handle) -> None:
-        """Called by the loop: it is paused."""
+        """Hold a callback until the process resumes. The event loop calls this method."""
         self._parked.append(handle)
 
 
 def current_process() -> Process | None:
-    """Whose code is running."""
+    """Return the simulated process whose code is running, if any."""
     return _current.get()
 
 
 class Deadlock(AssertionError):
-    """Nothing is due, ever."""
+    """The loop has no ready callback and no timer, so it can never make progress."""
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Give it to `asyncio.Runner(loop_factory=…)`, or run it by hand. `executor_ms`: between which
-    bounds a blocking call takes."""
+    """An event loop that advances virtual time instead of sleeping.
+
+    Use it through `run_virtually()` or `asyncio.Runner(loop_factory=...)`. `executor_ms` is the
+    range of the virtual time that a blocking call takes.
+    """
 
     def __init__(self, rng: Random, executor_ms: tuple[float, float] = (0.05, 2.0)) -> None:
         super().__init__(selectors.SelectSelector())
@@ -100,37 +111,43 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._executor_ms = executor_ms
         self.turns = 0
         self.failures: list[Mapping[str, Any]] = []
-        """What nobody caught: it ends the run."""
+        """Contexts of unhandled exceptions. Any entry ends the run."""
         self.set_exception_handler(lambda _, context: self.failures.append(context))
         self.each_turn: Callable[[], None] = lambda: None
-        """Called after every turn: invariants."""
+        """Hook that runs after every event loop iteration, typically to check invariants."""
         self._kept: list[asyncio.Task[Any]] = []
-        """The tasks of processes: not to be collected before the end, for a coroutine that is
-        collected runs its `finally`."""
-        self.set_task_factory(self._keep_task)  # type: ignore[arg-type]  # as asyncio calls it
+        """Strong references to the tasks of simulated processes.
+
+        Garbage-collecting a coroutine runs its `finally` blocks, which must not happen when a
+        process is killed.
+        """
+        self.set_task_factory(self._keep_task)  # type: ignore[arg-type]  # Matches asyncio's call.
 
     def time(self) -> float:
-        """Virtual seconds."""
+        """Return the virtual time in seconds."""
         return self._now_s
 
     def process(self, name: str, *, drift: float = 0.0, offset_ms: int = 0) -> Process:
-        """A new one; `drift` 0.001: its clock goes so much too fast."""
+        """Create a process. A `drift` of 0.001 makes its clock run 0.1% fast."""
         return Process(self, name, 1 + drift, offset_ms)
 
     def buried(self, process: Process) -> None:
-        """`process` was killed. For a loop that keeps something of its own for it."""
+        """Handle the death of a process. Subclasses override this to release its resources."""
 
     def keep_tasks(self) -> None:
-        """Those that were made past the task factory, too: aiohttp does so from Python 3.12 on."""
+        """Keep references to all tasks, including those that bypassed the task factory.
+
+        aiohttp creates such tasks on Python 3.12 and later.
+        """
         kept = set(self._kept)
         self._kept += [task for task in asyncio.all_tasks(self) if task not in kept]
 
     def unpark(self, handles: list[asyncio.Handle]) -> None:
-        """These may run now."""
+        """Add the deferred callbacks of a resumed process to the ready queue."""
         self._internals["_ready"].extend(handles)
 
     def bury(self) -> None:
-        """The end: what processes left undone is undone quietly, while it can do no harm."""
+        """Close all unfinished coroutines at the end of a run, and ignore their errors."""
         self.keep_tasks()
         kept, self._kept = self._kept, []
         for task in kept:
@@ -139,14 +156,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
                 with suppress(Exception):
                     copy_context().run(work.close)
 
-    def run_in_executor(  # type: ignore[override]  # narrower than the base class's overloads
+    def run_in_executor(  # type: ignore[override]  # Narrower than the base class's overloads.
         self, executor: Executor | None, function: Callable[..., T], *arguments: Any
     ) -> asyncio.Future[T]:
-        """Done here and now; known a moment later."""
+        """Call `function` immediately, and deliver its result after a short virtual delay."""
         done: asyncio.Future[T] = self.create_future()
         try:
             result = function(*arguments)
-        except Exception as error:  # noqa: BLE001 - whatever it is belongs to the caller
+        except Exception as error:  # noqa: BLE001 - every exception is passed on to the caller
             self.call_later(self._moment_s(), _fail, done, error)
         else:
             self.call_later(self._moment_s(), _answer, done, result)
@@ -159,7 +176,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self, _: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], **options: Any
     ) -> asyncio.Task[T]:
         task = asyncio.Task(work, loop=self, **options)
-        # A killed process's tasks are never done, and that is no mistake.
+        # The tasks of a killed process never finish, so suppress asyncio's warning.
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         if current_process() is not None or options.get("context") is not None:
             self._kept.append(task)
@@ -170,7 +187,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self.__dict__
 
     def _run_once(self) -> None:
-        """`BaseEventLoop._run_once` without a selector, and with processes."""
+        """Run one iteration like `BaseEventLoop._run_once()`, with processes but no selector."""
         inside = self._internals
         ready, scheduled = inside["_ready"], inside["_scheduled"]
         while scheduled and scheduled[0]._cancelled:
@@ -178,7 +195,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             inside["_timer_cancelled_count"] -= 1
         if not ready and not inside["_stopping"]:
             if not scheduled:
-                raise Deadlock("nothing is due any more")
+                raise Deadlock("no callback is ready and no timer is scheduled")
             self._now_s = max(self._now_s, scheduled[0]._when)
         while scheduled and scheduled[0]._when <= self._now_s:
             timer = heapq.heappop(scheduled)
@@ -215,10 +232,13 @@ def _fail(done: asyncio.Future[Any], error: Exception) -> None:
 def run_virtually(
     main: Callable[[L], Coroutine[Any, Any, T]],
     rng: Random,
-    make: Callable[[Random], L] = VirtualLoop,  # type: ignore[assignment]  # L is VirtualLoop then
+    make: Callable[[Random], L] = VirtualLoop,  # type: ignore[assignment]
 ) -> T:
-    """Run `main(loop)` to its end on a loop of its own; an error that nobody caught is raised."""
-    random.setstate(rng.getstate())  # clients draw their jitter from the module
+    """Run `main(loop)` to completion on a new virtual loop and return its result.
+
+    An unhandled exception in any callback is raised from this function.
+    """
+    random.setstate(rng.getstate())  # The clients use the global generator for their jitter.
     loop = make(rng)
     try:
         return loop.run_until_complete(main(loop))

@@ -1,8 +1,8 @@
-"""One simulated cluster: nodes, their disks and clocks, the network between them.
+"""A simulated cluster: its nodes, their disks and clocks, and the network between them.
 
-A node is anything with the four methods of `Node`; it reaches the world only through its `Host`.
-Every call into a node passes `World._enter`, where crash, pause and halt are honoured and the
-harness checks its invariants.
+A node is any object that implements the `Node` protocol. It interacts with the world only through
+its `Host`. The world delivers no events to a crashed node, defers events for a paused node, and
+lets the harness check its invariants after each event.
 """
 
 from __future__ import annotations
@@ -21,27 +21,33 @@ from testkit.sim.trace import Trace
 
 
 class Node(Protocol):
-    """What a simulated node must do. Optional besides: `on_peer_disconnected(peer)` (a connection
-    reset as a hint), `on_sync_failed(token)` (must call `host.halt`), `on_stop()` (SIGTERM)."""
+    """The interface of a simulated node.
+
+    A node may also define these optional methods:
+
+    * `on_peer_disconnected(peer)` is called when the connection to a peer is reset.
+    * `on_sync_failed(token)` is called when a sync fails. It must call `host.halt()`.
+    * `on_stop()` is called on a graceful shutdown.
+    """
 
     def start(self, disk: Disk) -> None:
-        """Begin from what the disk holds (empty at first)."""
+        """Recover from the contents of `disk`, which is empty on the first start."""
 
     def on_message(self, source: str, message: Any) -> None:
-        """A peer's message."""
+        """Handle a message from a peer."""
 
     def on_timer(self, name: str) -> None:
-        """A timer set with `host.set_timer` is due."""
+        """Handle the expiry of a timer that was set with `host.set_timer()`."""
 
     def on_sync_done(self, token: Any) -> None:
-        """All that was written before `disk.sync(token)` is durable."""
+        """Handle a completed sync. All writes before `disk.sync(token)` are now durable."""
 
 
 N = TypeVar("N", bound=Node)
 
 
 class Host:
-    """A node's only gate to the world, made anew at every start."""
+    """A node's interface to the simulated world. Each incarnation gets a new one."""
 
     __slots__ = (
         "_base_us",
@@ -68,15 +74,18 @@ class Host:
         self._base_us = self.rng.randint(0, 10**12) if drift else 0
 
     def now_us(self) -> int:
-        """This node's monotonic clock (drifts, and starts anywhere, when clock skew is on)."""
+        """Return the node's monotonic clock.
+
+        If clock drift is enabled, the clock starts at a random value and runs at a random rate.
+        """
         return self._base_us + self._world.clock.now_us * self._rate_ppm // 1_000_000
 
     def now_ms(self) -> int:
-        """`now_us` in whole milliseconds."""
+        """Return the node's monotonic clock in whole milliseconds."""
         return self.now_us() // 1000
 
     def wall_ms(self) -> int:
-        """This node's wall clock, which faults may make jump."""
+        """Return the node's wall clock, which jumps when a `wall_jump` fault occurs."""
         return (
             1_700_000_000_000
             + self._world.clock.now_us // 1000
@@ -84,21 +93,24 @@ class Host:
         )
 
     def send(self, target: str, message: Any) -> None:
-        """Send a datagram; ignored after this incarnation died."""
+        """Send a message to another node. Do nothing if this incarnation has ended."""
         if self.alive:
             world = self._world
             world.trace.add(world.clock.now_us, "send", self.name, "->", target, message)
             world.network.send(self.name, target, message)
 
     def set_timer(self, name: str, delay_ms: float) -> None:
-        """Call `on_timer(name)` after `delay_ms` of this node's clock; replaces that name's."""
+        """Schedule `on_timer(name)` after `delay_ms` on this node's clock.
+
+        This replaces any pending timer with the same name.
+        """
         self.cancel_timer(name)
         if self.alive:
             true_ms = delay_ms * 1_000_000 / self._rate_ppm
             self._timers[name] = self._world.clock.call_later(true_ms, self._fire, name)
 
     def cancel_timer(self, name: str) -> None:
-        """Forget a timer; harmless if there is none."""
+        """Cancel a timer if it is pending."""
         timer = self._timers.pop(name, None)
         if timer is not None:
             timer.cancel()
@@ -108,7 +120,7 @@ class Host:
         self._world.timer_due(self, name)
 
     def cover(self, name: str, count: int = 1) -> None:
-        """Count a happening for `coverage.require`."""
+        """Count an event in the run's coverage."""
         self._world.coverage.hit(name, count)
 
     def log(self, *details: Any) -> None:
@@ -116,11 +128,11 @@ class Host:
         self._world.trace.add(self._world.clock.now_us, "log", self.name, *details)
 
     def halt(self, why: str) -> None:
-        """Stop this node for good reason (a failed fsync, a corrupt store); it may be restarted."""
+        """Stop the node deliberately, for example after a failed fsync. It may restart later."""
         self._world.halt(self, why)
 
     def retire(self) -> None:
-        """The incarnation is over: nothing it does reaches the world any more."""
+        """End this incarnation. Its timers are canceled and it can no longer send messages."""
         self.alive = False
         for timer in self._timers.values():
             timer.cancel()
@@ -128,7 +140,7 @@ class Host:
 
 
 class World(Generic[N]):
-    """The cluster of one run; harnesses read `nodes` and may script faults of their own."""
+    """The cluster of one run. A harness can inspect `nodes` and inject its own faults."""
 
     def __init__(
         self,
@@ -152,7 +164,7 @@ class World(Generic[N]):
         self.drift_ppm = drift_ppm
         self.rng = Random(f"{seed}/clients")
         self.history = History(clock=lambda: self.clock.now_us)
-        self.nodes: dict[str, N] = {}  # running ones, paused included
+        self.nodes: dict[str, N] = {}  # Running nodes, including paused ones.
         self.events = 0
         self.wall_offset_ms = dict.fromkeys(names, 0)
         self.network = Network(
@@ -169,43 +181,44 @@ class World(Generic[N]):
         self._paused: dict[str, list[tuple[str, Callable[[N], None]]]] = {}
         self._incarnations = dict.fromkeys(names, 0)
 
-    # -- for clients -----------------------------------------------------------------------------
+    # Interface for clients
 
     def node(self, name: str) -> N | None:
-        """The running node, or None while it is down."""
+        """Return the node object, or None if the node is down."""
         return self.nodes.get(name)
 
     def tell(self, name: str, action: Callable[[N], None], delay_ms: float = 0.1) -> None:
-        """A client's request: run `action(node)` after `delay_ms` if the node is up then.
+        """Deliver a client request by calling `action(node)` after `delay_ms`.
 
-        It waits while the node is paused and is lost if the node is down: time the reply out.
+        The request is deferred while the node is paused and is lost if the node is down, so the
+        client must wait for the reply with a timeout.
         """
         self.clock.call_later(delay_ms, self._enter, name, "request", action)
 
     def promise(self, timeout_ms: float | None = None) -> tasks.Promise:
-        """A reply to wait for; TIMED_OUT after `timeout_ms`."""
+        """Create a promise for a reply, which resolves to TIMED_OUT after `timeout_ms`."""
         return tasks.promise(self.clock, timeout_ms)
 
     def sleep_ms(self, delay_ms: float) -> tasks.Promise:
-        """`await world.sleep_ms(5)`."""
+        """Return an awaitable that completes after `delay_ms` of virtual time."""
         return tasks.promise(self.clock, delay_ms)
 
     def spawn(self, coroutine: Coroutine[tasks.Promise, Any, Any]) -> tasks.Promise:
         """Run a client coroutine on the virtual clock."""
         return tasks.spawn(self.clock, coroutine)
 
-    # -- faults ----------------------------------------------------------------------------------
+    # Faults
 
     def is_up(self, name: str) -> bool:
-        """True while the process exists (also when paused)."""
+        """Return whether the node's process exists. A paused node counts as up."""
         return name in self.nodes
 
     def is_paused(self, name: str) -> bool:
-        """True between pause and resume."""
+        """Return whether the node is paused."""
         return name in self._paused
 
     def start(self, name: str) -> None:
-        """Start a node from its disk; nothing if it runs."""
+        """Start a node from the contents of its disk, unless it is already running."""
         if name in self.nodes:
             return
         self._incarnations[name] += 1
@@ -213,13 +226,16 @@ class World(Generic[N]):
         self._note("start", name, self._incarnations[name])
         self._hosts[name] = host
         node = self._build(host)
-        if not host.alive:  # refused to start (a damaged store)
+        if not host.alive:  # The node halted during construction, for example on a corrupt disk.
             return
         self.nodes[name] = node
         self._enter(name, "", lambda started: started.start(host.disk))
 
     def crash(self, name: str, *, power: bool = False) -> None:
-        """kill -9 (`power`: the machine loses power); what the disk does not protect is lost."""
+        """Kill a node's process, or cut the power to its machine if `power` is true.
+
+        Writes that the disk has not protected may be lost.
+        """
         if name not in self.nodes:
             return
         self._note("crash", name, "power" if power else "process")
@@ -227,7 +243,7 @@ class World(Generic[N]):
         self.disks[name].crash(power=power)
 
     def stop(self, name: str) -> None:
-        """SIGTERM: the node's `on_stop()` if it has one, then the end of the process."""
+        """Stop a node gracefully: call its `on_stop()`, if defined, and end its process."""
         node = self.nodes.get(name)
         if node is None:
             return
@@ -237,7 +253,7 @@ class World(Generic[N]):
         self.crash(name)
 
     def power_cut(self) -> None:
-        """Every machine loses power at once."""
+        """Cut the power to all machines at once."""
         for name in self.names:
             self.crash(name, power=True)
 
@@ -247,13 +263,13 @@ class World(Generic[N]):
             self.start(name)
 
     def pause(self, name: str) -> None:
-        """SIGSTOP: messages, timers and syncs wait; the node's clock goes on."""
+        """Suspend a node. Its messages, timers and syncs are deferred, but its clock runs on."""
         if name in self.nodes and name not in self._paused:
             self._note("pause", name)
             self._paused[name] = []
 
     def resume(self, name: str) -> None:
-        """SIGCONT: all that waited happens now, in the order it came."""
+        """Resume a paused node and deliver its deferred events in their original order."""
         waiting = self._paused.pop(name, None)
         if waiting is not None:
             self._note("resume", name)
@@ -261,13 +277,13 @@ class World(Generic[N]):
                 self.clock.call_later(0, self._enter, name, what, action, self._hosts[name])
 
     def wipe(self, name: str) -> None:
-        """The node dies and its disk is lost."""
+        """Crash a node and erase its disk."""
         self.crash(name)
         self._note("wipe", name)
         self.disks[name].wipe()
 
     def heal_everything(self) -> None:
-        """No cut, no pause, no sync about to fail, every node up."""
+        """Remove all network and disk faults, resume paused nodes and start stopped ones."""
         self._note("heal")
         self.network.heal_all()
         for name in self.names:
@@ -276,17 +292,17 @@ class World(Generic[N]):
         self.start_all()
 
     def halt(self, host: Host, why: str) -> None:
-        """Called by `Host.halt`."""
+        """Take a node down on behalf of `Host.halt()`."""
         if host.alive:
             self._note("halt", host.name, why)
             self.coverage.hit("halts")
             self._down(host.name)
             self.disks[host.name].crash(power=True)
 
-    # -- events ----------------------------------------------------------------------------------
+    # Event delivery
 
     def timer_due(self, host: Host, name: str) -> None:
-        """Called by a host's timer."""
+        """Deliver an expired timer to the incarnation that set it."""
         self._enter(host.name, "timer " + name, lambda node: node.on_timer(name), host)
 
     def _arrived(self, source: str, target: str, message: Any) -> None:
@@ -319,12 +335,15 @@ class World(Generic[N]):
             host.halt("fsync failed")
             return
         on_failed(token)
-        assert not host.alive, f"{name} went on after a failed fsync"
+        assert not host.alive, f"{name} kept running after a failed fsync"
 
     def _enter(
         self, name: str, what: str, action: Callable[[N], None], host: Host | None = None
     ) -> None:
-        """The one way into a node: not when dead, later when paused, checked afterwards."""
+        """Run `action` on a node and then check the invariants.
+
+        The action is dropped if the node is down, and deferred if the node is paused.
+        """
         node = self.nodes.get(name)
         if node is None or (host is not None and not host.alive):
             return

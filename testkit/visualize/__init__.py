@@ -1,8 +1,8 @@
-"""A run for people: each message, and what every node knows after it.
+"""Step-by-step visualization of a run: each message, and the state of every node after it.
 
-A run is recorded first (recording.py), then shown in a terminal (terminal.py) or as one page
-(page.py). What a node knows and what a message says is each service's business, in its
-`tests/sim/view.py`; scenarios.py and simulation.py are the command lines.
+A run is first recorded (recording.py) and then shown in a terminal (terminal.py) or as an HTML page
+(page.py). scenarios.py records scripted scenarios, and simulation.py records simulations. Each
+service defines how its nodes and messages are displayed in its `tests/sim/view.py`.
 """
 
 from testkit.visualize.recording import Box, Identity, Message, Recording, Row, fields

@@ -1,4 +1,4 @@
-"""Recordings as one page that needs no server and no network."""
+"""Render recordings as a self-contained HTML page that works offline."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ def _part(name: str) -> str:
 
 
 def render(recordings: Sequence[Recording]) -> str:
-    """The page; with several recordings it has a menu."""
+    """Return the HTML of the page. With several recordings, the page has a selection menu."""
     runs = [{name: getattr(each, name) for name in _SHOWN} for each in recordings]
-    data = msgspec.json.encode(runs).decode().replace("<", "\\u003c")  # no text ends the <script>
+    # Escape "<" so that recorded text cannot close the <script> element.
+    data = msgspec.json.encode(runs).decode().replace("<", "\\u003c")
     return Template(_part("page.html")).substitute(
         style=_part("page.css"), script=_part("page.js"), data=data
     )

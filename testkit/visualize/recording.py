@@ -1,4 +1,4 @@
-"""What happened in a run, as plain data: a frame for each event, an arrow for each message."""
+"""The recording of a run as plain data: one frame per event and one arrow per message."""
 
 from __future__ import annotations
 
@@ -12,7 +12,14 @@ MAX_FIELD: Final = 40
 
 @dataclass(frozen=True, slots=True)
 class Box:
-    """A log entry, a message or a state. Equal tones get one colour, 0 none; `firm`: committed."""
+    """A colored box in a table cell, representing a log entry, a message or a state.
+
+    Attributes:
+        text: The label.
+        tone: Boxes with the same tone have the same color. Tone 0 is neutral.
+        solid: Whether the box has a solid border. A dashed border marks something provisional, such
+            as an uncommitted entry.
+    """
 
     text: str
     tone: int = 0
@@ -21,12 +28,15 @@ class Box:
 
 Cell = str | tuple[Box, ...]
 Row = Mapping[str, Cell]
-"""What one node knows, by column. The first column also labels the node's line in the diagram."""
+"""The state of one node, by column. The first column also labels the node's lane in the diagram."""
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """`routine`: it says only that its sender lives, and is shown if that is asked for."""
+    """The description of a message between two nodes.
+
+    A `routine` message, such as a heartbeat, is shown only with `--heartbeats`.
+    """
 
     source: str
     target: str
@@ -40,7 +50,7 @@ class Message:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Identity:
-    """A key for this very object: two equal messages are still two."""
+    """A dictionary key that compares by identity, so that equal messages remain distinct."""
 
     of: object
 
@@ -53,7 +63,11 @@ class Identity:
 
 @dataclass(slots=True)
 class Arrow:
-    """A message's way, from frame to frame; `ended` is None if it never ends."""
+    """The transit of a message.
+
+    `sent` and `ended` are frame indexes. `ended` is None if the message is still in flight at the
+    end of the run.
+    """
 
     message: Message
     sent: int
@@ -63,7 +77,7 @@ class Arrow:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """The cluster after one event. A frame without an event begins a new `caption`."""
+    """The state of the cluster after one event. A frame without an event starts a new caption."""
 
     caption: str
     event: str
@@ -74,9 +88,11 @@ class Frame:
 
 @dataclass(slots=True)
 class Recording:
-    """Tell it what is sent, lost and noted, then close each event with `frame`.
+    """A recorded run.
 
-    A key names a message while it is on its way. failure: why the run failed, if it did.
+    For each event, report the messages and notes that it caused, and then call `frame()`. The `key`
+    argument identifies a message while it is in flight. If the run fails, store the reason in
+    `failure`.
     """
 
     title: str
@@ -94,24 +110,28 @@ class Recording:
     _traffic: bool = False
 
     def sent(self, key: Hashable, message: Message) -> None:
-        """It is on its way; nothing if that is known."""
+        """Record that a message was sent, unless it is already known to be in flight."""
         if key not in self._flying and not self.cut_short and self.shows(message):
             self._flying[key] = Arrow(message, len(self.frames))
             self.arrows.append(self._flying[key])
             self._traffic = True
 
     def arrived(self, key: Hashable, message: Message) -> None:
-        """Also one that was not seen leaving: a duplicate, or one that a script made up."""
+        """Record that a message arrived.
+
+        The message need not have been recorded as sent. It may be a duplicate, or injected by a
+        script.
+        """
         self.sent(key, message)
         self._end(key, lost=False)
 
     def lost(self, key: Hashable, message: Message) -> None:
-        """It never arrives."""
+        """Record that a message was lost."""
         self.sent(key, message)
         self._end(key, lost=True)
 
     def in_flight(self, messages: Mapping[Any, Message]) -> None:
-        """Exactly these are on their way: the new ones were sent, the missing ones are lost."""
+        """Set the messages in flight. New ones count as sent, and missing ones as lost."""
         for key in [key for key in self._flying if key not in messages]:
             self._end(key, lost=True)
         for key, message in messages.items():
@@ -123,16 +143,16 @@ class Recording:
             self._traffic = True
 
     def shows(self, message: Message) -> bool:
-        """Whether it gets an arrow."""
+        """Return whether `message` is displayed."""
         return self.heartbeats or not message.routine
 
     def note(self, text: str) -> None:
-        """What a node decided, or a client was told."""
+        """Add a note, such as a node's decision or a client's response, to the next frame."""
         if not self.cut_short:
             self._notes.append(text)
 
     def say(self, caption: str, rows: Mapping[str, Row], clock: str = "") -> None:
-        """A story's next sentence. What comes before the first is its set-up, and is not shown."""
+        """Start a new caption. Frames before the first caption are setup and are discarded."""
         if not self._caption:
             self.frames, self.arrows, self.cut_short = [], list(self._flying.values()), False
             for arrow in self.arrows:
@@ -143,7 +163,7 @@ class Recording:
     def frame(
         self, event: str, rows: Mapping[str, Row], clock: str = "", *, minor: bool = False
     ) -> None:
-        """Close an event. A `minor` one is left out if nothing came of it."""
+        """Finish the current event. A `minor` event is omitted if it had no visible effect."""
         notes, traffic = tuple(self._notes), self._traffic
         self._notes, self._traffic = [], False
         if minor and not notes and not traffic and self.frames and rows == self.frames[-1].rows:
@@ -155,21 +175,21 @@ class Recording:
 
     @property
     def columns(self) -> list[str]:
-        """Of all frames, so that the table keeps its shape."""
+        """The columns of all frames combined, so that the table's layout stays constant."""
         rows = (row for frame in self.frames for row in frame.rows.values())
         return list(dict.fromkeys(column for row in rows for column in row))
 
     @property
     def verdict(self) -> str:
-        """How it ended."""
-        end = f"FAILED {self.failure}" if self.failure else "Every invariant and expectation held."
+        """A sentence that describes the outcome of the run."""
+        end = f"FAILED {self.failure}" if self.failure else "All invariants and expectations held."
         if self.cut_short:
-            return f"The run goes on beyond these {len(self.frames)} steps (--frames). {end}"
+            return f"The run continues beyond these {len(self.frames)} steps (see --frames). {end}"
         return end
 
 
 def fields(value: object, *left_out: str) -> str:
-    """A struct's or dataclass's fields that are set, briefly: `term=2 granted=True`."""
+    """Format the truthy fields of a struct or dataclass, as in `term=2 granted=True`."""
     shown = []
     for name in getattr(value, "__struct_fields__", getattr(value, "__match_args__", ())):
         if name not in left_out and (found := getattr(value, name)):

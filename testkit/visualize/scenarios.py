@@ -1,7 +1,7 @@
-"""Scenario files for people: what a service's `run.py` does with `--step` or `--html FILE`.
+"""Visualize scenario files. This implements `--step` and `--html` for each service's `run.py`.
 
-The `show.py` beside that runner has `record(scenario, recording)`, which plays one scenario and
-returns why it failed, if it did.
+The `show.py` next to that runner must define `record(scenario, recording)`, which plays one
+scenario and returns the reason for its failure, if any.
 """
 
 from __future__ import annotations
@@ -20,36 +20,39 @@ Scenario = dict[str, Any]
 
 
 def read(path: Path) -> list[Scenario]:
-    """Those of one file; ValueError says what is wrong with it."""
+    """Return the scenarios in a JSON file, or raise ValueError if the file is invalid."""
     try:
         document = json.loads(path.read_text(encoding="utf-8-sig"))
     except (OSError, ValueError, RecursionError) as error:
         raise ValueError(f"{path}: {error}") from error
     found = document if isinstance(document, list) else [document]
     if not all(isinstance(one, dict) and {"id", "steps"} <= one.keys() for one in found):
-        raise ValueError(f"{path}: a scenario needs id and steps")
+        raise ValueError(f"{path}: every scenario needs the keys id and steps")
     return found
 
 
 def record(folder: Path, scenario: Scenario, given: argparse.Namespace) -> Recording:
-    """Play it with the runner in `folder`."""
+    """Play a scenario with the runner in `runner_dir` and return its recording."""
     title, source = scenario.get("title", scenario["id"]), scenario.get("source", "")
     recording = options.recording(given, str(title), str(source))
     play = load(str(folder / "show.py")).record
     try:
         recording.failure = play(scenario, recording) or ""
-    except (LookupError, TypeError, ValueError, AttributeError) as error:  # a step of a wrong shape
-        recording.failure = f"after the last step shown: {type(error).__name__}: {error}"
+    except (LookupError, TypeError, ValueError, AttributeError) as error:  # A malformed step.
+        recording.failure = f"error after the last step shown: {type(error).__name__}: {error}"
     return recording
 
 
 def main(folder: Path, argv: Sequence[str]) -> int:
-    """The command line of the runner in `folder`."""
+    """Run the command line of the runner in `runner_dir` and return the exit code."""
     parser = argparse.ArgumentParser(
-        prog="run.py", description="Play scenario files; with no option, print a verdict for each."
+        prog="run.py",
+        description="Run scenario files. By default, print the result of each scenario.",
     )
-    parser.add_argument("paths", nargs="+", type=Path, metavar="PATH", help="a file, or a folder")
-    parser.add_argument("--only", metavar="ID", help="show this scenario alone")
+    parser.add_argument(
+        "paths", nargs="+", type=Path, metavar="PATH", help="scenario file or directory"
+    )
+    parser.add_argument("--only", metavar="ID", help="show only the scenario with this ID")
     options.add(parser)
     given = parser.parse_intermixed_args(argv)
     files = [
@@ -64,5 +67,5 @@ def main(folder: Path, argv: Sequence[str]) -> int:
     chosen = [scenario for scenario in found if given.only in (None, scenario["id"])]
     if not chosen:
         there = ", ".join(str(scenario["id"]) for scenario in found) or "none"
-        parser.error(f"no such scenario; there are: {there}")
+        parser.error(f"no such scenario; available: {there}")
     return options.present(given, [record(folder, scenario, given) for scenario in chosen])

@@ -1,4 +1,4 @@
-"""Records a simulated run. Looking changes nothing: the seed gives the same events as without."""
+"""Record a simulation. Recording does not affect the run, so a seed produces the same events."""
 
 from __future__ import annotations
 
@@ -15,36 +15,40 @@ from testkit.visualize.recording import Message, Recording, Row, fields
 
 
 class View(Protocol):
-    """What the `view.py` beside a harness has."""
+    """The interface of the `view.py` module next to a simulation harness."""
 
     LEGEND: str
 
     def knows(self, node: Any) -> Row:
-        """A running node's row."""
+        """Return the table row that shows the state of a running node."""
 
     def message(self, source: str, target: str, sent: Any) -> Message:
-        """What a node gave to `host.send`."""
+        """Describe a message that a node passed to `host.send()`."""
 
 
 class PlainView:
-    """For a harness without a view.py: messages and faults only."""
+    """The default view for a harness without a view.py. It shows only messages and faults."""
 
     LEGEND = ""
 
     def knows(self, node: Any) -> Row:
+        """Return an empty row."""
         return {}
 
     def message(self, source: str, target: str, sent: Any) -> Message:
+        """Describe a message by its type and fields."""
         return Message(source, target, type(sent).__name__, fields(sent) or repr(sent))
 
 
 def view_of(what: str) -> View:
-    """That of the simulation which `loading.load` finds by this name."""
+    """Return the view for `target`, which has the same meaning as in `loading.load()`."""
     file = Path(load(what).__file__ or what).with_name("view.py")
     return load(str(file)) if file.is_file() else PlainView()
 
 
 class _Recorder:
+    """A `Watcher` that turns network and trace events into the frames of a recording."""
+
     def __init__(self, recording: Recording, view: View, from_ms: float) -> None:
         self._recording = recording
         self._view = view
@@ -79,7 +83,7 @@ class _Recorder:
     def _traced(self, event: Event) -> None:
         _, kind, details = event
         if not self._looking or kind == "send" or (kind == "deliver" and len(details) > 1):
-            return  # the network has told of these
+            return  # These are recorded by _on_network_event().
         text = " ".join(map(str, details))
         if kind == "log":
             self._recording.note(text)
@@ -113,7 +117,11 @@ class _Recorder:
 def record(
     scenario: Scenario[Any], seed: int, recording: Recording, view: View, from_ms: float = 0
 ) -> int | None:
-    """Fill `recording` from that time of the run on; the run's fingerprint, None if it failed."""
+    """Run a simulation and add its events from `from_ms` onward to `recording`.
+
+    Returns:
+        The fingerprint of the run, or None if the run failed.
+    """
     recording.legend = view.LEGEND
     try:
         watcher = _Recorder(recording, view, from_ms)

@@ -1,4 +1,4 @@
-"""A recording in a terminal: an event, a table, Enter."""
+"""Show a recording in a terminal, one event and state table at a time."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _frame(recording: Recording, at: int, columns: Sequence[str]) -> list[str]:
 
 
 def _print(*lines: str) -> None:
-    """Control characters of a scenario file, and what the terminal's code page lacks, escaped."""
+    """Print lines, escaping control characters and those that the terminal cannot encode."""
     encoding = sys.stdout.encoding or "utf-8"
     for line in lines:
         plain = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in line)
@@ -53,9 +53,12 @@ def _print(*lines: str) -> None:
 
 
 def step_through(recording: Recording) -> bool:
-    """False if the reader quit. When the input ends, the rest is printed without waiting."""
+    """Show a recording interactively, and return False if the user quits.
+
+    When stdin reaches end of file, the remaining frames are printed without prompting.
+    """
     _print(recording.title, recording.source, *textwrap.wrap(recording.legend, WIDTH))
-    _print("* marks a node that changed; what is (in parentheses) is not settled yet.")
+    _print("* marks a node that changed. Items in (parentheses) are not committed yet.")
     frames, columns = recording.frames, recording.columns
     at, waiting, skipping = 0, True, False
     while at < len(frames):
