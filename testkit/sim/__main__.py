@@ -31,7 +31,7 @@ def split(text: str) -> tuple[str, str]:
 def main() -> int:
     """Run the command and return its exit code."""
     parser = argparse.ArgumentParser(prog="python -m testkit.sim", description=__doc__)
-    parser.add_argument("what")
+    parser.add_argument("target", help="service, file or module, optionally followed by :NAME")
     parser.add_argument("--seed", type=int, default=0, help="first (or only) seed to run")
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds to run")
     parser.add_argument("--verbose", action="store_true", help="print every event of a single seed")
@@ -40,7 +40,7 @@ def main() -> int:
         "--from_ms", type=float, default=0, help="start the visualization at this virtual time"
     )
     arguments = parser.parse_args()
-    what, name = split(arguments.what)
+    what, name = split(arguments.target)
     try:
         found = scenarios(what)
         chosen = list(found.values())
