@@ -1,1 +1,4 @@
-"""Decides. Pure and deterministic: no I/O, no clock, no chance, no log call in this package."""
+"""Deterministic state machines: Raft and the lock table.
+
+Nothing in this package performs I/O, reads a clock, generates random numbers or logs.
+"""

@@ -1,9 +1,10 @@
-"""Cluster time: milliseconds that pass only while a leader lets them pass (guarantee 8).
+"""Cluster time, a millisecond clock that advances only while there is a leader (guarantee 8).
 
-The leader's monotonic clock drives it. A new leader goes on from the highest time that it heard of
-the leader before it, so an election costs the leases nothing; a step of more than MAX_STEP_MS
-counts as that much, so a leader that was stopped, or a machine that slept, does not expire
-everybody on waking.
+The leader's monotonic clock drives cluster time. A new leader continues from the latest timestamp
+that it received from its predecessor, so an election does not shorten any lease.
+
+A single step advances the clock by at most `MAX_STEP_MS`. A leader whose process was stopped or
+whose host was suspended therefore does not expire every lease when it resumes.
 """
 
 from __future__ import annotations
@@ -12,7 +13,10 @@ MAX_STEP_MS = 500
 
 
 class ClusterClock:
-    """Invariant: `now_ms` never goes back while this node leads."""
+    """One node's view of cluster time.
+
+    `now_ms` never decreases while this node is the leader.
+    """
 
     __slots__ = ("_seen_ms", "now_ms")
 
@@ -21,21 +25,27 @@ class ClusterClock:
         self._seen_ms: int | None = None
 
     def lead(self, from_ms: int, monotonic_ms: int) -> None:
-        """This node leads from now on, at `from_ms`. What it let pass when it led before, others
-        may have never heard of: then that time has not passed."""
+        """Start advancing the clock from `from_ms`, because this node became the leader.
+
+        This may set the clock back. Time that passed during an earlier leadership of this node, and
+        that no other node learned about, is discarded.
+        """
         self.now_ms = from_ms
         self._seen_ms = monotonic_ms
 
     def follow(self) -> None:
-        """Somebody else leads: time stands still here, until `hear` or `lead`."""
+        """Stop advancing the clock, because this node is no longer the leader."""
         self._seen_ms = None
 
     def hear(self, stamp_ms: int) -> None:
-        """Another node's cluster time."""
+        """Move the clock forward to a timestamp received from another node."""
         self.now_ms = max(self.now_ms, stamp_ms)
 
     def observe(self, monotonic_ms: int) -> int:
-        """Cluster time now. A leader calls this at least at every heartbeat."""
+        """Advance the clock if this node is the leader, and return the cluster time.
+
+        A leader must call this at least once per heartbeat.
+        """
         if self._seen_ms is not None and monotonic_ms > self._seen_ms:
             self.now_ms += min(monotonic_ms - self._seen_ms, MAX_STEP_MS)
             self._seen_ms = monotonic_ms

@@ -1,9 +1,10 @@
-"""What must hold at every step, as code: figure 3 of the Raft paper and what durability adds to it.
+"""Executable Raft invariants: figure 3 of the paper, plus durability rules.
 
-Whoever drives several cores (the simulation, the scenario runner) feeds a `RaftChecker` with each
-drain and each finished write; it raises `InvariantBroken` at the first step that breaks a promise,
-not when a client notices. Checks of one node's state and checks over the whole cluster's history
-are apart.
+The simulation and the scenario runner report every drain and every completed write to a
+`RaftChecker`. It raises `InvariantError` at the first step that violates an invariant, usually long
+before a client could observe the violation.
+
+`check_node` checks the state of a single node. `RaftChecker` checks the whole cluster's history.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from lock_manager.core.raft.quorum import majority
 
 
 class InvariantBroken(AssertionError):
-    """A promise of the protocol does not hold: a bug, never an operational error."""
+    """A protocol invariant was violated. This always indicates a bug."""
 
 
 def _demand(holds: bool, promise: str) -> None:
@@ -38,8 +39,7 @@ def _demand(holds: bool, promise: str) -> None:
 
 
 class DiskImage:
-    """What a store holds after the writes applied so far: the model that stores are compared
-    with."""
+    """An in-memory model of a store, which tests compare with the real store."""
 
     def __init__(self, restored: Restored | None = None) -> None:
         restored = restored or Restored()
@@ -48,8 +48,7 @@ class DiskImage:
         self.entries: list[Entry] = list(restored.entries)
 
     def apply(self, write: Persist) -> None:
-        """Carries out one write; a gap or an overlap in the entries is a bug of whoever asked for
-        it."""
+        """Apply one write, and check that it leaves no gap or overlap in the log."""
         if write.hard_state is not None:
             self.hard_state = write.hard_state
         if write.snapshot is not None:
@@ -67,23 +66,24 @@ class DiskImage:
             if not self.entries:
                 _demand(
                     write.entries[0].index <= self.snapshot.index + 1,
-                    "the store's log does not join its snapshot",
+                    "there is a gap between the stored snapshot and the stored log",
                 )
             self.entries.extend(write.entries)
 
     @property
     def restored(self) -> Restored:
+        """The state that a node would load from this disk."""
         return Restored(
             hard_state=self.hard_state, snapshot=self.snapshot, entries=tuple(self.entries)
         )
 
     @property
     def last_index(self) -> int:
+        """The index of the last stored entry, or of the snapshot if there are no entries."""
         return self.entries[-1].index if self.entries else self.snapshot.index
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether the entry (index, term) survives a power cut here, as itself or in the
-        snapshot."""
+        """Return whether the entry is durable here, either in the log or in the snapshot."""
         if index <= self.snapshot.index:
             return True
         if not self.entries:
@@ -92,77 +92,93 @@ class DiskImage:
         return 0 <= at < len(self.entries) and self.entries[at].term == term
 
 
-# -------------------------------------------------------------------------------- one node's state
-
-
 def check_node(core: RaftCore) -> None:
-    """Relations inside one node; constant time, for every step."""
+    """Check the state of one node. This is cheap enough to run after every step."""
     state, log = core.state, core.state.log
     _demand(state.handed_out <= state.commit_index, "applied beyond the commit index")
     _demand(state.commit_index <= log.last_index, "the commit index lies beyond the log")
-    _demand(log.snapshot.index <= state.handed_out, "the snapshot holds what was not applied")
+    _demand(
+        log.snapshot.index <= state.handed_out,
+        "the snapshot includes entries that were not applied",
+    )
     _demand(log.base_index <= log.snapshot.index, "compacted beyond the snapshot")
-    _demand(log.durable_index <= log.last_index, "durable beyond the log")
-    _demand(log.last_term <= state.term, "an entry of a term that this node has not reached")
-    _demand((state.leading is not None) == (state.role is Role.LEADER), "leads without the role")
-    _demand((state.leader_id == state.me) == (state.role is Role.LEADER), "a leader knows itself")
+    _demand(log.durable_index <= log.last_index, "the durable index lies beyond the log")
+    _demand(log.last_term <= state.term, "the log has an entry from a future term")
+    _demand(
+        (state.leading is not None) == (state.role is Role.LEADER),
+        "leader_state does not match the role",
+    )
+    _demand(
+        (state.leader_id == state.me) == (state.role is Role.LEADER),
+        "leader_id does not match the role",
+    )
     if state.role is Role.CANDIDATE:
-        _demand(state.voted_for == state.me, "a candidate votes for itself")
+        _demand(state.voted_for == state.me, "a candidate did not vote for itself")
     if state.leading is not None:
         noop_term = log.term_at(state.leading.noop_index)
         _demand(noop_term in (None, state.term), "a leader overwrote its own log")
-        _demand(log.last_index >= state.leading.noop_index, "a leader cut its own log")
+        _demand(log.last_index >= state.leading.noop_index, "a leader truncated its own log")
         for progress in state.leading.peers.values():
-            _demand(progress.match_index < progress.next_index, "next_index is beyond match_index")
-            _demand(progress.match_index <= log.last_index, "a peer has more than the leader")
-
-
-# --------------------------------------------------------------------------- the cluster's history
+            _demand(
+                progress.match_index < progress.next_index, "next_index is not above match_index"
+            )
+            _demand(
+                progress.match_index <= log.last_index,
+                "a peer's match_index lies beyond the leader's log",
+            )
 
 
 class RaftChecker:
-    """Follows all nodes of one cluster. `contents` off: entries are compared by index and term
-    alone."""
+    """A checker that follows all nodes of a cluster and verifies Raft's safety properties.
+
+    Args:
+        contents: Whether to compare the payloads of entries. If false, entries are compared only by
+            index and term.
+    """
 
     def __init__(self, *, contents: bool = True) -> None:
         self.contents = contents
         self.disks: dict[int, DiskImage] = {}
         self.leaders: dict[int, int] = {}  # term -> node
-        self.votes: dict[tuple[int, int], int] = {}  # (node, term) -> whom it durably voted for
-        # (index, term) -> (the term before it, its content)
+        self.votes: dict[tuple[int, int], int] = {}  # (node, term) -> its durable vote
+        # (index, term) -> (term of the previous entry, content)
         self.entries: dict[tuple[int, int], tuple[int, object]] = {}
-        self.final: dict[int, tuple[int, object]] = {}  # index -> (term, content), once applied
-        # The highest commit: index, the entry's term, the term of who committed it, its
-        # configuration.
+        self.final: dict[int, tuple[int, object]] = {}  # Applied entries: index -> (term, content).
+        # The highest committed entry: its index and term, the term of the leader that committed it,
+        # and the configuration at that time.
         self.committed_index = 0
         self.committed_term = 0
         self.committed_by_term = 0
         self.committed_in = Configuration()
-        self._lost: dict[int, DiskImage] = {}  # the last disk of a node that lost it
-        self._seen: dict[int, tuple[int, int]] = {}  # node -> (term, commit index) of this life
-        self._asked: dict[tuple[int, int], int] = {}  # (node, read id) -> commit index when asked
+        self._lost: dict[int, DiskImage] = {}  # The last disk image of each wiped node.
+        # Node -> (term, commit index) last seen in the node's current incarnation.
+        self._seen: dict[int, tuple[int, int]] = {}
+        # (node, read ID) -> commit index when the read began.
+        self._asked: dict[tuple[int, int], int] = {}
 
-    # -------------------------------------------------------------------------------------- inputs
+    # Inputs
 
     def started(self, node: int, disk: DiskImage) -> None:
-        """A node starts (again) from `disk`, the image of what is surely durable there."""
+        """Record that a node started or restarted. `disk` holds what is known to be durable."""
         self.disks[node] = disk
         self._seen.pop(node, None)
         self.check_durable()
 
     def wiped(self, node: int) -> None:
-        """The node lost its disk: it may vote as if for the first time, for nobody counts its
-        votes. What it had stored counts as durable where it was counted: others may not count on
-        it now."""
+        """Record that a node lost its disk.
+
+        The node's earlier votes are forgotten, because its peers no longer count its votes. Entries
+        that were committed with the help of the lost disk still count as having been durable there.
+        """
         self.votes = {key: vote for key, vote in self.votes.items() if key[0] != node}
         self._lost[node] = self.disks[node]
 
     def asked(self, node: int, read_id: int) -> None:
-        """A linearizable read begins: it must see all that is committed by now."""
+        """Record the start of a linearizable read, which must see everything committed so far."""
         self._asked[node, read_id] = self.committed_index
 
     def stored(self, node: int, write: Persist) -> None:
-        """A write is synced (called in order, before the core is told)."""
+        """Record a synced write. Call this in write order, before `RaftCore.persisted`."""
         disk = self.disks[node]
         before = disk.hard_state
         disk.apply(write)
@@ -174,10 +190,10 @@ class RaftChecker:
         elif after.term == before.term:
             _demand(before.voted_for is None, "the stored vote was cleared within its term")
         if write.truncate_from is not None or write.snapshot is not None:
-            self.check_durable()  # nothing else takes anything from a disk
+            self.check_durable()  # No other write removes entries from a disk.
 
     def drained(self, node: int, core: RaftCore, effects: Effects) -> None:
-        """One drain of a node, before anything of it is carried out."""
+        """Check the effects of one drain. Call this before carrying any of them out."""
         check_node(core)
         self._check_monotonic(node, core)
         if effects.persist is not None:
@@ -195,9 +211,12 @@ class RaftChecker:
             )
         for ready in effects.reads_ready:
             asked = self._asked.pop((node, ready.read_id), 0)
-            _demand(ready.index >= asked, "a read would miss what was committed before it began")
+            _demand(
+                ready.index >= asked,
+                "a read would miss an entry that was committed before it began",
+            )
 
-    # -------------------------------------------------------------------------------------- checks
+    # Checks
 
     def _content(self, entry: Entry) -> object:
         return (entry.kind, entry.payload) if self.contents else None
@@ -209,8 +228,11 @@ class RaftChecker:
         self._seen[node] = (core.term, core.commit_index)
 
     def _check_matching(self, core: RaftCore, entries: Iterable[Entry]) -> None:
-        """Log matching, by induction: an (index, term) has one content and one predecessor for
-        ever."""
+        """Check the Log Matching property.
+
+        By induction, it is enough that each (index, term) always has the same content and the same
+        predecessor.
+        """
         before: int | None = None
         for entry in entries:
             if before is None:
@@ -225,18 +247,21 @@ class RaftChecker:
             before = entry.term
 
     def _check_sent(self, node: int, core: RaftCore, messages: Iterable[Message]) -> None:
-        """Nothing is promised that the disk does not hold already."""
+        """Check that no message promises state that is not yet durable."""
         disk = self.disks[node]
         for message in messages:
             match message:
                 case VoteReply(granted=True, pre_vote=False):
                     vote = HardState(message.term, message.to)
-                    _demand(disk.hard_state == vote, "a vote left before it was durable")
+                    _demand(disk.hard_state == vote, "a vote was sent before it was durable")
                 case RequestVote(pre_vote=False):
                     vote = HardState(message.term, node)
-                    _demand(disk.hard_state == vote, "a candidacy left before it was durable")
+                    _demand(
+                        disk.hard_state == vote, "a vote request was sent before it was durable"
+                    )
                 case AppendReply(success=True) if message.match_index and message.term == core.term:
-                    # Without a term it is compacted here, hence committed: there is no other one.
+                    # An entry without a known term has been compacted. It is therefore committed,
+                    # and its index alone identifies it.
                     term = core.entry_term(message.match_index)
                     _demand(
                         message.match_index <= disk.last_index
@@ -248,7 +273,7 @@ class RaftChecker:
                     pass
 
     def _check_commit(self, node: int, core: RaftCore) -> None:
-        """Committed entries are durable on a majority, and every later leader has them."""
+        """Check that commits are durable on a majority and that later leaders have them."""
         index = core.commit_index
         if index > self.committed_index and core.role is Role.LEADER:
             self.committed_index = index
@@ -260,11 +285,11 @@ class RaftChecker:
             _demand(
                 core.snapshot_index >= self.committed_index
                 or core.entry_term(self.committed_index) == self.committed_term,
-                f"leader {node} of term {core.term} lacks the committed {self.committed_index}",
+                f"leader {node} of term {core.term} lacks committed entry {self.committed_index}",
             )
 
     def check_durable(self) -> None:
-        """The newest committed entry (and so every older one) is on the disks of a majority."""
+        """Check that the last committed entry, and thus every earlier one, is on a majority."""
         voters = self.committed_in.voters
         if not voters:
             return
@@ -284,8 +309,11 @@ class RaftChecker:
 
 
 def check_logs_match(cores: Mapping[int, RaftCore]) -> None:
-    """Log matching by comparing whole logs (slow; for ends of runs and small scenarios): where two
-    logs have the same term at an index, they are equal up to there."""
+    """Check the Log Matching property by comparing whole logs.
+
+    If two logs have the same term at an index, they must be equal up to that index. This check is
+    slow, so use it only in small scenarios or at the end of a run.
+    """
     nodes = sorted(cores)
     for position, first in enumerate(nodes):
         for second in nodes[position + 1 :]:

@@ -1,14 +1,17 @@
-"""Who may speak for which position, and where it is: names, stores and addresses (guarantee 10).
+"""The identity and address of the node at each position in the cluster (guarantee 10).
 
-A position in --peers is a Raft identity. The configuration says which `--id` and which store's
-random id it has; of founders from the beginning. Of a member that it does not say so of (one that
-was added), the first node that answers at its position is bound to it, here durably, and by the
-leader in the configuration. Before there is a configuration nothing is bound: flags can be
-corrected. A node that comes back with another store has lost its disk: what it acknowledged and
-whom it voted for is gone, so it must not be counted. It is refused until it was removed and added
-again, as a learner that catches up before it votes.
+A node's Raft ID is its position in `--peers`. The configuration records the `--id` and the random
+store ID of each position. For the initial members, it does so from the start. For a member that is
+added later, the first node that connects at that position is bound to it. This registry stores the
+binding durably, and the leader adds it to the configuration. Nothing is bound before a
+configuration exists, so that operators can still correct their flags.
 
-A node may move. It then says in its greetings where it is, and the leader writes that down, too.
+A node that returns with a different store ID has lost its disk, and with it its votes and the
+entries that it acknowledged. It must not count toward a majority, so it is rejected until it has
+been removed and added again. It then catches up as a learner before it votes.
+
+A node that has moved announces its new addresses in its handshake, and the leader records them in
+the configuration too.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ PROTOCOL = 1
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
-    """Who answered at a position when it was met first."""
+    """The identity of the first node that connected at a position."""
 
     position: int
     node_id: str
@@ -31,21 +34,26 @@ class PeerIdentity(msgspec.Struct, frozen=True):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The first frame in both directions of a link: who speaks."""
+    """The handshake frame, which each side of a peer connection sends to identify itself."""
 
     protocol: int
     position: int
     node_id: str
     store_id: str
-    founders: int = 0  # how many nodes its --peers names, if it would found a cluster with them
-    # Where others reach it, if it says so: it moved, or was told by --advertise_….
+    founders: int = 0  # The length of the sender's --peers, or 0 if it was started with --join.
+    # The sender's addresses. They are set only if it has moved or has --advertise_* flags.
     raft_addr: str = ""
     http_addr: str = ""
 
 
 class PeerBook:
-    """This node's knowledge of the others. `bind` stores a binding durably, in order with Raft's
-    writes."""
+    """A registry that validates the handshakes of peers and remembers their identities.
+
+    Args:
+        me: This node's own handshake.
+        bound: The bindings loaded from the store, by position.
+        bind: A callback that stores a binding durably, in order with Raft's writes.
+    """
 
     def __init__(
         self,
@@ -57,11 +65,14 @@ class PeerBook:
         self._bound = dict(bound)
         self._bind = bind
         self._configuration = Configuration()
-        self._heard: dict[int, Hello] = {}  # the last greeting of each, since its address changed
+        # The latest handshake of each peer since its recorded address last changed.
+        self._heard: dict[int, Hello] = {}
 
     def follow(self, configuration: Configuration) -> None:
-        """Another configuration is in force. A member that was not in the one before may come with
-        a new store: what was bound to its position is forgotten."""
+        """Switch to a new configuration.
+
+        A newly added member may have a new store, so any old binding of its position is cleared.
+        """
         before = self._configuration
         for gone in before.members:
             if configuration.get(gone.node_id) is None and gone.node_id != self._me.position:
@@ -76,20 +87,23 @@ class PeerBook:
                 self._heard.pop(position, None)
 
     def judge(self, hello: Hello) -> str | None:
-        """Why the node that says `hello` is not who it should be; None if it is. Binds a new
-        one."""
+        """Check a peer's handshake, and bind the peer to its position if it is new.
+
+        Returns:
+            The reason for rejecting the peer, or `None` if it is accepted.
+        """
         position = hello.position
         if hello.protocol != PROTOCOL:
-            return f"it speaks protocol {hello.protocol}, this node {PROTOCOL}"
+            return f"the peer uses protocol version {hello.protocol}, but this node uses {PROTOCOL}"
         if position == self._me.position:
             return (
-                f"it claims this node's own position {position}: "
-                "--peers needs the same order on every node"
+                f"the peer claims this node's own position {position}: --peers must have the same "
+                "order on every node"
             )
         if hello.node_id == self._me.node_id:
-            return f"it calls itself {hello.node_id!r}, too: each node needs its own --id"
+            return f"the peer also has the ID {hello.node_id!r}: each node needs its own --id"
         if not hello.node_id or not hello.store_id:
-            return f"it calls itself {hello.node_id!r}"
+            return f"the peer {hello.node_id!r} sent an empty node ID or store ID"
         if not self._configuration.members:
             return self._judge_before_there_is_a_cluster(hello)
         expected = self.expected(position)
@@ -102,8 +116,8 @@ class PeerBook:
             return f"position {position} is node {expected.node_id!r}, not {hello.node_id!r}"
         if expected.store_id not in ("", hello.store_id):
             return (
-                f"node {hello.node_id!r} comes with another store than before: its disk was lost; "
-                "remove it and add it again"
+                f"node {hello.node_id!r} has a different store than before, so its disk was lost: "
+                "remove the node and add it again"
             )
         self._heard[position] = hello
         found = PeerIdentity(position, hello.node_id, hello.store_id)
@@ -112,17 +126,20 @@ class PeerBook:
         return None
 
     def _judge_before_there_is_a_cluster(self, hello: Hello) -> str | None:
-        """Whoever comes is welcome, and bound to nothing."""
+        """Accept any peer that agrees on the size of the cluster, without binding it."""
         if 0 not in (hello.founders, self._me.founders) and hello.founders != self._me.founders:
             return (
-                f"its --peers names {hello.founders} nodes, that of {self._me.node_id!r} "
-                f"{self._me.founders}"
+                f"the peer's --peers lists {hello.founders} nodes, but that of "
+                f"{self._me.node_id!r} lists {self._me.founders}"
             )
         self._heard[hello.position] = hello
         return None
 
     def expected(self, position: int) -> PeerIdentity | None:
-        """Who is at a position, empty strings for what is not known yet; None: not a member."""
+        """Return the identity of the member at `position`, or `None` if there is no member.
+
+        Fields that are not known yet are empty strings.
+        """
         member = self._configuration.get(position)
         if member is None:
             return None
@@ -134,7 +151,7 @@ class PeerBook:
         )
 
     def name(self, position: int) -> str:
-        """The `--id` of the node at a position, member or not; empty if it is not known."""
+        """Return the `--id` of the node at `position`, or an empty string if it is unknown."""
         if position == self._me.position:
             return self._me.node_id
         expected = self.expected(position)
@@ -144,12 +161,12 @@ class PeerBook:
         return heard.node_id if heard is not None else ""
 
     def places(self, position: int) -> tuple[str, str]:
-        """Where a node said that it is, for peers and for clients; empty: it did not say."""
+        """Return the Raft and HTTP addresses that a node announced, or empty strings."""
         hello = self._me if position == self._me.position else self._heard.get(position)
         return (hello.raft_addr, hello.http_addr) if hello is not None else ("", "")
 
     def position_before(self, name: str) -> int | None:
-        """Where a node was that is no member any more."""
+        """Return the position that a removed node used to have, if it is known."""
         members = self._configuration
         return next(
             (
@@ -161,8 +178,11 @@ class PeerBook:
         )
 
     def unrecorded(self) -> Member | None:
-        """A member of which the configuration does not say who it is or where, though it was met
-        (this node included), as it should be: the leader proposes it as an update."""
+        """Return a member whose identity or addresses are out of date in the configuration.
+
+        The result contains the current values, and the leader proposes it as an update. It may
+        describe this node itself.
+        """
         for member in self._configuration.members:
             position = member.node_id
             who: PeerIdentity | Hello | None = self._bound.get(position)

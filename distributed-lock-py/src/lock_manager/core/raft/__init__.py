@@ -1,62 +1,43 @@
-"""Raft as data and transitions: no clock, no chance, no disk, no network, no log call in here.
+"""A Raft implementation without I/O, clocks, logging or its own source of randomness.
 
-The integrator's contract
-=========================
+The caller creates a `RaftCore`, passes events to it, and carries out the `Effects` that it returns:
 
-    core = RaftCore(config, restored, chance, now_ms)
+    core = RaftCore(config, restored, randrange, now_ms)
 
-`config: RaftConfig` holds limits and timeouts; `restored: Restored` what the store holds (hard
-state, snapshot, entries after it); `chance(n)` returns an integer in [0, n), the only randomness;
-`now_ms` is any monotonic clock in whole milliseconds, the same one in every later call.
+`config` holds limits and timeouts. `restored` holds the hard state, snapshot and entries loaded
+from the store. `randrange(n)` must return a random integer in [0, n). `now_ms` is the time in whole
+milliseconds, and every later call must use the same monotonic clock.
 
-Inputs. Each returns at once and never raises on anything a peer may say:
+The input methods return immediately, and no message from a peer makes them raise:
 
-    step(message, now_ms)         a message addressed to this node arrived
-    tick(now_ms)                  call when `next_deadline_ms` is reached (sooner does no harm)
-    propose(payloads)             -> Accepted(term, first_index, last_index) | Refused(reason)
-    read_index(read_id)           ask for a linearizable read: reads_ready or reads_refused
-    persisted(seq, now_ms)        every Persist up to seq is synced to disk
-    peer_disconnected(peer, now_ms)
-                                  hint: a connection with the peer broke, in either direction
-    campaign(now_ms)              the election timer fires now
-    transfer(target, now_ms)      -> None (under way) | Refused(reason)
-    add(member) / update(member) / remove(node_id)
-                                  -> Accepted | Refused; one at a time. `add` makes a learner,
-                                  which the leader promotes once it has caught up if
-                                  `member.voter`; `update` changes name, store id, addresses
-    give_up(lost, now_ms)         -> None (under way) | Refused(reason): go on without voters that
-                                  are lost for good, and with them the majority, as an operator says
-    advance_stamp(stamp_ms)       leader: cluster time that every append and heartbeat carries
-    snapshot_taken(index, data, keep_entries=0)
-                                  the machine's state as of applied `index`; the log up to there
-                                  (except the last `keep_entries`, for slow followers) may go
+* `step` handles a message from a peer.
+* `tick` handles timers. Call it at `next_deadline_ms`. Calling it earlier is harmless.
+* `propose` appends commands to the log.
+* `read_index` starts a linearizable read.
+* `persisted` reports that writes have been synced to disk.
+* `peer_disconnected` reports a broken peer connection.
+* `campaign` fires the election timer.
+* `transfer` starts a leadership transfer.
+* `add`, `update` and `remove` change the membership, one change at a time.
+* `force_remove` recovers from the permanent loss of a majority.
+* `advance_stamp` sets the cluster time that the leader sends to its followers.
+* `snapshot_taken` allows the log to be compacted.
 
-Outputs:
+After any input, the caller schedules one flush for the current event loop iteration:
 
-    drain() -> Effects            effects.py: what to send, persist, apply, answer and log
-    has_effects                   whether a drain would hand out anything
-
-Read-only: `role`, `term`, `leader_id`, `voted_for`, `commit_index`, `handed_out` (last index given
-in `committed`), `last_index`, `snapshot_index`, `configuration`, `configuration_index`, `stamp_ms`
-(cluster time as the newest leader told it), `transferring`, `founding`
-(the cluster is not there yet), `progress()` (on the leader one `PeerProgress` per peer),
-`entry_term(index)`, `next_deadline_ms`.
-
-The loop that obeys it:
-
-    on any event: core.<input>(...); schedule one `flush` for this turn of the loop
-    flush: while core.has_effects:
+    while core.has_effects:
         effects = core.drain()
         transport.send(effects.messages)
-        if effects.persist:                    # later: core.persisted(seq, now_ms), flush
-            store.submit(effects.persist)
-        if effects.restore: machine.restore(effects.restore)
-        machine.apply(effects.committed); answer waiters
-        answer effects.reads_ready and reads_refused; log effects.notes
+        if effects.persist:
+            store.submit(effects.persist)  # When done: core.persisted(), then flush.
+        if effects.restore:
+            machine.restore(effects.restore)
+        machine.apply(effects.committed)
+        ...  # Respond to reads_ready and reads_rejected, and log the notifications.
 
-Restart: `Restored` from the store and a fresh machine; the first drain hands out the snapshot as
-`restore` if there is one, and committed entries come again from there as the leader tells how far
-they are.
+To restart a node, create a core from the stored state and use an empty state machine. If there is a
+snapshot, the first drain returns it in `restore`. The entries after it are delivered again once the
+leader reports that they are committed.
 """
 
 from lock_manager.core.raft.core import RaftCore

@@ -1,18 +1,21 @@
-"""How a cluster comes into being: with every node that the flags name, each with an empty store.
+"""Bootstrapping a new cluster, which requires every node in `--peers`.
 
-Raft says nothing of its first configuration. Were each empty node to start with the one of its
-flags, a majority of nodes that lost their disks would be a new cluster beside the memory of the
-others. So the first configuration is agreed on, and by all:
+The Raft paper does not say where the first configuration comes from. If each empty node took it
+from its flags, a majority of nodes that lost their disks would form a second cluster while the
+remaining nodes still remembered the first. All initial members therefore agree on the first
+configuration. The node with the lowest ID is the coordinator:
 
-    every founder       tells the first one that it is there, and which store it has
-    the first founder   when all are there: writes the founding, a configuration that names their
-                        stores, as entry 1 of term 1, and offers it to the others
-    every founder       writes it too, and says so
-    the first founder   when all disks have it: stands for election, in term 2 or later
+1. Every other node sends the coordinator a `BootstrapStatus` with its store ID.
+2. Once all nodes are present, the coordinator writes a configuration that lists their store IDs as
+   entry 1 of term 1, and sends it to them in a `BootstrapOffer`.
+3. Every node writes the same entry and reports it in its next `BootstrapStatus`.
+4. Once the entry is durable everywhere, the coordinator campaigns in term 2 or later.
 
-From then on each disk remembers that there is a cluster. A node that comes without the founding has
-lost its disk, and whoever has it listens to no other store. Nobody else stands for election before
-a leader or a candidate was heard: until then it is not known whether all have the founding.
+From then on, every disk records that the cluster exists. A node that lacks the entry must have lost
+its disk, and the other nodes reject its new store.
+
+Only the coordinator knows when all nodes have the entry. The other nodes therefore do not campaign
+until they have received a message from a leader or a candidate.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ TERM = 1
 
 
 def tick(state: State, founders: Founders) -> None:
-    """Tells the others how far this node is: when that is news, and again in case it was lost."""
+    """Send this node's bootstrap progress, both after a change and periodically as a retry."""
     founders.deadline = state.now_ms + 2 * state.config.heartbeat_ms
     if state.me == founders.first:
         for peer in sorted(founders.others) if _written(state) else ():
@@ -54,6 +57,7 @@ def tick(state: State, founders: Founders) -> None:
 
 
 def on_founder(state: State, message: Founder) -> None:
+    """Record another node's status. Only the coordinator handles this message."""
     founders = state.founders
     if founders is None or state.me != founders.first or message.sender not in founders.others:
         return
@@ -63,6 +67,7 @@ def on_founder(state: State, message: Founder) -> None:
 
 
 def on_founding(state: State, message: Founding) -> None:
+    """Write the coordinator's configuration if this node's log is empty and it is a member."""
     founders = state.founders
     if founders is None or message.sender != founders.first or state.me == founders.first:
         return
@@ -74,13 +79,13 @@ def on_founding(state: State, message: Founding) -> None:
         return
     mine = configuration.get(state.me)
     if mine is None or mine.store_id != founders.me.store_id:
-        return  # this store is newer than the one that was to take part
+        return  # The offer was made for an earlier store at this position.
     if configuration.voters == founders.all:
         _write(state, configuration, message.founding)
 
 
 def _lead(state: State, founders: Founders) -> None:
-    """What the first founder does next, as far as the others let it."""
+    """Take the coordinator's next step, if the other nodes are ready for it."""
     since_ms = state.now_ms - state.config.election_timeout_ms
     present = [message for heard_ms, message in founders.present.values() if heard_ms >= since_ms]
     if not state.log.last_index:
@@ -90,7 +95,9 @@ def _lead(state: State, founders: Founders) -> None:
             )
             names = [member.name for member in members if member.name]
             if len(set(names)) < len(names):
-                return  # they refuse each other, and say why; the flags can still be corrected
+                # Nodes with the same --id reject each other and log the reason. Write nothing, so
+                # that the operator can still correct the flags.
+                return
             configuration = Configuration(tuple(members))
             _write(state, configuration, membership.encode_configuration(configuration))
         return
@@ -114,6 +121,6 @@ def _write(state: State, configuration: Configuration, founding: bytes) -> None:
 
 
 def _written(state: State) -> bytes:
-    """The founding, once it is on this node's disk; else empty."""
+    """Return the encoded first configuration if it is durable on this node, or else `b""`."""
     log = state.log
     return log.entries[0].payload if log.entries and log.durable_index >= INDEX else b""

@@ -1,4 +1,4 @@
-"""The moment an entry becomes final, the same for leaders and followers."""
+"""Advancing the commit index, for both leaders and followers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lock_manager.core.raft.state import State
 
 
 def commit_to(state: State, index: int) -> None:
-    """Everything up to `index` (above the present commit index) is final."""
+    """Raise the commit index to `index`, which must be above the current one."""
     before, state.commit_index = state.commit_index, index
     if state.config.explain:
         state.notes.append(CommitAdvanced(index, _stored_by(state, index)))
@@ -24,7 +24,7 @@ def commit_to(state: State, index: int) -> None:
 
 
 def _stored_by(state: State, index: int) -> tuple[int, ...]:
-    """The voters that have the entry on disk, as a leader knows."""
+    """Return the voters known to have the entry on disk. Only a leader knows any."""
     leading = state.leading
     if leading is None:
         return ()
@@ -37,11 +37,13 @@ def _stored_by(state: State, index: int) -> tuple[int, ...]:
 
 
 def note_committed_configuration(state: State) -> None:
+    """Report that the current configuration is committed, and react to removals."""
     configuration = state.members.configuration
     included = state.is_member(configuration)
-    removed = state.was_member and not included  # else it is still to learn that it was added
+    # A node that was never a member has yet to receive the entry that adds it.
+    removed = state.was_member and not included
     state.was_member = included
     state.notes.append(ConfigurationCommitted(state.members.index, configuration, not removed))
     leader_id = state.leader_id
     if leader_id is not None and leader_id != state.me and configuration.get(leader_id) is None:
-        roles.lose_sight_of_leader(state)  # it steps down when this is committed
+        roles.lose_sight_of_leader(state)  # A removed leader steps down at this commit.

@@ -1,4 +1,7 @@
-"""Membership changes as the leader makes them (§6; thesis chapter 4; see membership.py)."""
+"""Membership changes on the leader (§6 and chapter 4 of the thesis).
+
+See `membership` for the rules that make these changes safe.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,12 @@ from lock_manager.core.raft.messages import Configuration, Entry, EntryKind, Mem
 from lock_manager.core.raft.state import Leading, State
 from lock_manager.core.raft.tracker import Progress
 
-# How many election timeouts long a removed peer is told that its removal is committed.
+# For how many election timeouts the leader tries to notify a peer of its removal.
 FAREWELL_TIMEOUTS = 10
 
 
 def _admit(state: State) -> Leading | Refused:
-    """The leadership that may append a configuration now, or why there is none."""
+    """Return the leader state if a configuration change is allowed now, or else a rejection."""
     leading = state.leading
     if leading is None:
         return Refused(Refusal.NOT_LEADER)
@@ -27,7 +30,7 @@ def _admit(state: State) -> Leading | Refused:
 
 
 def _append(state: State, leading: Leading, configuration: Configuration) -> Accepted:
-    """Appends a configuration, in force from now on."""
+    """Append a configuration, which takes effect immediately."""
     index = state.log.last_index + 1
     payload = membership.encode_configuration(configuration)
     state.log.append([Entry(index, state.term, EntryKind.CONFIGURATION, payload)])
@@ -38,7 +41,7 @@ def _append(state: State, leading: Leading, configuration: Configuration) -> Acc
 
 
 def promote_caught_up(state: State, leading: Leading) -> None:
-    """Makes a voter of the first learner that is meant to be one and has all that is committed."""
+    """Promote the first learner that is marked for promotion and has all committed entries."""
     configuration = state.members.configuration
     for member in configuration.members:
         if member.promote and member.node_id in leading.peers:
@@ -49,8 +52,11 @@ def promote_caught_up(state: State, leading: Leading) -> None:
 
 
 def sync_peers(state: State, leading: Leading) -> None:
-    """One Progress per other member. A removed one stays until it was told that it is; if it is
-    added again it starts from nothing, for it may come with an empty disk."""
+    """Update the leader's progress trackers to match the configuration.
+
+    A removed peer is tracked until it has learned of its removal. If it is added again, its tracker
+    is reset, because it may return with an empty disk.
+    """
     members = {member.node_id for member in state.members.configuration.members} - {state.me}
     for peer in sorted(members):
         if peer not in leading.peers or peer in leading.leaving:
@@ -64,7 +70,7 @@ def sync_peers(state: State, leading: Leading) -> None:
 
 
 def see_off(state: State, leading: Leading) -> None:
-    """Stops talking to removed peers that know it by now, or do not answer."""
+    """Stop tracking removed peers that have learned of their removal or have timed out."""
     for peer, give_up_ms in list(leading.leaving.items()):
         progress = leading.peers[peer]
         told = min(progress.match_index, progress.sent_commit) >= state.members.index
@@ -73,7 +79,7 @@ def see_off(state: State, leading: Leading) -> None:
 
 
 def add(state: State, member: Member) -> Accepted | Refused:
-    """Adds a learner; it is promoted once it has caught up if `member.voter` says so."""
+    """Add a learner. If `member.voter` is set, it is promoted once it has caught up."""
     leading = _admit(state)
     if isinstance(leading, Refused):
         return leading
@@ -84,7 +90,7 @@ def add(state: State, member: Member) -> Accepted | Refused:
 
 
 def update(state: State, member: Member) -> Accepted | Refused:
-    """Changes a member's name, store id and addresses; whether it votes stays."""
+    """Change a member's name, store ID and addresses, but not its voting status."""
     leading = _admit(state)
     if isinstance(leading, Refused):
         return leading
@@ -95,7 +101,7 @@ def update(state: State, member: Member) -> Accepted | Refused:
 
 
 def remove(state: State, node_id: int) -> Accepted | Refused:
-    """Removes a voter or a learner, possibly the leader itself, but never the last voter."""
+    """Remove a voter or a learner. The leader may remove itself unless it is the last voter."""
     leading = _admit(state)
     if isinstance(leading, Refused):
         return leading
@@ -108,12 +114,14 @@ def remove(state: State, node_id: int) -> Accepted | Refused:
 
 
 def give_up(state: State, lost: frozenset[int]) -> Refused | None:
-    """Goes on without voters that are lost for good, though there may be no majority to decide it:
-    an operator did. This node is to stand for election among the others; if it wins, its first act
-    is to write down who is left.
+    """Remove permanently lost voters on an operator's request, without a majority.
 
-    Nothing proves that the lost ones did not commit more than this node has. And should they live,
-    there are two clusters."""
+    The change is made in memory only. The caller then starts an election among the remaining nodes.
+    If this node wins, it appends the new configuration to the log.
+
+    This is unsafe in two ways. The lost nodes may have committed entries that this node lacks. If
+    they are in fact still running, there will be two clusters.
+    """
     configuration = state.members.configuration
     left = configuration
     for node_id in lost:
@@ -131,6 +139,6 @@ def give_up(state: State, lost: frozenset[int]) -> Refused | None:
 
 
 def write_down_who_is_left(state: State, leading: Leading) -> None:
-    """After an election that only `give_up` made possible."""
+    """Append the configuration from `force_remove`, if it was used to win this election."""
     if state.members.forced:
         _append(state, leading, state.members.configuration)

@@ -1,5 +1,4 @@
-"""The Raft core's front door: inputs in, one `Effects` out. The contract is in this package's
-docstring."""
+"""The public interface of the Raft core. The package docstring explains how to drive it."""
 
 from __future__ import annotations
 
@@ -42,7 +41,10 @@ from lock_manager.core.raft.tracker import PeerProgress, PeerState
 
 
 class RaftCore:
-    """One node's Raft. Not thread-safe; all calls come from one event loop."""
+    """The Raft state machine of one node.
+
+    This class is not thread-safe. All calls must come from one event loop.
+    """
 
     def __init__(
         self, config: RaftConfig, restored: Restored, chance: Callable[[int], int], now_ms: int
@@ -50,14 +52,16 @@ class RaftCore:
         self.state = State(config, restored, chance, now_ms)
         self.has_effects = self.state.restore is not None
 
-    # -------------------------------------------------------------------------------------- inputs
+    # Inputs
 
     def step(self, message: Message, now_ms: int) -> None:
-        """Takes a message from a peer. Whatever it says, this does not raise."""
+        """Handle a message from a peer. An invalid message is ignored and never raises."""
         state = self.state
         self._advance(now_ms)
         if message.to != state.me or message.sender == state.me:
-            state.notes.append(Suspicious(message.sender, f"sent a message for {message.to}"))
+            state.notes.append(
+                Suspicious(message.sender, f"sent a message addressed to node {message.to}")
+            )
             return
         match message:
             case RequestVote():
@@ -71,7 +75,7 @@ class RaftCore:
                 bootstrap.on_founding(state, message)
                 return
             case VoteReply(pre_vote=True, granted=True):
-                pass  # its term is only a proposal
+                pass  # A granted pre-vote carries the proposed term, which must not be adopted.
             case _:
                 if message.term > state.term:
                     roles.adopt_term(state, message.term, message.sender)
@@ -93,7 +97,7 @@ class RaftCore:
         self._see_founded()
 
     def _see_founded(self) -> None:
-        """A leader, or a candidate's term, shows that there is a cluster."""
+        """End bootstrapping once a leader or a higher term shows that the cluster exists."""
         state = self.state
         if state.founders is not None and (
             state.leader_id is not None or state.term > state.founders.term
@@ -101,8 +105,7 @@ class RaftCore:
             state.founders = None
 
     def tick(self, now_ms: int) -> None:
-        """Time passed: elections, heartbeats, CheckQuorum, the end of a transfer that did not
-        work."""
+        """Handle expired timers: elections, heartbeats, CheckQuorum and transfer timeouts."""
         state = self.state
         self._advance(now_ms)
         leading = state.leading
@@ -115,7 +118,7 @@ class RaftCore:
                 election.campaign(state)
             return
         if state.config.check_quorum and self._lost_its_majority(leading):
-            roles.abdicate(state, Event.LOSE_QUORUM, "no majority answers")
+            roles.abdicate(state, Event.LOSE_QUORUM, "lost contact with the majority")
             return
         if leading.transfer_target is not None and state.now_ms >= leading.transfer_deadline:
             transfer.end(state, leading)
@@ -123,9 +126,12 @@ class RaftCore:
             replication.heartbeat(state, leading)
 
     def _lost_its_majority(self, leading: Leading) -> bool:
-        """CheckQuorum (thesis §6.2). A silent peer may follow for up to two timeouts before it asks
-        for votes, so a leader that gave up sooner would only cost a busy cluster its service; of
-        one whose connection broke nothing is to be expected."""
+        """Return whether the leader must step down under CheckQuorum (thesis §6.2).
+
+        A silent follower may wait for up to two election timeouts before it campaigns. Stepping
+        down sooner would only disrupt a busy cluster, so silent peers get two timeouts. Peers whose
+        connection is broken get one.
+        """
         state = self.state
         timeout = state.config.election_timeout_ms
         since_ms = quorum.agreed(
@@ -137,31 +143,39 @@ class RaftCore:
         return state.now_ms - since_ms >= timeout
 
     def campaign(self, now_ms: int) -> None:
-        """The election timer fires now. Does nothing on a leader or a node without a vote."""
+        """Fire the election timer now. This has no effect on a leader or a non-voter."""
         self._advance(now_ms)
         election.campaign(self.state)
 
     def propose(self, payloads: Sequence[bytes]) -> Accepted | Refused:
-        """Appends one command per payload (at least one) if this node leads."""
+        """Append one command for each payload, if this node is the leader.
+
+        `payloads` must not be empty.
+        """
         self.has_effects = True
         return replication.propose(self.state, payloads)
 
     def read_index(self, read_id: int) -> None:
-        """Asks for a linearizable read; the answer is in a later drain's reads_ready or
-        reads_refused."""
+        """Start a linearizable read.
+
+        A later drain reports the result in `reads_ready` or `reads_rejected`.
+        """
         self.has_effects = True
         read_index.ask(self.state, read_id)
 
     def persisted(self, seq: int, now_ms: int) -> None:
-        """Every write up to `seq` is synced: votes and acknowledgements that waited for it may go,
-        and the leader counts itself."""
+        """Record that all writes up to `seq` are synced.
+
+        This releases the votes and acknowledgments that were waiting for those writes. A leader now
+        counts its own copy of the entries toward the majority.
+        """
         state = self.state
         self._advance(now_ms)
         state.log.written(seq)
         while state.deferred and state.deferred[0][0] <= seq:
             message = state.deferred.popleft()[1]
             if message.term != state.term:
-                continue  # spoke for a term that is over
+                continue  # The message belongs to an earlier term.
             if isinstance(message, VoteReply) and message.to == state.me:
                 election.on_vote_reply(state, message)
             else:
@@ -174,9 +188,12 @@ class RaftCore:
             follower.acknowledge(state, force=False)
 
     def peer_disconnected(self, peer: int, now_ms: int) -> None:
-        """A connection with the peer broke. What was in flight to it is probably lost; and a
-        leader whose connections break is probably dead: it is no longer protected, and an election
-        is tried soon."""
+        """Handle a broken connection to or from a peer.
+
+        A leader assumes that its in-flight messages to the peer were lost. A follower that loses
+        the connection to its leader assumes that the leader has died, and schedules an early
+        election.
+        """
         state = self.state
         self._advance(now_ms)
         if state.leading is not None:
@@ -185,13 +202,18 @@ class RaftCore:
                 progress.broken = True
             if progress is not None and progress.state is PeerState.REPLICATE:
                 progress.probe(progress.match_index + 1)
-                progress.probe_sent = True  # the next heartbeat probes
+                progress.probe_sent = True  # Delay the probe until the next heartbeat.
         elif peer == state.leader_id:
             roles.lose_sight_of_leader(state)
 
     def transfer(self, target: int, now_ms: int) -> Refused | None:
-        """Hands leadership to `target` if it catches up within an election timeout; meanwhile no
-        proposal is taken. None: under way."""
+        """Start transferring leadership to `target`.
+
+        The target has one election timeout to catch up. Proposals are rejected in the meantime.
+
+        Returns:
+            `None` if the transfer has started, or else the rejection.
+        """
         self._advance(now_ms)
         refused = transfer.start(self.state, target)
         if refused is None:
@@ -199,19 +221,26 @@ class RaftCore:
         return refused
 
     def add(self, member: Member) -> Accepted | Refused:
+        """Add a learner. If `member.voter` is set, it is promoted once it has caught up."""
         self.has_effects = True
         return confchange.add(self.state, member)
 
     def update(self, member: Member) -> Accepted | Refused:
+        """Change a member's name, store ID and addresses."""
         self.has_effects = True
         return confchange.update(self.state, member)
 
     def remove(self, node_id: int) -> Accepted | Refused:
+        """Remove a member from the configuration."""
         self.has_effects = True
         return confchange.remove(self.state, node_id)
 
     def give_up(self, lost: frozenset[int], now_ms: int) -> Refused | None:
-        """An operator's decision to go on without voters whose disks are lost for good."""
+        """Drop voters that an operator has declared permanently lost, and start an election.
+
+        Returns:
+            `None` if the election has started, or else the rejection.
+        """
         self._advance(now_ms)
         refused = confchange.give_up(self.state, lost)
         if refused is None:
@@ -219,27 +248,32 @@ class RaftCore:
         return refused
 
     def advance_stamp(self, stamp_ms: int) -> None:
-        """The leader's cluster time, for the following messages; it never goes back."""
+        """Set the cluster time that the leader's next messages carry. It never decreases."""
         self.state.hear_time(max(self.state.stamp_ms, stamp_ms))
 
     def snapshot_taken(self, index: int, data: bytes, keep_entries: int = 0) -> None:
-        """`data` is the machine's state after applying `index`. Ignored if a later snapshot came
-        first."""
+        """Store a snapshot and compact the log, unless a later snapshot already exists.
+
+        Args:
+            index: The last entry that the snapshot includes. It must have been applied.
+            data: The encoded state machine.
+            keep_entries: How many entries up to `index` to keep for slow followers.
+        """
         state = self.state
         if index <= state.log.snapshot.index or index > state.handed_out:
             return
         term = state.log.term_at(index)
         if term is None:
-            raise IndexError(f"no entry {index}, though it was applied")
+            raise IndexError(f"applied entry {index} is missing from the log")
         snapshot = Snapshot(index, term, state.members.as_of(index), data)
         state.log.compact(snapshot, keep_entries)
         state.members.compact(state.log.base_index)
         self.has_effects = True
 
-    # ------------------------------------------------------------------------------------- outputs
+    # Outputs
 
     def drain(self) -> Effects:
-        """Everything that the inputs since the last drain ask for."""
+        """Return the effects of all inputs since the last drain."""
         state = self.state
         if state.leading is not None:
             replication.flush(state, state.leading)
@@ -267,8 +301,11 @@ class RaftCore:
         return effects
 
     def _advance(self, now_ms: int) -> None:
-        """Moves the clock. A gap of a whole election timeout means that this process stood still;
-        that is no evidence against the peers, so a leader gives them the time it missed."""
+        """Advance the core's clock.
+
+        A gap of a whole election timeout means that this process was paused. The peers' silence
+        during the pause is no sign of failure, so a leader does not count it against them.
+        """
         state = self.state
         self.has_effects = True
         gap = now_ms - state.now_ms
@@ -279,11 +316,11 @@ class RaftCore:
                 progress.heard_ms += gap
         state.now_ms = now_ms
 
-    # ------------------------------------------------------------------------------------- queries
+    # Queries
 
     @property
     def next_deadline_ms(self) -> int:
-        """When `tick` has something to do, on the clock of `now_ms`."""
+        """The time at which `tick` must next be called, on the same clock as `now_ms`."""
         state = self.state
         if state.founders is not None:
             return state.founders.deadline
@@ -295,63 +332,78 @@ class RaftCore:
 
     @property
     def role(self) -> Role:
+        """This node's current role."""
         return self.state.role
 
     @property
     def term(self) -> int:
+        """The current term."""
         return self.state.term
 
     @property
     def voted_for(self) -> int | None:
+        """The candidate that this node voted for in the current term, if any."""
         return self.state.voted_for
 
     @property
     def leader_id(self) -> int | None:
+        """The ID of the current leader, if it is known."""
         return self.state.leader_id
 
     @property
     def commit_index(self) -> int:
+        """The index of the last entry known to be committed."""
         return self.state.commit_index
 
     @property
     def handed_out(self) -> int:
+        """The index of the last entry returned in `Effects.committed`."""
         return self.state.handed_out
 
     @property
     def last_index(self) -> int:
+        """The index of the last entry in the log."""
         return self.state.log.last_index
 
     @property
     def snapshot_index(self) -> int:
+        """The index of the last entry that the current snapshot includes."""
         return self.state.log.snapshot.index
 
     @property
     def configuration(self) -> Configuration:
+        """The configuration in effect, which may not be committed yet."""
         return self.state.members.configuration
 
     @property
     def configuration_index(self) -> int:
+        """The log index of the configuration in effect."""
         return self.state.members.index
 
     @property
     def stamp_ms(self) -> int:
+        """The cluster time last reported by the most recent leader."""
         return self.state.stamp_ms
 
     @property
     def founding(self) -> bool:
-        """Whether this node waits for others to found a cluster with."""
+        """Whether this node is still waiting for the cluster to be bootstrapped."""
         return self.state.founders is not None
 
     @property
     def transferring(self) -> bool:
+        """Whether this node is transferring its leadership."""
         return self.state.leading is not None and self.state.leading.transfer_target is not None
 
     def entry_term(self, index: int) -> int | None:
-        """The term of an entry in the log; None if it is compacted away or not there."""
+        """Return the term of an entry, or `None` if it is compacted or not in the log."""
         return self.state.log.term_at(index)
 
     def progress(self) -> list[PeerProgress]:
-        """On the leader, what it knows of each peer; empty elsewhere."""
+        """Return the replication progress of each peer.
+
+        The list is empty unless this node leads.
+        """
         leading = self.state.leading
         if leading is None:
             return []

@@ -1,8 +1,9 @@
-"""The boundary of the Raft core: what it wants done, and in which order.
+"""The outputs of the Raft core.
 
-Inputs (messages, ticks, proposals, finished writes) change the core at once and gather their
-consequences; `RaftCore.drain()` hands them out as one `Effects`. Several inputs may precede one
-drain: that is how a turn of the event loop becomes one write and one message a peer.
+An input such as a message, a tick or a proposal changes the core's state immediately, but its side
+effects are only collected. `RaftCore.drain()` returns them as one `Effects` object. Because several
+inputs can precede a drain, one event loop iteration results in one disk write and one message per
+peer.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from lock_manager.core.raft.messages import Configuration, Entry, HardState, Mes
 
 
 class Role(StrEnum):
+    """The role of a node in its current term."""
+
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre_candidate"
     CANDIDATE = "candidate"
@@ -22,12 +25,14 @@ class Role(StrEnum):
 
 
 class Persist(msgspec.Struct, frozen=True, kw_only=True):
-    """One atomic change of the store. Apply the parts in the order of the fields, then sync, then
-    tell the core by `persisted(seq)`.
+    """One atomic write to the store.
 
-    Writes are strictly in order of `seq`. Several that wait may share one transaction and one
-    fsync; then one `persisted(highest seq)` answers for all of them. A write that fails ends the
-    node: it is never retried and `persisted` is never called for it.
+    Apply the fields in the order in which they are declared, sync, and then call
+    `RaftCore.persisted(seq)`.
+
+    Writes must be applied in `seq` order. Several writes may share one transaction and one fsync,
+    in which case a single call with the highest `seq` covers them all. If a write fails, the node
+    must halt without retrying it or calling `persisted`.
     """
 
     seq: int
@@ -38,25 +43,30 @@ class Persist(msgspec.Struct, frozen=True, kw_only=True):
     truncate_from: int | None = None
     # Delete stored entries with index <= compact_to (never above the stored snapshot's index).
     compact_to: int | None = None
-    # Contiguous; the first follows the last stored entry.
+    # Entries to append. They are contiguous, and the first follows the last stored entry.
     entries: tuple[Entry, ...] = ()
 
 
 class ReadReady(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A quorum confirmed this leader after `read_index(read_id)`: serve it from a machine that
-    applied `index`."""
+    """A read that a quorum has confirmed. It can be served once `index` is applied."""
 
     read_id: int
     index: int
 
 
-# ------------------------------------------------------------- notes: for logs, events and waiters
+# Notifications, which the node uses for logging, for events and to complete waiting requests.
 
 
 class ElectionStarted(msgspec.Struct, frozen=True, tag=True):
-    """This node asks for votes. `pre_vote`: only whether it would get them; `term` is the proposed
-    one. `leader_id`: whom it followed, and last heard `silent_ms` ago (None: the connection
-    broke); `transfer`: that one has asked it to."""
+    """This node started an election or a pre-vote.
+
+    Attributes:
+        term: The new term, or the proposed term in a pre-vote.
+        pre_vote: Whether this is a pre-vote.
+        leader_id: The leader that this node followed until now.
+        silent_ms: The time since that leader's last message, or `None` if its connection broke.
+        transfer: Whether that leader requested the election to transfer its leadership.
+    """
 
     term: int
     pre_vote: bool
@@ -66,17 +76,17 @@ class ElectionStarted(msgspec.Struct, frozen=True, tag=True):
 
 
 class Verdict(StrEnum):
-    """Why a vote is given or refused (§5.2, §5.4.1)."""
+    """The reason for granting or denying a vote (§5.2, §5.4.1)."""
 
     GRANTED = "granted"
-    LEADER_LIVES = "leader_lives"  # it was heard lately: an election would only disturb (§6)
+    LEADER_LIVES = "leader_lives"  # An election would disrupt an active leader (§6).
     TERM_IS_OVER = "term_is_over"
-    VOTED = "voted"  # for somebody else in this term
+    VOTED = "voted"  # The vote for this term went to another candidate.
     LOG_IS_BEHIND = "log_is_behind"
 
 
 class VoteAsked(msgspec.Struct, frozen=True, tag=True):
-    """A candidate asked this node for its vote in `term`. Logs are (last term, last index)."""
+    """This node granted or denied a vote. Each log is given as (last term, last index)."""
 
     term: int
     candidate: int
@@ -84,11 +94,11 @@ class VoteAsked(msgspec.Struct, frozen=True, tag=True):
     verdict: Verdict
     its_log: tuple[int, int]
     own_log: tuple[int, int]
-    other: int | None  # the leader that lives, or who has the vote
+    other: int | None  # The active leader, or the candidate that already has the vote.
 
 
 class VoteCounted(msgspec.Struct, frozen=True, tag=True):
-    """An answer to this candidate; `votes` of `voters` are for it now."""
+    """This candidate received a vote reply. It now has `votes` out of `voters`."""
 
     term: int
     candidate: int
@@ -100,8 +110,11 @@ class VoteCounted(msgspec.Struct, frozen=True, tag=True):
 
 
 class WonElection(msgspec.Struct, frozen=True, tag=True):
-    """This node leads `term`: log `WON election` and `starting heartbeats`. Its no-op is at
-    `noop_index`; the machine is up to date and reads are answered once that is applied."""
+    """This node became the leader of `term`.
+
+    The node logs `WON election` and `starting heartbeats`. Once the no-op at `noop_index` is
+    applied, the state machine is up to date and reads can be served.
+    """
 
     term: int
     votes: int
@@ -109,31 +122,38 @@ class WonElection(msgspec.Struct, frozen=True, tag=True):
 
 
 class SteppedDown(msgspec.Struct, frozen=True, tag=True):
-    """This node led `term` and leads no more. What it proposed and did not see committed has an
-    unknown outcome. Precedes LeaderChanged."""
+    """This node stopped being the leader of `term`.
+
+    The outcome of its uncommitted proposals is unknown. This notification precedes `LeaderChanged`.
+    """
 
     term: int
     reason: str
 
 
 class LeaderChanged(msgspec.Struct, frozen=True, tag=True):
-    """This node follows (or is) another leader than before; None: it knows of none."""
+    """The leader changed. `leader_id` is `None` if no leader is known."""
 
     term: int
     leader_id: int | None
 
 
 class ConfigurationChanged(msgspec.Struct, frozen=True, tag=True):
-    """Another configuration is in force (appended or rolled back, not necessarily committed): dial
-    accordingly."""
+    """A configuration was appended or rolled back, so peer connections must be updated.
+
+    The configuration is in effect but not necessarily committed.
+    """
 
     index: int
     configuration: Configuration
 
 
 class ConfigurationCommitted(msgspec.Struct, frozen=True, tag=True):
-    """`included` is False when this node was removed: it takes no further part and should stop. (It
-    is not yet removed by what was committed before it was added.)"""
+    """A configuration was committed.
+
+    `included` is false if this node was removed and should stop. A configuration that was committed
+    before this node was added does not count as a removal.
+    """
 
     index: int
     configuration: Configuration
@@ -141,41 +161,48 @@ class ConfigurationCommitted(msgspec.Struct, frozen=True, tag=True):
 
 
 class TransferEnded(msgspec.Struct, frozen=True, tag=True):
-    """A transfer did not happen in time; proposals are taken again. (A transfer that works:
-    SteppedDown.)"""
+    """A leadership transfer was abandoned, and this node accepts proposals again.
+
+    A successful transfer results in `SteppedDown` instead.
+    """
 
     target: int
 
 
 class Suspicious(msgspec.Struct, frozen=True, tag=True):
-    """A peer said something that no correct peer says; the message was ignored. Worth an error
-    line."""
+    """A message that violates the protocol was ignored. This should be logged as an error."""
 
     sender: int
     what: str
 
 
 class Forgetful(msgspec.Struct, frozen=True, tag=True):
-    """A peer says that it lacks what it had acknowledged as durable: its disk lost it, unless the
-    network doubled an old message. Worth an error line."""
+    """A peer lacks entries that it acknowledged as durable. This should be logged as an error.
+
+    Either the peer's disk lost the entries, or the network duplicated an old message.
+    """
 
     sender: int
     acknowledged: int
-    has: int  # at most
+    has: int  # An upper bound on the last entry that the peer still has.
 
 
 class CommitAdvanced(msgspec.Struct, frozen=True, tag=True):
-    """Entries up to `index` are final. `stored_by`: the voters whose disks have them, as the leader
-    knows; empty on a follower, whom the leader told. (Only with `RaftConfig.explain`, as are the
-    notes below.)"""
+    """The entries up to `index` were committed. Emitted only with `RaftConfig.explain`.
+
+    On the leader, `stored_by` lists the voters known to have the entries on disk. On a follower it
+    is empty.
+    """
 
     index: int
     stored_by: tuple[int, ...]
 
 
 class EntriesTaken(msgspec.Struct, frozen=True, tag=True):
-    """The log agreed with the leader's at `after`, and goes on as that does. `replaced`: from there
-    on the own one differed."""
+    """This follower appended the leader's entries. Emitted only with `RaftConfig.explain`.
+
+    The logs matched at `after`. `replaced` is the first conflicting index that was overwritten.
+    """
 
     leader_id: int
     after: tuple[int, int]  # (term, index)
@@ -184,8 +211,10 @@ class EntriesTaken(msgspec.Struct, frozen=True, tag=True):
 
 
 class EntriesRefused(msgspec.Struct, frozen=True, tag=True):
-    """The log has no such entry as the one before the leader's new ones (§5.3): it shall send
-    earlier ones."""
+    """This follower lacks the entry `after`, so the leader must send earlier entries (§5.3).
+
+    Emitted only with `RaftConfig.explain`.
+    """
 
     leader_id: int
     after: tuple[int, int]  # (term, index)
@@ -210,38 +239,42 @@ Note = (
 
 
 class Effects(msgspec.Struct, kw_only=True):
-    """What one drain hands out. Handle the fields in their order; only `persist` may take its time.
+    """The result of one drain.
 
-    Invariant the core keeps for the node: whatever needs the disk first (votes, a candidate's own
-    vote and its requests, acknowledgements of entries) is not in `messages` yet; it appears in the
-    drain after `persisted(seq)`. So a node cannot send too early, and no field needs to wait for
-    another.
+    Handle the fields in the order in which they are declared. Only `persist` may complete
+    asynchronously.
+
+    Messages that depend on durable state, such as votes, vote requests and acknowledgments, are
+    held back until the drain after `persisted(seq)`. The caller therefore cannot send them too
+    early, and never has to delay one field for another.
     """
 
-    # May leave at once, in any order, each at most once. The leader's AppendEntries are here too,
-    # beside the `persist` of the same entries: its own fsync runs in parallel, and it counts
-    # itself only after it.
+    # Send these immediately, in any order, and each at most once. A leader's AppendEntries appear
+    # in the same drain as the write of those entries, so its fsync runs in parallel with
+    # replication. The leader counts itself toward the majority only after the fsync.
     messages: list[Message] = []
-    # Submit before the next drain's. The core goes on meanwhile.
+    # Submit this before the next drain's write. The core keeps running in the meantime.
     persist: Persist | None = None
-    # Replace the machine's whole state by this one, before applying `committed`.
+    # Replace the whole state machine with this snapshot before applying `committed`.
     restore: Snapshot | None = None
-    # Committed: durable on a majority, final. Apply in order, NOOP and CONFIGURATION included (the
-    # machine skips them); each index exactly once between two starts. At most `max_apply_entries`
-    # a drain: `has_effects` stays true while more wait.
+    # Entries to apply in order. Each index is delivered exactly once per incarnation, including
+    # NOOP and CONFIGURATION entries, which the state machine skips. One drain returns at most
+    # `max_apply_entries`, and `has_effects` stays true while there are more.
     committed: list[Entry] = []
-    # Answer from the machine as it is after `committed` of this drain was applied... if `index` is
-    # applied; else when it is. On the leader, `index` <= the last committed index handed out,
-    # unless the batch was cut short.
+    # Serve each read once its index is applied. That is normally the case after this drain's
+    # `committed`, unless `max_apply_entries` cut the list short.
     reads_ready: list[ReadReady] = []
-    # Not the leader (any more): answer "Not the leader".
+    # The IDs of reads that failed because this node is not the leader.
     reads_refused: list[int] = []
     notes: list[Note] = []
 
 
 class Accepted(msgspec.Struct, frozen=True, gc=False):
-    """Proposals took the indices first_index..last_index in `term`. They are done when committed
-    with that very term; another term at such an index in `committed` means: definitely lost."""
+    """The log positions that a proposal received.
+
+    The proposal succeeds if these indexes are committed with the same term. If an entry of another
+    term is committed at one of them, the proposal has definitely failed.
+    """
 
     term: int
     first_index: int
@@ -249,16 +282,20 @@ class Accepted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Refusal(StrEnum):
+    """The reason for rejecting a proposal, a transfer or a membership change."""
+
     NOT_LEADER = "not_leader"
-    TRANSFERRING = "transferring"  # soon another leads; retry there
-    OVERLOADED = "overloaded"  # too much is appended and not committed
-    NOT_READY = "not_ready"  # this term's no-op is not committed yet (configuration changes only)
-    IN_PROGRESS = "in_progress"  # another configuration change is not committed yet
+    TRANSFERRING = "transferring"  # Retry on the new leader.
+    OVERLOADED = "overloaded"  # Too many entries are uncommitted.
+    NOT_READY = "not_ready"  # A membership change must wait for this term's no-op to commit.
+    IN_PROGRESS = "in_progress"  # Another membership change is not committed yet.
     UNKNOWN_MEMBER = "unknown_member"
     ALREADY_MEMBER = "already_member"
     LAST_VOTER = "last_voter"
-    HAS_LEADER = "has_leader"  # so a majority is there, and decides by itself
+    HAS_LEADER = "has_leader"  # Recovery is unnecessary because a majority exists.
 
 
 class Refused(msgspec.Struct, frozen=True):
+    """The result of a request that the core did not accept."""
+
     reason: Refusal

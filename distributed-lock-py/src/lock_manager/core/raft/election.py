@@ -1,4 +1,4 @@
-"""Elections: who asks, who grants, who wins (§5.2, §5.4.1; PreVote is §9.6 of the thesis)."""
+"""Leader election (§5.2 and §5.4.1) and PreVote (§9.6 of the thesis)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lock_manager.core.raft.state import Following, State
 
 
 def campaign(state: State) -> None:
-    """The election timer fires. A leader, and whoever has no vote, has nothing to ask for."""
+    """Handle an election timeout. Leaders and non-voters do not campaign."""
     if state.leading is not None:
         return
     state.reset_election_timer()
@@ -30,8 +30,11 @@ def campaign(state: State) -> None:
 
 
 def _ask(state: State) -> None:
-    """Pre-vote: would a majority vote for this node? Neither term nor vote change, so that a node
-    which was cut off cannot drive up the term and depose a leader when it returns."""
+    """Find out whether a majority would vote for this node.
+
+    A pre-vote changes neither the term nor the vote. A partitioned node therefore cannot inflate
+    its term and depose the leader when it reconnects.
+    """
     roles.move(state, Event.ASK)
     leader_id, silent_ms = _forget_leader(state)
     state.notes.append(ElectionStarted(state.term + 1, True, leader_id, silent_ms))
@@ -43,8 +46,11 @@ def _ask(state: State) -> None:
 
 
 def stand(state: State, *, transfer: bool) -> None:
-    """A real election: a new term, and the vote for itself. Requests and the own vote wait for the
-    disk: a candidate that forgot its vote might give it to another one in the same term."""
+    """Increment the term, vote for this node and request the other nodes' votes.
+
+    The requests and the node's own vote are held back until the vote is durable. Otherwise the node
+    could crash, forget its vote, and vote for another candidate in the same term.
+    """
     roles.move(state, Event.STAND)
     leader_id, silent_ms = _forget_leader(state)
     state.set_hard_state(state.term + 1, state.me)
@@ -56,7 +62,7 @@ def stand(state: State, *, transfer: bool) -> None:
 
 
 def _forget_leader(state: State) -> tuple[int | None, int | None]:
-    """Returns who it was, and for how long it has been silent."""
+    """Clear the current leader, and return its ID and how long it has been silent."""
     leader_id, heard_ms = state.leader_id, state.following.heard_ms
     state.following = Following(state.commit_index)
     roles.set_leader(state, None)
@@ -81,11 +87,14 @@ def _request_votes(state: State, term: int, *, pre_vote: bool, transfer: bool) -
 
 
 def on_request_vote(state: State, request: RequestVote) -> None:
-    """Grants at most one vote per term, and only to a log that is at least as up to date (§5.4.1).
+    """Handle a vote or pre-vote request.
 
-    A voter that hears from a leader protects it: it denies pre-votes, and with CheckQuorum (when a
-    leader that lost its majority steps down by itself) real requests too, without adopting their
-    term (§6).
+    A node grants at most one vote per term, and only to a candidate whose log is at least as up to
+    date as its own (§5.4.1).
+
+    A node that has recently heard from a leader denies pre-votes. With CheckQuorum, it also denies
+    real votes without adopting their term (§6). This is safe because a leader that has lost its
+    majority steps down by itself.
     """
     guarded = state.config.pre_vote if request.pre_vote else state.config.check_quorum
     if guarded and state.heard_leader_lately and not request.transfer:
@@ -124,10 +133,15 @@ def on_request_vote(state: State, request: RequestVote) -> None:
 
 
 def _make_way(state: State, request: RequestVote) -> None:
-    """After a leader's death all followers ask at nearly the same moment, and pre-votes bind
-    nobody: two that grant each other one stand both, and split the real vote. So whoever has the
-    higher id leaves this round to the other one, and gives it the time of an election. Only once
-    between its own attempts: the other may be one that is heard and hears nothing."""
+    """Sit out this election if the candidate has a lower ID.
+
+    When a leader dies, all followers start a pre-vote at almost the same time. Pre-votes are not
+    binding, so two nodes could grant each other's and then split the real vote. To avoid this, the
+    node with the higher ID restarts its election timer.
+
+    A node yields only once between its own attempts, because the other candidate may be able to
+    send messages but not receive them.
+    """
     following = state.following
     if state.config.reset_campaign_ms is None or request.sender > state.me or following.made_way:
         return
@@ -158,8 +172,7 @@ def _note(state: State, request: RequestVote, verdict: Verdict) -> None:
 
 
 def _deny(state: State, request: RequestVote, verdict: Verdict) -> None:
-    """Carries the own term, so that a candidate that lives in the past learns of it (etcd
-    #8501)."""
+    """Deny a vote. The reply carries this node's term to update a stale candidate (etcd #8501)."""
     _note(state, request, verdict)
     state.send(
         VoteReply(
@@ -173,8 +186,7 @@ def _deny(state: State, request: RequestVote, verdict: Verdict) -> None:
 
 
 def on_vote_reply(state: State, reply: VoteReply) -> None:
-    """Counts votes of this very election; late ones of an earlier term or phase count for
-    nothing."""
+    """Count a vote, unless it belongs to an earlier term or phase of the election."""
     if reply.pre_vote:
         if state.role is not Role.PRE_CANDIDATE:
             return
@@ -210,6 +222,6 @@ def _win(state: State) -> None:
 
 
 def on_timeout_now(state: State, message: TimeoutNow) -> None:
-    """The leader hands over: stand at once, without asking first (§3.10)."""
+    """Start an election without a pre-vote, as part of a leadership transfer (thesis §3.10)."""
     if message.term == state.term and message.sender == state.leader_id and state.is_voter:
         stand(state, transfer=True)

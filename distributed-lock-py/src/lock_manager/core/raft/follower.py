@@ -1,8 +1,8 @@
-"""The follower's side of log replication: check, take, acknowledge (§5.3).
+"""The follower's side of log replication (§5.3).
 
-Entries are acknowledged once they are on disk. Everything else about an append (that its sender
-leads, which read round it carries) needs no disk and is answered at once, with as much of the
-match as is durable.
+A follower acknowledges entries only once they are on disk. Heartbeats and read rounds do not depend
+on the disk, so it replies to them immediately and reports the part of the matching log that is
+already durable.
 """
 
 from __future__ import annotations
@@ -23,18 +23,21 @@ from lock_manager.core.raft.state import State
 
 
 def on_append(state: State, append: AppendEntries) -> None:
+    """Handle an AppendEntries message."""
     if append.term < state.term:
-        # The own term in the answer deposes a leader that lives in the past (etcd #8243). Rounds
-        # are counted per leadership: should the sender lead again by now, this one of an earlier
-        # term would count for one that it has yet to begin, and confirm a read after its end.
+        # The term in the reply makes a stale leader step down (etcd #8243). Do not echo the read
+        # round: rounds restart with each leadership, so if the sender has been reelected, an old
+        # round number could confirm a read that has not even started yet.
         refuse(state, append.sender, 0, 0)
         return
     if state.leading is not None:
-        state.notes.append(Suspicious(append.sender, "claims to lead this node's own term"))
+        state.notes.append(
+            Suspicious(append.sender, "claims to be the leader of a term that this node leads")
+        )
         return
     entries, prev_index, prev_term = append.entries, append.prev_index, append.prev_term
     if entries and not _is_well_formed(append):
-        state.notes.append(Suspicious(append.sender, "sent entries that cannot be a log"))
+        state.notes.append(Suspicious(append.sender, "sent malformed log entries"))
         return
     roles.follow(state, append.sender)
     state.hear_time(append.stamp_ms)
@@ -42,7 +45,7 @@ def on_append(state: State, append: AppendEntries) -> None:
     new_round = append.read_round > following.round_echoed
     following.round_echoed = max(following.round_echoed, append.read_round)
     if prev_index < log.base_index:
-        # What lies below the snapshot is committed and therefore equal (scylladb #9552).
+        # Entries covered by the snapshot are committed, so they must match (scylladb #9552).
         entries = entries[log.base_index - prev_index :]
         prev_index, prev_term = log.base_index, log.base_term
         if not entries:
@@ -74,13 +77,15 @@ def on_append(state: State, append: AppendEntries) -> None:
     if last_new > log.durable_index:
         following.ack_due = True
         if fresh and not new_round:
-            return  # answered when durable
+            return  # Reply once the entries are durable.
     acknowledge(state, force=True)
 
 
 def acknowledge(state: State, *, force: bool) -> None:
-    """Tells the leader how far the log is both equal to its own and durable. Without `force` only
-    if entries were waiting for the disk to say so."""
+    """Send the leader the last index that both matches its log and is durable.
+
+    Unless `force` is set, do so only if an acknowledgment was waiting for the disk.
+    """
     following = state.following
     if state.leader_id is None or state.leading is not None:
         return
@@ -102,7 +107,7 @@ def acknowledge(state: State, *, force: bool) -> None:
 
 
 def refuse(state: State, to: int, prev_index: int, read_round: int, prev_term: int = 0) -> None:
-    """No agreement at `prev_index`: say where there may be one, whole terms at a time."""
+    """Report a mismatch at `prev_index`, with a hint that lets the leader skip whole terms."""
     hint_index = state.log.last_index_not_above(prev_index, prev_term)
     state.send(
         AppendReply(
@@ -119,8 +124,11 @@ def refuse(state: State, to: int, prev_index: int, read_round: int, prev_term: i
 
 
 def _is_well_formed(append: AppendEntries) -> bool:
-    """Whether the entries can be a piece of the sender's log: without gaps, terms never decreasing
-    and not above the sender's, configurations readable."""
+    """Return whether the entries could be part of the sender's log.
+
+    Indexes must be contiguous, terms must not decrease or exceed the sender's term, and
+    configurations must be decodable.
+    """
     index, term = append.prev_index, append.prev_term
     for entry in append.entries:
         index += 1
@@ -136,9 +144,11 @@ def _is_well_formed(append: AppendEntries) -> bool:
 
 
 def _first_difference(state: State, entries: tuple[Entry, ...]) -> list[Entry]:
-    """The entries from the first on that the log does not have. An agreeing tail stays: a late,
-    shorter append must not cut off what a newer one brought (§5.3, "if an existing entry
-    conflicts")."""
+    """Return the entries starting at the first one that is not already in the log.
+
+    Matching entries are kept, so that a delayed, shorter message does not truncate entries from a
+    newer one (§5.3, "if an existing entry conflicts").
+    """
     for position, entry in enumerate(entries):
         if state.log.term_at(entry.index) != entry.term:
             return list(entries[position:])
@@ -146,7 +156,7 @@ def _first_difference(state: State, entries: tuple[Entry, ...]) -> list[Entry]:
 
 
 def _take(state: State, fresh: list[Entry]) -> None:
-    """Appends new entries in the place of whatever tail conflicts with them."""
+    """Append entries, first truncating any part of the log that conflicts with them."""
     log = state.log
     if fresh[0].index <= log.last_index:
         log.truncate_from(fresh[0].index)

@@ -1,10 +1,11 @@
-"""The log in memory: entries, what of them is durable, and what the next write must contain.
+"""The in-memory Raft log, which also tracks what is durable and what must be written next.
 
-Terms never decrease along a log, so it keeps where each term starts: the term of an index, and the
-conflict hints of §5.3, are a bisection over terms, never a walk over entries.
+Terms never decrease along the log, so it records the index at which each term starts. Looking up
+the term of an index or computing a conflict hint (§5.3) is then a binary search over terms instead
+of a scan over entries.
 
-    base_index            durable_index        last_index
-    | snapshot or older   | synced             | in memory, some of it still being written
+    ... compacted ... | ... synced ... | ... not yet synced ... |
+                 base_index      durable_index             last_index
 """
 
 from __future__ import annotations
@@ -17,8 +18,12 @@ from lock_manager.core.raft.messages import Entry, HardState, Snapshot
 
 
 class RaftLog:
-    """Entries base_index+1 .. last_index. Invariants: base_index <= snapshot.index; durable_index
-    <= last_index. Durable may lag behind base: a leader commits what others synced."""
+    """The log entries from `base_index + 1` to `last_index`.
+
+    Invariants: `base_index <= snapshot.index` and `durable_index <= last_index`. `durable_index`
+    may be below `base_index`, because a leader can commit entries that only its followers have
+    synced.
+    """
 
     __slots__ = (
         "_compact_to",
@@ -42,12 +47,12 @@ class RaftLog:
         self.base_index = snapshot.index
         self.base_term = snapshot.term
         self.entries: list[Entry] = []
-        # Parallel lists: the log's terms in order, and the first index of each.
+        # Parallel lists of the terms in the log and the first index of each term.
         self._terms: list[int] = []
         self._starts: list[int] = []
-        self.seq = 0  # of the last write handed out
-        self.durable_seq = 0  # of the last write known to be synced
-        # Writes under way: (seq, the last index that will be durable after it).
+        self.seq = 0  # The sequence number of the last write returned by take_write().
+        self.durable_seq = 0  # The sequence number of the last synced write.
+        # Writes in flight, as (seq, the last index that the write makes durable).
         self._writes: deque[tuple[int, int]] = deque()
         self._unsaved_from = self.base_index + 1
         self._truncate_from: int | None = None
@@ -57,18 +62,20 @@ class RaftLog:
         self.durable_index = self.last_index
         self._unsaved_from = self.last_index + 1
 
-    # ----------------------------------------------------------------------------------- reading
+    # Reading
 
     @property
     def last_index(self) -> int:
+        """The index of the last entry, or `base_index` if the log is empty."""
         return self.base_index + len(self.entries)
 
     @property
     def last_term(self) -> int:
+        """The term of the entry at `last_index`."""
         return self._terms[-1] if self._terms else self.base_term
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`; None if it is compacted away or not there yet."""
+        """Return the term of an entry, or `None` if it is compacted or not in the log."""
         if index == self.base_index:
             return self.base_term
         if index < self.base_index or index > self.last_index:
@@ -76,7 +83,10 @@ class RaftLog:
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def last_index_not_above(self, index: int, term: int) -> int:
-        """The largest index <= `index` whose term is <= `term`; never below base_index."""
+        """Return the largest index up to `index` whose term is at most `term`.
+
+        The result is never below `base_index`.
+        """
         index = min(index, self.last_index)
         while index > self.base_index:
             slot = bisect_right(self._starts, index) - 1
@@ -86,12 +96,14 @@ class RaftLog:
         return self.base_index
 
     def slice(self, first: int, last: int) -> list[Entry]:
-        """Entries first..last, both included and both present."""
+        """Return the entries from `first` to `last` inclusive. Both must be in the log."""
         return self.entries[first - self.base_index - 1 : last - self.base_index]
 
     def batch(self, first: int, max_entries: int, max_bytes: int) -> tuple[tuple[Entry, ...], int]:
-        """As many entries from `first` on as fit into one message (at least one), and their
-        bytes."""
+        """Return the entries from `first` on that fit in one message, and their size in bytes.
+
+        At least one entry is returned, even if it exceeds `max_bytes`.
+        """
         entries = self.slice(first, min(self.last_index, first + max_entries - 1))
         size = 0
         for count, entry in enumerate(entries):
@@ -100,10 +112,10 @@ class RaftLog:
                 return tuple(entries[:count]), size - len(entry.payload) - 16
         return tuple(entries), size
 
-    # ----------------------------------------------------------------------------------- changing
+    # Modifying
 
     def append(self, entries: list[Entry]) -> None:
-        """Adds entries that follow last_index without a gap."""
+        """Append entries that directly follow `last_index`."""
         last_term = self.last_term
         for entry in entries:
             if entry.term != last_term or not self._terms:
@@ -113,9 +125,12 @@ class RaftLog:
         self.entries.extend(entries)
 
     def truncate_from(self, index: int) -> None:
-        """Forgets entries >= `index`. Writes under way still contain them: what those make durable
-        is clamped, for a later append may put the very same entries back while the disk lacks
-        them."""
+        """Remove the entries from `index` on.
+
+        Writes in flight may still contain the removed entries, so the index that those writes make
+        durable is lowered. Otherwise, entries appended later at the same indexes would be treated
+        as durable before they are on disk.
+        """
         del self.entries[index - self.base_index - 1 :]
         while self._starts and self._starts[-1] >= index:
             self._starts.pop()
@@ -128,14 +143,16 @@ class RaftLog:
             )
 
     def compact(self, snapshot: Snapshot, keep_entries: int) -> None:
-        """Takes a snapshot of what was applied; the entries up to it go, except the last few."""
+        """Adopt a local snapshot and discard the entries it covers, except the last `keep_entries`."""
         self.snapshot = snapshot
         self._snapshot_unsaved = True
         self._forget_prefix(max(self.base_index, snapshot.index - keep_entries))
 
     def install(self, snapshot: Snapshot) -> None:
-        """Takes a leader's snapshot (§7): entries after it stay only if the log agrees at its
-        index."""
+        """Adopt a snapshot from the leader (§7).
+
+        Later entries are kept only if the log matches the snapshot at the snapshot's index.
+        """
         agrees = self.term_at(snapshot.index) == snapshot.term
         self.snapshot = snapshot
         self._snapshot_unsaved = True
@@ -152,27 +169,28 @@ class RaftLog:
         self._compact_to = snapshot.index
 
     def _forget_prefix(self, index: int) -> None:
-        """Forgets entries <= `index`; the term of `index` itself stays known."""
+        """Discard the entries up to `index`, but remember the term of `index` itself."""
         term = self.term_at(index)
         if term is None:
-            raise IndexError(f"no entry {index} to compact to")
+            raise IndexError(f"cannot compact the log to index {index}: there is no such entry")
         del self.entries[: index - self.base_index]
         self.base_index, self.base_term = index, term
         keep = bisect_right(self._starts, index)
         del self._starts[: max(0, keep - 1)], self._terms[: max(0, keep - 1)]
         if keep and self._starts and self._starts[0] <= index:
             later = self._starts[1] if len(self._starts) > 1 else self.last_index + 1
-            if later == index + 1:  # the term's last entry is gone
+            if later == index + 1:  # No entry of this term remains.
                 del self._starts[0], self._terms[0]
             else:
                 self._starts[0] = index + 1
         self._unsaved_from = max(self._unsaved_from, index + 1)
         self._compact_to = index
 
-    # ---------------------------------------------------------------------------------- durability
+    # Durability
 
     @property
     def dirty(self) -> bool:
+        """Whether there are changes that have not been handed to the store."""
         return (
             self._unsaved_from <= self.last_index
             or self._snapshot_unsaved
@@ -181,7 +199,7 @@ class RaftLog:
         )
 
     def take_write(self, hard_state: HardState | None) -> Persist | None:
-        """The next write: everything that no earlier one contains. None if there is nothing."""
+        """Return a write with all changes since the previous write, or `None` if there are none."""
         if hard_state is None and not self.dirty:
             return None
         self.seq += 1
@@ -201,7 +219,7 @@ class RaftLog:
         return write
 
     def written(self, seq: int) -> None:
-        """All writes up to `seq` are synced."""
+        """Record that all writes up to `seq` are synced."""
         while self._writes and self._writes[0][0] <= seq:
             self.durable_seq, last_index = self._writes.popleft()
             self.durable_index = max(self.durable_index, last_index)

@@ -1,9 +1,12 @@
-"""Configurations: which are in force, and how one is changed (§6; thesis chapter 4).
+"""Cluster configurations and their history in the log (§6 and chapter 4 of the thesis).
 
-A configuration acts from the moment it is appended and stops acting if its entry is truncated. One
-server at a time is added or removed, so that any majority of the old configuration meets any
-majority of the new one; a change waits until the previous one is committed and, for the bug that
-Ongaro reported on the raft-dev list in 2015, until the leader's own no-op is.
+A configuration takes effect as soon as it is appended, and is rolled back if its entry is
+truncated.
+
+Each change adds or removes a single server, so any majority of the old configuration overlaps any
+majority of the new one. A change is allowed only after the previous change is committed. The
+leader's own no-op must be committed too, which avoids the bug that Ongaro reported on the raft-dev
+list in 2015.
 """
 
 from __future__ import annotations
@@ -19,19 +22,20 @@ _decoder = msgspec.msgpack.Decoder(Configuration)
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
+    """Encode a configuration as the payload of a log entry."""
     return _encoder.encode(configuration)
 
 
 def decode_configuration(payload: bytes) -> Configuration:
-    """Raises msgspec.DecodeError (ValidationError included) if it is none."""
+    """Decode the payload of a configuration entry. Raise `msgspec.DecodeError` if it is invalid."""
     return _decoder.decode(payload)
 
 
 class ConfigurationHistory:
-    """The configurations of the log, oldest first; the first one is that of the snapshot or the
-    flags.
+    """The configurations in the log, oldest first.
 
-    Invariant: the last one is in force; none but the first is at or below the log's base.
+    The first one comes from the snapshot or from the flags, and is the only one at or below the
+    log's base index. The last one is in effect, unless `force` has overridden it.
     """
 
     __slots__ = ("_history", "configuration", "forced", "index", "voters")
@@ -56,21 +60,21 @@ class ConfigurationHistory:
         self.forced = False
 
     def force(self, configuration: Configuration) -> None:
-        """An operator's decision is in force instead of the log's last one, until the log has a
-        newer one or `yield_to_log`."""
+        """Override the configuration until the log's history changes or `clear_forced` is called."""
         self.configuration, self.voters = configuration, configuration.voters
         self.forced = True
 
     def yield_to_log(self) -> None:
-        """There is a leader after all: its log says who is a member."""
+        """Return to the log's configuration, because the cluster has a leader after all."""
         self._settle()
 
     def append(self, index: int, configuration: Configuration) -> None:
+        """Record the configuration at `index` and put it into effect."""
         self._history.append((index, configuration))
         self._settle()
 
     def truncate_from(self, index: int) -> bool:
-        """Entries >= `index` are gone; returns whether another configuration is in force now."""
+        """Drop the configurations from `index` on, and return whether there were any."""
         before = len(self._history)
         while len(self._history) > 1 and self._history[-1][0] >= index:
             self._history.pop()
@@ -78,26 +82,26 @@ class ConfigurationHistory:
         return len(self._history) != before
 
     def as_of(self, index: int) -> Configuration:
-        """The configuration in force at `index` (at or above the last compaction)."""
+        """Return the configuration in effect at `index`, which must not be compacted."""
         return next(
             (configuration for at, configuration in reversed(self._history) if at <= index),
             self._history[0][1],
         )
 
     def compact(self, index: int) -> None:
-        """Nobody will ask for what was in force below `index`."""
+        """Drop the configurations that were superseded at or before `index`."""
         while len(self._history) > 1 and self._history[1][0] <= index:
             del self._history[0]
 
     def install(self, snapshot: Snapshot, *, keep_later: bool) -> None:
-        """A leader's snapshot replaces the log up to its index, or all of it."""
+        """Replace the history up to a leader's snapshot, or all of it unless `keep_later` is set."""
         later = [item for item in self._history if keep_later and item[0] > snapshot.index]
         self._history = [(snapshot.index, snapshot.configuration), *later]
         self._settle()
 
 
 def with_learner(configuration: Configuration, member: Member) -> Configuration:
-    """`member` added as a learner, to be promoted if it is meant to vote."""
+    """Return a copy with `member` added as a learner. A voter is marked for later promotion."""
     learner = msgspec.structs.replace(member, voter=False, promote=member.voter or member.promote)
     return Configuration(
         tuple(sorted((*configuration.members, learner), key=lambda one: one.node_id))
@@ -105,6 +109,7 @@ def with_learner(configuration: Configuration, member: Member) -> Configuration:
 
 
 def with_promoted(configuration: Configuration, node_id: int) -> Configuration:
+    """Return a copy in which the given learner is a voter."""
     return Configuration(
         tuple(
             msgspec.structs.replace(member, voter=True, promote=False)
@@ -116,7 +121,7 @@ def with_promoted(configuration: Configuration, node_id: int) -> Configuration:
 
 
 def with_updated(configuration: Configuration, update: Member) -> Configuration:
-    """Name, store id and addresses as in `update`; whether it votes stays."""
+    """Return a copy with a member's name, store ID and addresses taken from `update`."""
     return Configuration(
         tuple(
             msgspec.structs.replace(update, voter=member.voter, promote=member.promote)
@@ -128,6 +133,7 @@ def with_updated(configuration: Configuration, update: Member) -> Configuration:
 
 
 def without(configuration: Configuration, node_id: int) -> Configuration:
+    """Return a copy without the given member."""
     return Configuration(
         tuple(member for member in configuration.members if member.node_id != node_id)
     )

@@ -1,14 +1,17 @@
-"""What nodes say to each other, and what they keep: Raft's nouns as frozen structs.
+"""Raft's peer messages and persistent data types.
 
-Every message names its `sender`, its receiver `to` and the sender's `term`. Messages are
-datagrams: each may be lost, doubled, delayed or overtaken, and the core copes. On the wire they
-are MessagePack arrays told apart by their first element (`array_like`, `tag`), decoded straight
-into these types, so that a malformed frame never becomes a message. Decoding checks types;
-`RaftCore.step` checks everything else.
+Every message contains its `sender`, its recipient `to` and the sender's `term`. The core tolerates
+messages that are lost, duplicated, delayed or reordered.
 
-Node ids are positive integers (the position in `--peers`, counted from 1). Log indices start at 1;
-index 0 with term 0 stands for "before the log". The paper is Ongaro & Ousterhout, "In Search of an
-Understandable Consensus Algorithm (extended version)"; "thesis" is Ongaro's dissertation.
+On the wire, a message is a MessagePack array whose first element is a tag. Frames are decoded
+directly into these types, so a malformed frame never becomes a message. Decoding checks the types,
+and `RaftCore.step` checks everything else.
+
+A node's ID is its position in `--peers`, starting at 1. Log indexes also start at 1. Index 0 with
+term 0 denotes the position before the first entry.
+
+Section numbers in this package refer to Ongaro and Ousterhout, "In Search of an Understandable
+Consensus Algorithm (Extended Version)". "The thesis" is Ongaro's dissertation.
 """
 
 from __future__ import annotations
@@ -18,21 +21,22 @@ from typing import Annotated
 
 import msgspec
 
-# Checked while decoding. Far below 2^63, so that no sum of ours leaves what the store can hold.
+# These bounds are checked during decoding. They are far below 2^63, so that arithmetic on the
+# values cannot overflow SQLite's integers.
 NodeId = Annotated[int, msgspec.Meta(ge=1, lt=2**31)]
-Count = Annotated[int, msgspec.Meta(ge=0, lt=2**62)]  # terms, indices, sizes, milliseconds
+Count = Annotated[int, msgspec.Meta(ge=0, lt=2**62)]  # A term, index, size or time.
 
 
 class EntryKind(IntEnum):
-    """What an entry's payload means."""
+    """The type of a log entry, which determines how its payload is interpreted."""
 
-    NOOP = 0  # a new leader's first entry (§8); the payload is empty
-    COMMAND = 1  # opaque to Raft: the replicated machine's input
-    CONFIGURATION = 2  # a MessagePack `Configuration`, in force from the moment it is appended
+    NOOP = 0  # A new leader's first entry (§8). The payload is empty.
+    COMMAND = 1  # Input for the state machine. Raft does not interpret it.
+    CONFIGURATION = 2  # An encoded Configuration, which takes effect when it is appended.
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One line of the replicated log. (index, term) identifies its content for ever (§5.3)."""
+    """An entry in the replicated log. Its index and term uniquely identify its content (§5.3)."""
 
     index: Count
     term: Count
@@ -41,36 +45,41 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One node of a configuration. Raft reads `node_id` and `voter`; the rest is the node's own
-    business."""
+    """A node in a configuration. Raft only carries its name and addresses for the caller."""
 
     node_id: NodeId
-    voter: bool = True  # False: a learner, receives everything and counts for nothing
-    promote: bool = False  # a learner that the leader makes a voter once it has caught up
-    name: str = ""  # `--id`, empty until first contact
-    store_id: str = ""  # the data directory's random id, empty until first contact (guarantee 10)
-    raft_addr: str = ""  # empty: as in the flags
+    # A non-voter is a learner: it receives the log but is not part of any majority.
+    voter: bool = True
+    promote: bool = False  # Whether to make this learner a voter once it has caught up.
+    name: str = ""  # The node's --id. Empty until first contact.
+    # The random ID of the node's store (guarantee 10). Empty until first contact.
+    store_id: str = ""
+    raft_addr: str = ""  # If empty, the address from the flags is used.
     http_addr: str = ""
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """The cluster's members as of one log index. Empty: a node that waits to be added
-    (`--join`)."""
+    """The members of the cluster at one log index.
+
+    The configuration is empty on a node that is waiting to be added (`--join`).
+    """
 
     members: tuple[Member, ...] = ()
 
     @property
     def voters(self) -> frozenset[int]:
+        """The IDs of the voting members."""
         return frozenset(member.node_id for member in self.members if member.voter)
 
     def get(self, node_id: int) -> Member | None:
+        """Return the member with this ID, or `None`."""
         return next((member for member in self.members if member.node_id == node_id), None)
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True):
-    """What a node must never forget once it acted on it (figure 2, "persistent state").
+    """The state that must be durable before a node acts on it ("persistent state" in figure 2).
 
-    `commit_index` is volatile as in the paper: a restarted node learns it anew.
+    As in the paper, the commit index is volatile. A restarted node learns it from the leader.
     """
 
     term: Count = 0
@@ -78,20 +87,23 @@ class HardState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
-    """The machine's state after applying `index`, in place of the log up to there."""
+    """The state machine after applying entry `index`, which replaces the log up to that entry."""
 
     index: Count = 0
     term: Count = 0
     configuration: Configuration = Configuration()
-    data: bytes = b""  # opaque to Raft
+    data: bytes = b""  # Raft does not interpret this.
 
 
-# ---------------------------------------------------------------------------------------- messages
+# Messages
 
 
 class RequestVote(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=1):
-    """§5.2. With `pre_vote` nothing is promised and `term` is the proposed one, not yet the
-    sender's (§9.6)."""
+    """A candidate's request for a vote (§5.2).
+
+    A pre-vote is not binding, and its `term` is the proposed term rather than the sender's current
+    one (thesis §9.6).
+    """
 
     sender: NodeId
     to: NodeId
@@ -99,13 +111,16 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     last_index: Count
     last_term: Count
     pre_vote: bool = False
-    transfer: bool = (
-        False  # the leader itself asked for this election: voters do not protect it (§3.10)
-    )
+    # The leader requested this election, so voters must not deny it on the leader's behalf
+    # (thesis §3.10).
+    transfer: bool = False
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=2):
-    """A granted pre-vote repeats the proposed term; every other reply carries the voter's own."""
+    """The reply to `RequestVote`.
+
+    A granted pre-vote echoes the proposed term. Every other reply carries the voter's own term.
+    """
 
     sender: NodeId
     to: NodeId
@@ -115,7 +130,10 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=3):
-    """§5.3; without entries it is a heartbeat, a probe, or a round that confirms reads."""
+    """Log entries from the leader (§5.3).
+
+    A message without entries serves as a heartbeat, a probe or a ReadIndex round.
+    """
 
     sender: NodeId
     to: NodeId
@@ -124,17 +142,18 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
     prev_term: Count
     entries: tuple[Entry, ...] = ()
     commit: Count = 0
-    read_round: Count = 0  # the leader's newest ReadIndex round; an answer echoes it
-    stamp_ms: Count = 0  # cluster time; Raft only carries it (guarantee 8)
+    read_round: Count = 0  # The leader's latest ReadIndex round, which the reply echoes.
+    stamp_ms: Count = 0  # Cluster time, which Raft only carries (guarantee 8).
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=4):
-    """Success: everything up to `match_index` is on the follower's disk and equals the leader's
-    log.
+    """The reply to `AppendEntries`.
 
-    Refusal (`success` false): the follower lacks (`prev_index`, the message's prev_term). The
-    largest index at which the two logs may still agree is `hint_index`; there the follower has
-    `hint_term`. So the leader skips a whole term a round trip (§5.3, last paragraphs).
+    On success, the follower's log matches the leader's up to `match_index` and is durable.
+
+    On failure, the follower has no matching entry at `prev_index`. `hint_index` is the largest
+    index at which the logs might still match, and `hint_term` is the follower's term at that index.
+    The hint lets the leader skip a whole term per round trip (end of §5.3).
     """
 
     sender: NodeId
@@ -165,9 +184,9 @@ class InstallSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
 
 class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=6):
-    """The follower has the first `next_offset` bytes of the snapshot at `index`.
+    """The reply to a snapshot chunk: the follower has the first `next_offset` bytes.
 
-    The whole snapshot durable is said by an AppendReply with `match_index`.
+    Once the whole snapshot is durable, the follower sends an `AppendReply` instead.
     """
 
     sender: NodeId
@@ -179,7 +198,7 @@ class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=7):
-    """Leadership transfer: the receiver is caught up and starts an election at once (§3.10)."""
+    """An instruction to an up-to-date follower to start an election now (thesis §3.10)."""
 
     sender: NodeId
     to: NodeId
@@ -187,23 +206,22 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
 
 
 class Founder(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=8):
-    """To the first founder: a node is there whose store holds the founding at most (see
-    bootstrap.py)."""
+    """A node's report to the bootstrap coordinator. See the `bootstrap` module."""
 
     sender: NodeId
     to: NodeId
     term: Count
-    member: Member  # the sender, with its store
-    founding: bytes = b""  # what its disk has of it
+    member: Member  # The sender, including its store ID.
+    founding: bytes = b""  # The first configuration, once it is durable on the sender.
 
 
 class Founding(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=9):
-    """From the first founder: the configuration that all shall begin with."""
+    """The first configuration of a new cluster, sent by the bootstrap coordinator."""
 
     sender: NodeId
     to: NodeId
     term: Count
-    founding: bytes  # a MessagePack `Configuration`, to be written as it is
+    founding: bytes  # An encoded Configuration, which the receiver stores unchanged.
 
 
 Message = (

@@ -1,4 +1,4 @@
-"""Majorities. An empty set of voters has none: nothing is ever agreed in it."""
+"""Majority calculations. An empty set of voters never has a majority."""
 
 from __future__ import annotations
 
@@ -6,21 +6,22 @@ from collections.abc import Iterable, Mapping
 
 
 def majority(voters: int) -> int:
-    """How many of so many voters are more than half."""
+    """Return the smallest number of votes that is more than half of `voters`."""
     return voters // 2 + 1
 
 
 def agreed(values: Iterable[int]) -> int:
-    """The largest value that a majority has reached, given one value per voter; 0 without voters.
+    """Return the largest value that a majority has reached, or 0 if there are no voters.
 
-    With match indices it is the index that may be committed, with acknowledged rounds the last
-    confirmed one, with times of contact the moment since when a majority is connected.
+    `values` has one element per voter. Applied to match indexes, this gives the highest index that
+    may be committed. It also finds the last confirmed read round and the last time at which a
+    majority was in contact.
     """
     ordered = sorted(values, reverse=True)
     return ordered[len(ordered) // 2] if ordered else 0
 
 
 def wins(votes: Mapping[int, bool], voters: frozenset[int]) -> bool:
-    """Whether a majority of `voters` granted; votes of others do not count."""
+    """Return whether a majority of `voters` granted their vote. Other votes are ignored."""
     granted = sum(1 for voter in voters if votes.get(voter, False))
     return bool(voters) and granted >= majority(len(voters))

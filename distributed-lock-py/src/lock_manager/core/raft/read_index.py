@@ -1,8 +1,9 @@
-"""Linearizable reads without a log entry (§8; thesis 6.4, ReadIndex).
+"""Linearizable reads without a log entry (ReadIndex; §8 and thesis §6.4).
 
-A read may be served from the machine at commit index i if, after the read arrived, a majority
-confirmed that this node still led: whatever was acknowledged to anybody before is then at or below
-i. One round confirms every read that waited when it started.
+After a read arrives, the leader records its commit index and has a majority confirm that it is
+still the leader. Every write that was acknowledged before the read is then at or below the recorded
+index, so the read can be served once that index is applied. One round confirms all reads that were
+waiting when it started.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from lock_manager.core.raft.tracker import Progress
 
 
 def ask(state: State, read_id: int) -> None:
-    """Queues a read for the next round; only a leader answers reads."""
+    """Queue a read for the next round, or reject it if this node is not the leader."""
     if state.leading is None:
         state.reads_refused.append(read_id)
     else:
@@ -22,8 +23,11 @@ def ask(state: State, read_id: int) -> None:
 
 
 def start_round(state: State, leading: Leading) -> None:
-    """Puts all waiting reads into one round. Before an entry of the own term is committed the
-    leader does not know what is committed, so they go on waiting (§8)."""
+    """Start a round for all waiting reads, if possible.
+
+    A new leader does not know the commit index until an entry of its own term is committed, so
+    reads keep waiting until then (§8).
+    """
     if (
         not leading.reads_waiting
         or not state.committed_in_term
@@ -37,7 +41,7 @@ def start_round(state: State, leading: Leading) -> None:
 
 
 def on_round(state: State, leading: Leading, progress: Progress, read_round: int) -> None:
-    """A peer, in this leader's term, answered a message that carried `read_round`."""
+    """Record that a peer echoed `read_round` in the current term."""
     if read_round > progress.acked_round:
         progress.acked_round = read_round
         _confirm(state, leading)

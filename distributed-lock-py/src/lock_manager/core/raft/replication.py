@@ -1,8 +1,8 @@
-"""The leader's side of log replication: append, send, count, commit (§5.3, §5.4.2).
+"""The leader's side of log replication (§5.3 and §5.4.2).
 
-Nothing is sent when it is proposed: `flush` runs once a drain and sends each peer what gathered
-since, in as few messages as the limits allow. Under load batches grow by themselves; no timer is
-involved.
+Proposing an entry does not send it. Instead, `flush` runs once per drain and sends each peer
+everything that has accumulated, in as few messages as the limits allow. Batches therefore grow with
+the load, without a timer.
 """
 
 from __future__ import annotations
@@ -19,8 +19,10 @@ from lock_manager.core.raft.tracker import PeerState, Progress
 
 
 def take_office(state: State) -> int:
-    """Starts a leadership with a no-op: committing it tells how far the log is committed (§8).
-    Returns the no-op's index."""
+    """Initialize the leader state, append a no-op and return the no-op's index.
+
+    Committing the no-op tells the new leader how much of its log is committed (§8).
+    """
     noop_index = state.log.last_index + 1
     leading = Leading(noop_index, state.now_ms + state.config.heartbeat_ms)
     state.leading = leading
@@ -31,7 +33,7 @@ def take_office(state: State) -> int:
 
 
 def propose(state: State, payloads: Sequence[bytes]) -> Accepted | Refused:
-    """Appends one command per payload."""
+    """Append one command for each payload."""
     leading = state.leading
     if leading is None:
         return Refused(Refusal.NOT_LEADER)
@@ -49,15 +51,16 @@ def propose(state: State, payloads: Sequence[bytes]) -> Accepted | Refused:
     return Accepted(term, first, state.log.last_index)
 
 
-# --------------------------------------------------------------------------------------- sending
+# Sending
 
 
 def flush(state: State, leading: Leading) -> None:
-    """Sends every peer what it lacks and may be sent: entries, a read round, a new commit index."""
+    """Send each peer any new entries, read round or commit index that flow control allows."""
     read_index.start_round(state, leading)
     for peer, progress in leading.peers.items():
         send_entries(state, leading, peer, progress)
-        # Who leaves hears of the commit now or never.
+        # If the leader or the peer is leaving the cluster, there may be no later message to carry
+        # the commit index.
         eager = state.config.eager_commit or leading.resigning or peer in leading.leaving
         if progress.sent_round < leading.read_round or _has_news(state, progress, eager=eager):
             send_empty(state, leading, peer, progress)
@@ -68,20 +71,23 @@ def flush(state: State, leading: Leading) -> None:
 
 
 def _has_news(state: State, progress: Progress, *, eager: bool) -> bool:
-    """Whether an empty append should tell the peer something before the next heartbeat."""
+    """Return whether the peer should get an empty append before the next heartbeat."""
     match progress.state:
         case PeerState.REPLICATE:
             return eager and progress.sent_commit < min(state.commit_index, progress.next_index - 1)
         case PeerState.PROBE:
-            # The probe was perhaps lost: when there is anything new, ask again, cheaply.
+            # The probe may have been lost. Repeat it without entries whenever the log or the commit
+            # index changes.
             return progress.probed_at != (state.log.last_index, state.commit_index)
         case PeerState.SNAPSHOT:
             return False
 
 
 def heartbeat(state: State, leading: Leading) -> None:
-    """An empty append to everybody. It also finds out what was lost: a follower that lacks `prev`
-    says so."""
+    """Send an empty append to every peer.
+
+    This also detects lost messages, because a follower that lacks the previous entry rejects it.
+    """
     leading.heartbeat_deadline = state.now_ms + state.config.heartbeat_ms
     for peer, progress in leading.peers.items():
         send_empty(state, leading, peer, progress)
@@ -91,7 +97,7 @@ def heartbeat(state: State, leading: Leading) -> None:
 
 
 def ask_after(state: State, peer: int) -> None:
-    """Finds out at once what a peer lacks that is not known to have everything."""
+    """Probe a peer immediately, unless it is known to have the whole log."""
     leading = state.leading
     if leading is None:
         return
@@ -101,7 +107,7 @@ def ask_after(state: State, peer: int) -> None:
 
 
 def send_entries(state: State, leading: Leading, peer: int, progress: Progress) -> None:
-    """Entries from next_index on, while the window is open."""
+    """Send entries from `next_index` on while flow control allows, or fall back to a snapshot."""
     config, log = state.config, state.log
     while progress.next_index <= log.last_index and progress.may_send(
         config.max_inflight_messages, config.max_inflight_bytes
@@ -138,8 +144,10 @@ def send_entries(state: State, leading: Leading, peer: int, progress: Progress) 
 
 
 def send_empty(state: State, leading: Leading, peer: int, progress: Progress) -> None:
-    """An append without entries, at the place where the next entries would go. To a peer that
-    needs a snapshot: at 0, where all logs agree."""
+    """Send an append without entries, positioned where the next entries would go.
+
+    A peer that needs a snapshot gets `prev_index` 0, at which all logs match.
+    """
     prev_index = progress.next_index - 1
     prev_term = None if progress.state is PeerState.SNAPSHOT else state.log.term_at(prev_index)
     if prev_term is None:
@@ -161,10 +169,11 @@ def send_empty(state: State, leading: Leading, peer: int, progress: Progress) ->
     progress.probed_at = (state.log.last_index, state.commit_index)
 
 
-# --------------------------------------------------------------------------------------- answers
+# Replies
 
 
 def on_append_reply(state: State, reply: AppendReply) -> None:
+    """Update a peer's progress from its reply to an append."""
     leading = state.leading
     if leading is None or reply.term < state.term:
         return
@@ -172,7 +181,9 @@ def on_append_reply(state: State, reply: AppendReply) -> None:
     if progress is None:
         return
     if reply.match_index > state.log.last_index or reply.read_round > leading.read_round:
-        state.notes.append(Suspicious(reply.sender, "acknowledged what was never sent to it"))
+        state.notes.append(
+            Suspicious(reply.sender, "acknowledged an entry or a read round that was never sent")
+        )
         return
     progress.heard(state.now_ms)
     read_index.on_round(state, leading, progress, reply.read_round)
@@ -183,22 +194,26 @@ def on_append_reply(state: State, reply: AppendReply) -> None:
         return
     if progress.is_stale_refusal(reply.prev_index):
         return
-    # The two logs agree at most up to the largest index that is not above the hint and whose term
-    # is not above the hint's: one round trip per term, not per entry.
+    # The logs can match only at an index and a term that do not exceed the hint's. Skipping to that
+    # index takes one round trip per term instead of one per entry.
     hint_index = min(reply.hint_index, reply.prev_index - 1)
     if hint_index >= state.log.base_index:
         hint_index = state.log.last_index_not_above(hint_index, reply.hint_term)
     progress.probe(hint_index + 1)
     if hint_index < progress.match_index:
-        # To ask again at once would get the same answer, again and again: at the next heartbeat.
+        # An immediate retry would be rejected again in a tight loop, so wait for the next
+        # heartbeat.
         progress.probe_sent = True
         progress.probed_at = (state.log.last_index, state.commit_index)
         state.notes.append(Forgetful(reply.sender, progress.match_index, hint_index))
 
 
 def advance_commit(state: State) -> None:
-    """Commits what a majority of voters has on disk; the leader counts itself from its own fsync
-    on. Entries of earlier terms are committed only along with one of the own term (figure 8)."""
+    """Commit the entries that a majority of the voters has on disk.
+
+    The leader counts itself only after its own fsync. Entries from earlier terms are committed only
+    together with an entry from the current term (figure 8).
+    """
     leading, log = state.leading, state.log
     if leading is None:
         return
@@ -214,7 +229,7 @@ def advance_commit(state: State) -> None:
 
 
 def _help_along(state: State, leading: Leading, peer: int, progress: Progress) -> None:
-    """What a peer's progress may trigger: its promotion, or its turn to lead."""
+    """Promote a learner or complete a leadership transfer now that the peer has advanced."""
     confchange.promote_caught_up(state, leading)
     if leading.transfer_target == peer:
         transfer.hand_over(state, peer, progress)

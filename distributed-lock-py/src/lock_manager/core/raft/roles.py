@@ -1,4 +1,4 @@
-"""Roles and the only ways between them (figure 4, with PreVote and CheckQuorum)."""
+"""Transitions between roles (figure 4, extended with PreVote and CheckQuorum)."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ from lock_manager.core.raft.state import Following, State
 
 
 class Event(StrEnum):
-    ASK = "asks whether it would win"  # the election timer fired, PreVote is on
-    STAND = "stands for election"  # the pre-vote is won, PreVote is off, or TimeoutNow
+    """An event that can change a node's role."""
+
+    ASK = "asks whether it would win"  # The election timer fired and PreVote is enabled.
+    # The pre-vote succeeded, PreVote is disabled, or TimeoutNow arrived.
+    STAND = "stands for election"
     WIN = "has a majority of votes"
     SEE_LEADER = "hears this term's leader"
     SEE_TERM = "hears a higher term"
@@ -44,7 +47,7 @@ TRANSITIONS: Mapping[Role, Mapping[Event, Role]] = {
         Event.SEE_LEADER: Role.FOLLOWER,
         Event.SEE_TERM: Role.FOLLOWER,
     },
-    # A leader never hears another leader of its own term: election safety.
+    # Election safety guarantees that a leader never sees another leader in its own term.
     Role.LEADER: {
         Event.SEE_TERM: Role.FOLLOWER,
         Event.LOSE_QUORUM: Role.FOLLOWER,
@@ -54,19 +57,22 @@ TRANSITIONS: Mapping[Role, Mapping[Event, Role]] = {
 
 
 def move(state: State, event: Event) -> None:
-    """Takes the transition; a KeyError is a bug here, never something that a peer can cause."""
+    """Change the role. An illegal transition raises `KeyError`, which no peer can cause."""
     state.role = TRANSITIONS[state.role][event]
 
 
 def set_leader(state: State, leader_id: int | None) -> None:
+    """Record the current leader, and emit a notification if it changed."""
     if state.leader_id != leader_id:
         state.leader_id = leader_id
         state.notes.append(LeaderChanged(state.term, leader_id))
 
 
 def adopt_term(state: State, term: int, sender: int) -> None:
-    """A message of a higher term: become its follower with the vote free (§5.1). The only place,
-    besides standing for election, where the vote is cleared, and the term has just grown."""
+    """Become a follower in a higher term (§5.1).
+
+    This is the only place that clears the vote, which is safe because the term increases.
+    """
     _lay_down(state, f"node {sender} is in term {term}")
     move(state, Event.SEE_TERM)
     state.set_hard_state(term, None)
@@ -76,7 +82,7 @@ def adopt_term(state: State, term: int, sender: int) -> None:
 
 
 def follow(state: State, leader_id: int) -> None:
-    """A message of this term's leader arrived."""
+    """Handle a message from the current term's leader: follow it and reset the election timer."""
     if state.leader_id != leader_id or state.role is not Role.FOLLOWER:
         if state.members.forced:
             state.members.yield_to_log()
@@ -90,9 +96,12 @@ def follow(state: State, leader_id: int) -> None:
 
 
 def lose_sight_of_leader(state: State) -> None:
-    """The leader is probably gone (its connection broke, or it left the configuration): it is no
-    longer protected, and an election is tried soon instead of after a whole timeout. All followers
-    see this at the same moment; taking turns by id keeps them from splitting the vote."""
+    """Schedule an early election because the leader has probably gone.
+
+    This happens when the leader's connection breaks or the leader is removed. The node also stops
+    denying votes on the leader's behalf. All followers see the event at the same time, so their
+    elections are staggered by node ID to avoid a split vote.
+    """
     state.following.heard_ms = None
     spacing = state.config.reset_campaign_ms
     if spacing is not None:
@@ -102,7 +111,7 @@ def lose_sight_of_leader(state: State) -> None:
 
 
 def abdicate(state: State, event: Event, reason: str) -> None:
-    """A leader steps down within its term (no quorum, or removed)."""
+    """Step down within the current term, after losing the quorum or being removed."""
     _lay_down(state, reason)
     move(state, event)
     state.following = Following(state.commit_index)
@@ -111,7 +120,7 @@ def abdicate(state: State, event: Event, reason: str) -> None:
 
 
 def _lay_down(state: State, reason: str) -> None:
-    """Ends a leadership: reads it can no longer answer are refused."""
+    """Discard the leader state, if any, and reject its pending reads."""
     leading = state.leading
     if leading is None:
         return

@@ -1,4 +1,4 @@
-"""What a Raft core is started with: its limits and what the disk remembered."""
+"""The settings and the stored state with which a Raft core is created."""
 
 from __future__ import annotations
 
@@ -8,43 +8,44 @@ from lock_manager.core.raft.messages import Configuration, Entry, HardState, Mem
 
 
 class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Times are in the unit of the `now_ms` that the core is given (the scenarios count ticks)."""
+    """The limits and timeouts of a Raft core.
+
+    Times use the same unit as the core's `now_ms`. In scenarios, that unit is a tick.
+    """
 
     node_id: int
-    # The members that the flags name. Counts only while the store holds no configuration of its
-    # own; empty for a node that is to be added (`--join`): it never campaigns.
+    # The members listed in the flags, used only while the store has no configuration. It is empty
+    # on a node that is waiting to be added (--join), so that node never campaigns.
     bootstrap: Configuration
-    # This node with its name and store. Set: while the store is empty, `bootstrap` only says who
-    # has to be there to found a cluster (bootstrap.py). None: it is in force from the start.
+    # This node's name and store ID. If set, a node with an empty store runs the protocol in
+    # bootstrap.py with the members above. If None, `bootstrap` takes effect immediately.
     me: Member | None = None
-    election_timeout_ms: int = 300  # timeouts are drawn from [this, 2 * this)
+    election_timeout_ms: int = 300  # Each timeout is random, between one and two times this value.
     heartbeat_ms: int = 50
     pre_vote: bool = True
     check_quorum: bool = True
-    # After a connection with the leader broke, elections are tried at once instead of after a whole
-    # timeout (a killed process resets its connections): the voter of lowest id first, each further
-    # one so much later, so that they do not split the vote. None: only forget that the leader was
-    # heard lately.
+    # A killed process resets its connections, so followers campaign early when the connection to
+    # the leader breaks. The voter with the lowest ID goes first, and each further voter waits this
+    # much longer to avoid a split vote. If None, a follower waits for its normal timeout and only
+    # stops denying votes on the leader's behalf.
     reset_campaign_ms: int | None = 40
-    # Flow control, per peer: messages with entries that are not acknowledged yet, their bytes, and
-    # one's size.
+    # Flow control for each peer: limits on unacknowledged appends and on the size of one message.
     max_inflight_messages: int = 64
     max_inflight_bytes: int = 8 << 20
     max_message_bytes: int = 256 << 10
     max_message_entries: int = 1024
     snapshot_chunk_bytes: int = 256 << 10
-    # Proposals beyond this many payload bytes that are not committed yet are refused
-    # (Refusal.OVERLOADED).
+    # Proposals are rejected as OVERLOADED while the uncommitted payloads exceed this size.
     max_uncommitted_bytes: int = 64 << 20
-    max_apply_entries: int = 1024  # committed entries handed out by one drain
-    max_snapshot_bytes: int = 2 << 30  # a longer one is not taken from a peer
-    # Tell followers of a new commit at once, even when there is no entry to carry it. Off: with the
-    # next entries or heartbeat, which halves the messages of a lightly loaded cluster; only a
-    # follower's own view is later for it.
+    max_apply_entries: int = 1024  # The most committed entries that one drain returns.
+    max_snapshot_bytes: int = 2 << 30  # Larger snapshots from a peer are ignored.
+    # Whether to send a new commit index immediately. Otherwise it goes with the next entries or
+    # heartbeat, which halves the messages in a lightly loaded cluster and only makes followers
+    # apply entries later.
     eager_commit: bool = False
-    # Also note what happens with every entry, for people who want to follow it.
+    # Whether to emit notifications for individual appends and commits, for teaching.
     explain: bool = False
-    # ReadIndex rounds under way at once; reads that come meanwhile share the next.
+    # The most ReadIndex rounds in flight. Reads that arrive at the limit share the next round.
     max_read_rounds: int = 2
 
     def __post_init__(self) -> None:
@@ -55,9 +56,10 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Restored(msgspec.Struct, frozen=True, kw_only=True):
-    """What the store held at start-up; all defaults for an empty one."""
+    """The state loaded from the store at startup. The defaults describe an empty store."""
 
     hard_state: HardState = HardState()
     snapshot: Snapshot = Snapshot()
-    # Contiguous, from snapshot.index + 1 or earlier (then the excess is cut).
+    # Contiguous entries that start at or before snapshot.index + 1. Entries that the snapshot
+    # covers are ignored.
     entries: tuple[Entry, ...] = ()

@@ -1,4 +1,4 @@
-"""Snapshots as a follower receives and installs them (§7)."""
+"""Receiving and installing a snapshot on a follower (§7)."""
 
 from __future__ import annotations
 
@@ -10,16 +10,18 @@ from lock_manager.core.raft.state import Incoming, State
 
 
 def on_install_snapshot(state: State, chunk: InstallSnapshot) -> None:
-    """Takes a chunk if it is the next one, and installs the snapshot when it is complete."""
+    """Store a chunk if it is the next one, and install the snapshot once it is complete."""
     max_bytes = state.config.max_snapshot_bytes
     if chunk.term < state.term:
         follower.refuse(state, chunk.sender, 0, 0)
         return
     if state.leading is not None:
-        state.notes.append(Suspicious(chunk.sender, "claims to lead this node's own term"))
+        state.notes.append(
+            Suspicious(chunk.sender, "claims to be the leader of a term that this node leads")
+        )
         return
     if not 1 <= chunk.index_term <= chunk.term or chunk.total_bytes > max_bytes:
-        state.notes.append(Suspicious(chunk.sender, "offers a snapshot that cannot be one"))
+        state.notes.append(Suspicious(chunk.sender, "sent a snapshot with an invalid term or size"))
         return
     roles.follow(state, chunk.sender)
     state.hear_time(chunk.stamp_ms)
@@ -48,7 +50,10 @@ def on_install_snapshot(state: State, chunk: InstallSnapshot) -> None:
 
 
 def _take(state: State, chunk: InstallSnapshot) -> Incoming:
-    """Adds the chunk to what arrived of the same snapshot; what does not fit is left out."""
+    """Add a chunk to the partial snapshot, unless it is out of order or too long.
+
+    A chunk of a different snapshot discards the partial one.
+    """
     incoming = state.following.incoming
     if incoming is None or (
         (incoming.first.index, incoming.first.index_term, incoming.first.total_bytes)
@@ -62,9 +67,11 @@ def _take(state: State, chunk: InstallSnapshot) -> Incoming:
 
 
 def _install(state: State, snapshot: Snapshot) -> None:
-    """The machine restarts from the snapshot; a log that runs beyond it stays only where it agrees
-    with it (a conflicting tail would otherwise shadow the leader's entries, hashicorp/raft
-    #697)."""
+    """Restore the state machine from a complete snapshot.
+
+    Entries after the snapshot are kept only if the log matches the snapshot. A conflicting tail
+    would otherwise shadow the leader's entries (hashicorp/raft #697).
+    """
     log = state.log
     agrees = log.term_at(snapshot.index) == snapshot.term
     before = state.members.configuration

@@ -1,9 +1,9 @@
-"""Snapshots as the leader sends them, chunk by chunk (§7).
+"""Sending a snapshot from the leader, one chunk at a time (§7).
 
-Stop and wait: the leader sends one chunk, the follower answers how many bytes it has, and the
-answer says where the next chunk begins. A lost chunk is sent again with the next heartbeat; a
-follower that restarted answers 0 and gets it from the start. That the whole is durable is
-acknowledged as any entries are.
+The protocol is stop-and-wait. The leader sends a chunk, and the follower replies with the number of
+bytes that it has, which is the offset of the next chunk. A lost chunk is sent again with the next
+heartbeat. A follower that has restarted replies with 0, so the transfer starts over. Once the whole
+snapshot is durable, the follower acknowledges it in the same way as log entries.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from lock_manager.core.raft.tracker import PeerState, Progress
 
 
 def send_chunk(state: State, leading: Leading, peer: int, progress: Progress) -> None:
-    """The chunk that the peer needs next, unless it is on its way."""
+    """Send the next chunk that the peer needs, unless it is already in flight."""
     snapshot = progress.snapshot
     if progress.chunk_sent or snapshot is None:
         return
@@ -40,6 +40,7 @@ def send_chunk(state: State, leading: Leading, peer: int, progress: Progress) ->
 
 
 def on_snapshot_reply(state: State, reply: SnapshotReply) -> None:
+    """Move on to the chunk that the follower requests in its reply."""
     leading = state.leading
     if leading is None or reply.term < state.term:
         return
@@ -54,7 +55,7 @@ def on_snapshot_reply(state: State, reply: SnapshotReply) -> None:
     if reply.index != snapshot.index or reply.next_offset > len(snapshot.data):
         return
     if reply.next_offset == progress.chunk_offset and progress.chunk_sent:
-        return  # the answer to a doubled chunk; the one it waits for is on its way
+        return  # This is the reply to a duplicate. The requested chunk is already in flight.
     progress.chunk_offset = reply.next_offset
-    # With all bytes there, the acknowledgement of the installed snapshot comes by itself.
+    # If the follower has all the bytes, send nothing more and wait for its acknowledgment.
     progress.chunk_sent = reply.next_offset == len(snapshot.data)

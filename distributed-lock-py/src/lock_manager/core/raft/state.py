@@ -1,7 +1,7 @@
-"""A node's Raft state as data. The rooms beside this one are functions that move it.
+"""The Raft state of one node. The other modules in this package are functions that modify it.
 
-What a role alone needs lives in that role's object, so that a follower has no match indices to
-look at and a leader no leader to wait for: `leading` is set exactly while the role is LEADER.
+State that only one role needs is kept in a separate object. In particular, `leader_state` is set if
+and only if the node is the leader.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from lock_manager.core.raft.tracker import Progress
 
 
 class ReadRound:
-    """Reads that one quorum round confirms, and the commit index they must see."""
+    """The reads that one quorum round confirms, and the commit index that they must observe."""
 
     __slots__ = ("index", "number", "read_ids")
 
@@ -38,7 +38,7 @@ class ReadRound:
 
 
 class Leading:
-    """Volatile state on leaders (figure 2), made anew at each election won."""
+    """The volatile state of a leader (figure 2), which is created after each election win."""
 
     __slots__ = (
         "heartbeat_deadline",
@@ -58,19 +58,20 @@ class Leading:
         self.noop_index = noop_index
         self.peers: dict[int, Progress] = {}
         self.heartbeat_deadline = heartbeat_deadline
-        self.read_round = 0  # number of the newest round; rounds are counted per leadership
+        self.read_round = 0  # The number of the latest round. It restarts with each leadership.
         self.reads_waiting: list[int] = []
         self.rounds: deque[ReadRound] = deque()
         self.transfer_target: int | None = None
         self.transfer_deadline = 0
         self.uncommitted_bytes = 0
-        # Removed, but not told yet that the removal is committed: until when to try.
+        # Removed peers that have not learned of the commit yet, and the deadline for notifying
+        # each.
         self.leaving: dict[int, int] = {}
-        self.resigning = False  # this node's own removal is committed
+        self.resigning = False  # Whether this node's own removal is committed.
 
 
 class Incoming:
-    """The part of a leader's snapshot that arrived so far."""
+    """A partially received snapshot."""
 
     __slots__ = ("chunks", "first", "received")
 
@@ -81,39 +82,40 @@ class Incoming:
 
 
 class Following:
-    """What a node that does not lead knows of its term's leader, made anew with each leader."""
+    """The state of a node that is not the leader, which is reset whenever the leader changes."""
 
     __slots__ = ("ack_due", "heard_ms", "incoming", "made_way", "matched_index", "round_echoed")
 
     def __init__(self, matched_index: int) -> None:
-        self.heard_ms: int | None = None  # None: not in this term, or its connection broke since
-        # The log is known to equal the leader's up to here (committed entries always do, §5.4).
+        # When the last message from the leader arrived. None if there has been none in this term,
+        # or if the connection has broken since.
+        self.heard_ms: int | None = None
+        # The log matches the leader's up to this index. Committed entries always match (§5.4).
         self.matched_index = matched_index
-        self.ack_due = False  # entries were taken and wait for the disk to be acknowledged
+        self.ack_due = False  # Whether an acknowledgment is waiting for the disk.
         self.round_echoed = 0
         self.incoming: Incoming | None = None
-        self.made_way = False  # for another one's candidacy
+        self.made_way = False  # Whether this node has already yielded to another candidate.
 
 
 class Founders:
-    """What a node knows of the others while there is no cluster yet, or it cannot know of one."""
+    """The state of a node that does not yet know whether the cluster has been bootstrapped."""
 
     __slots__ = ("all", "deadline", "first", "me", "others", "present", "term")
 
     def __init__(self, me: Member, named: Configuration, term: int, now_ms: int) -> None:
         self.me = me
-        self.term = term  # a higher one shows that somebody stood for election
+        self.term = term  # Any higher term shows that an election has started.
         self.all = named.voters
         self.others = self.all - {me.node_id}
         self.first = min(self.all)
         self.deadline = now_ms
-        # At the first founder: who said so when, and what it said last.
+        # On the coordinator: the latest status from each node, with its arrival time.
         self.present: dict[int, tuple[int, Founder]] = {}
 
 
 def _is_founding(config: RaftConfig, restored: Restored) -> bool:
-    """Whether the store holds nothing, or nothing that could not have come before all founders had
-    the founding."""
+    """Return whether the stored state is consistent with an unfinished bootstrap."""
     if config.me is None or not config.bootstrap.members:
         return False
     if restored.snapshot.index or len(restored.entries) > 1:
@@ -124,8 +126,14 @@ def _is_founding(config: RaftConfig, restored: Restored) -> bool:
 
 
 class State:
-    """Everything a node's Raft knows. Invariants: handed_out <= commit_index <= last_index;
-    commit_index and term never decrease; voted_for changes only from None or with the term."""
+    """The complete Raft state of one node.
+
+    Invariants:
+
+    * `delivered_index <= commit_index <= log.last_index`.
+    * `commit_index` and `term` never decrease.
+    * Within a term, `voted_for` changes only from `None`.
+    """
 
     __slots__ = (
         "chance",
@@ -166,58 +174,64 @@ class State:
         self.chance = chance
         self.now_ms = now_ms
         self.log = RaftLog(restored.snapshot, restored.entries)
-        self.founders: Founders | None = None  # until a leader or a candidate was heard
+        # Cleared on the first contact with a leader or a candidate.
+        self.founders: Founders | None = None
         bootstrap = config.bootstrap
         if config.me is not None and _is_founding(config, restored):
             self.founders = Founders(config.me, bootstrap, max(1, restored.hard_state.term), now_ms)
             bootstrap = Configuration()
         self.members = ConfigurationHistory(bootstrap, restored.snapshot, self.log.entries)
 
-        self.was_member = self.is_member(self.members.configuration)  # when that was last committed
+        # Whether this node belongs to the last committed configuration.
+        self.was_member = self.is_member(self.members.configuration)
 
         self.term = restored.hard_state.term
         self.voted_for = restored.hard_state.voted_for
         self.hard_state_unsaved = False
-        self.hard_state_seq = 0  # of the write that holds the present term and vote
+        self.hard_state_seq = 0  # The write that contains the current term and vote.
 
         self.role = Role.FOLLOWER
         self.leader_id: int | None = None
         self.commit_index = restored.snapshot.index
         self.handed_out = restored.snapshot.index
         self.stamp_ms = 0
-        self.stamp_term = 0  # whose leader said so, last of all
+        self.stamp_term = 0  # The term of the leader that reported stamp_ms.
         self.votes: dict[int, bool] = {}
         self.leading: Leading | None = None
         self.following = Following(self.commit_index)
         self.election_deadline = 0
         self.reset_election_timer()
 
-        # Gathered for the next drain.
+        # Effects collected for the next drain.
         self.messages: list[Message] = []
         self.notes: list[Note] = []
         self.reads_ready: list[ReadReady] = []
         self.reads_refused: list[int] = []
         self.restore: Snapshot | None = restored.snapshot if restored.snapshot.index else None
-        # Messages that speak for the present term and vote, and the write that must precede them.
+        # Messages that depend on the term and vote, each with the write that it must wait for.
         self.deferred: deque[tuple[int, Message]] = deque()
 
-    # ------------------------------------------------------------------------- elementary changes
+    # Basic updates
 
     def hear_time(self, stamp_ms: int) -> None:
-        """Cluster time of this term's leader, which alone lets it pass.
+        """Record the cluster time reported by the current term's leader.
 
-        What an earlier leader told, be it this node itself, may be more: it let time pass that its
-        successor never heard of, while nobody could be granted anything. To go on from there would
-        end the leases that the successor granted too soon."""
+        The new value replaces one from an earlier term, even if that was higher. A partitioned
+        leader, possibly this node, keeps advancing its clock without its successor's knowledge.
+        Continuing from that time would expire the successor's leases early.
+        """
         known_ms = self.stamp_ms if self.stamp_term == self.term else 0
         self.stamp_ms, self.stamp_term = max(known_ms, stamp_ms), self.term
 
     def send(self, message: Message) -> None:
+        """Queue a message for the next drain."""
         self.messages.append(message)
 
     def send_when_durable(self, message: Message) -> None:
-        """The message leaves only after the present term and vote are on disk (figure 2: "updated
-        on stable storage before responding")."""
+        """Queue a message to be sent once the current term and vote are on disk.
+
+        Figure 2 requires them to be "updated on stable storage before responding".
+        """
         seq = self.log.seq + 1 if self.hard_state_unsaved else self.hard_state_seq
         if seq <= self.log.durable_seq and message.to != self.me:
             self.messages.append(message)
@@ -225,12 +239,13 @@ class State:
             self.deferred.append((seq, message))
 
     def set_hard_state(self, term: int, voted_for: int | None) -> None:
+        """Set the term and the vote, and include them in the next write."""
         self.term = term
         self.voted_for = voted_for
         self.hard_state_unsaved = True
 
     def take_hard_state(self) -> HardState | None:
-        """The hard state, if the next write must contain it."""
+        """Return the hard state if it has changed since the last write, or else `None`."""
         if not self.hard_state_unsaved:
             return None
         self.hard_state_unsaved = False
@@ -238,33 +253,38 @@ class State:
         return HardState(term=self.term, voted_for=self.voted_for)
 
     def reset_election_timer(self) -> None:
-        """Draws a timeout from [election_timeout, 2 * election_timeout) (§5.2)."""
+        """Restart the election timer with a new random timeout (§5.2)."""
         timeout = self.config.election_timeout_ms
         self.election_deadline = self.now_ms + timeout + self.chance(timeout)
 
-    # ------------------------------------------------------------------------------------ queries
+    # Queries
 
     def is_member(self, configuration: Configuration) -> bool:
-        """Whether it includes this very node, not one that was at its position with another
-        store."""
+        """Return whether the configuration includes this node with its current store."""
         member = configuration.get(self.me)
         me = self.config.me
         return member is not None and (me is None or member.store_id in ("", me.store_id))
 
     @property
     def is_voter(self) -> bool:
+        """Whether this node is a voter in the current configuration."""
         return self.me in self.members.voters
 
     @property
     def committed_in_term(self) -> bool:
-        """Whether an entry of the own term is committed: only then does a leader know how far the
-        log is committed (§8), and only then may it change the configuration (Ongaro 2015)."""
+        """Whether this node is the leader and has committed an entry in its own term.
+
+        Only then does it know the true commit index (§8), and only then may it change the
+        configuration (Ongaro 2015).
+        """
         return self.leading is not None and self.commit_index >= self.leading.noop_index
 
     @property
     def heard_leader_lately(self) -> bool:
-        """Whether there is, as far as this node can tell, a live leader that an election would only
-        disturb (§6, last paragraph; §9.6 of the thesis)."""
+        """Whether this node is the leader or has heard from one within the election timeout.
+
+        An election would only disrupt such a leader (end of §6, and thesis §9.6).
+        """
         if self.leading is not None:
             return True
         heard = self.following.heard_ms

@@ -1,11 +1,13 @@
-"""What a leader knows about one peer's log, and how much it may send (flow control).
+"""The leader's replication progress and flow control for each peer.
 
-    PROBE      where the logs agree is not known: one message, then wait for its answer
-    REPLICATE  agreement known: send ahead (pipelining) within a window of messages and bytes
-    SNAPSHOT   what the peer needs is compacted away: it is sent the snapshot, chunk by chunk
+A peer is in one of three states:
 
-An answer of agreement leads to REPLICATE from anywhere; a refusal or a broken connection to PROBE;
-a needed entry that is gone to SNAPSHOT.
+* `PROBE`: The leader does not know where the logs match. It sends one message and waits for the
+  reply.
+* `REPLICATE`: The logs match. The leader pipelines entries up to a limit on messages and bytes.
+* `SNAPSHOT`: The entries that the peer needs are compacted. The leader sends the snapshot.
+
+A successful reply leads to `REPLICATE`. A rejection or a broken connection leads to `PROBE`.
 """
 
 from __future__ import annotations
@@ -19,24 +21,29 @@ from lock_manager.core.raft.messages import Snapshot
 
 
 class PeerState(StrEnum):
+    """The way in which the leader is currently replicating to a peer."""
+
     PROBE = "probe"
     REPLICATE = "replicate"
     SNAPSHOT = "snapshot"
 
 
 class PeerProgress(msgspec.Struct, frozen=True, kw_only=True):
-    """A peer as /status shows it."""
+    """A read-only summary of a peer's progress, for `/status`."""
 
     node_id: int
     voter: bool
     state: PeerState
     match_index: int
     next_index: int
-    silent_ms: int  # since it was last heard
+    silent_ms: int  # The time since the peer's last reply.
 
 
 class Progress:
-    """Invariant: match_index < next_index. `match_index` never decreases within a leadership."""
+    """The leader's replication state for one peer.
+
+    `match_index` is always below `next_index`, and never decreases during a leadership.
+    """
 
     __slots__ = (
         "acked_round",
@@ -60,26 +67,29 @@ class Progress:
         self.state = PeerState.PROBE
         self.match_index = 0
         self.next_index = next_index
-        self.heard_ms = now_ms  # a new leader gives everybody a whole timeout
-        self.broken = False  # its connection broke, and nothing was heard since
-        self.probe_sent = False  # PROBE: a message with entries left and is not answered
-        # The log's last index and the commit index when anything was last sent.
+        self.heard_ms = now_ms  # A new leader gives each peer a full timeout.
+        self.broken = False  # Whether the connection broke after the last reply.
+        self.probe_sent = False  # In PROBE, whether a message with entries is awaiting a reply.
+        # The leader's last index and commit index at the time of the last message to this peer.
         self.probed_at = (0, 0)
-        self.inflight: deque[tuple[int, int]] = deque()  # (last index of a message, its bytes)
+        # The last index and the size of each unacknowledged message.
+        self.inflight: deque[tuple[int, int]] = deque()
         self.inflight_bytes = 0
         self.acked_round = 0
         self.sent_round = 0
-        self.sent_commit = 0  # the commit index that the last message could convey
+        # The highest commit index that the peer can learn from the last message.
+        self.sent_commit = 0
         self.snapshot: Snapshot | None = None
         self.chunk_offset = 0
         self.chunk_sent = False
 
     def heard(self, now_ms: int) -> None:
+        """Record that a reply arrived from the peer."""
         self.heard_ms = now_ms
         self.broken = False
 
     def may_send(self, max_messages: int, max_bytes: int) -> bool:
-        """Whether a message with entries may leave now."""
+        """Return whether flow control allows another message with entries."""
         match self.state:
             case PeerState.PROBE:
                 return not self.probe_sent
@@ -89,7 +99,7 @@ class Progress:
                 return False
 
     def sent(self, last_index: int, size: int) -> None:
-        """A message with entries up to `last_index` left."""
+        """Record that a message with entries up to `last_index` was sent."""
         if self.state is PeerState.PROBE:
             self.probe_sent = True
             return
@@ -98,7 +108,7 @@ class Progress:
         self.inflight_bytes += size
 
     def matched(self, match_index: int) -> bool:
-        """The peer agrees up to `match_index`; returns whether that is news."""
+        """Record that the logs match up to `match_index`, and return whether that is an advance."""
         news = match_index > self.match_index
         if news:
             self.match_index = match_index
@@ -118,9 +128,10 @@ class Progress:
         return news
 
     def is_stale_refusal(self, prev_index: int) -> bool:
-        """Whether a refusal of `prev_index` says nothing about now: it was overtaken by an
-        agreement, or answers a probe that is not the current one. Such a one must not move
-        anything back."""
+        """Return whether a rejection of `prev_index` is out of date and must be ignored.
+
+        That is the case if a later success has superseded it, or if it replies to an earlier probe.
+        """
         match self.state:
             case PeerState.PROBE:
                 return prev_index != self.next_index - 1
@@ -130,7 +141,7 @@ class Progress:
                 return True
 
     def probe(self, next_index: int) -> None:
-        """Look for the point of agreement from `next_index` down."""
+        """Start searching backward from `next_index` for the point where the logs match."""
         self.state = PeerState.PROBE
         self.next_index = max(next_index, self.match_index + 1)
         self.probe_sent = False
@@ -139,7 +150,7 @@ class Progress:
         self.inflight_bytes = 0
 
     def start_snapshot(self, snapshot: Snapshot) -> None:
-        """From now on send `snapshot`, from its first byte."""
+        """Start sending `snapshot` from its first byte."""
         self.state = PeerState.SNAPSHOT
         self.probe_sent = False
         self.snapshot = snapshot

@@ -9,7 +9,7 @@ from lock_manager.core.raft.tracker import Progress
 
 
 def start(state: State, target: int) -> Refused | None:
-    """Stops taking proposals, brings the target up to date and tells it to stand."""
+    """Stop accepting proposals, and have the target start an election once it has caught up."""
     leading = state.leading
     if leading is None:
         return Refused(Refusal.NOT_LEADER)
@@ -23,13 +23,13 @@ def start(state: State, target: int) -> Refused | None:
 
 
 def hand_over(state: State, target: int, progress: Progress) -> None:
-    """Tells the target to stand if it has the whole log."""
+    """Send `TimeoutNow` to the target if it has the whole log."""
     if progress.match_index == state.log.last_index:
         state.send(TimeoutNow(sender=state.me, to=target, term=state.term))
 
 
 def end(state: State, leading: Leading) -> None:
-    """The target did not take over in time: go on leading."""
+    """Abandon the transfer and resume accepting proposals."""
     if leading.transfer_target is not None:
         state.notes.append(TransferEnded(leading.transfer_target))
         leading.transfer_target = None
