@@ -91,7 +91,7 @@ def _lead(state: State, founders: Founders) -> None:
     if not state.log.last_index:
         if len(present) == len(founders.others) and not any(one.founding for one in present):
             members = sorted(
-                (founders.me, *(one.member for one in present)), key=lambda one: one.node_id
+                (founders.me, *(one.member for one in present)), key=lambda member: member.node_id
             )
             names = [member.name for member in members if member.name]
             if len(set(names)) < len(names):

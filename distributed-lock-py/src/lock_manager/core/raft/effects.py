@@ -85,7 +85,7 @@ class Verdict(StrEnum):
     LOG_IS_BEHIND = "log_is_behind"
 
 
-class VoteAsked(msgspec.Struct, frozen=True, tag=True):
+class VoteAsked(msgspec.Struct, frozen=True, tag="VoteAsked"):
     """This node granted or denied a vote. Each log is given as (last term, last index)."""
 
     term: int
@@ -160,7 +160,7 @@ class ConfigurationCommitted(msgspec.Struct, frozen=True, tag=True):
     included: bool
 
 
-class TransferEnded(msgspec.Struct, frozen=True, tag=True):
+class TransferEnded(msgspec.Struct, frozen=True, tag="TransferEnded"):
     """A leadership transfer was abandoned, and this node accepts proposals again.
 
     A successful transfer results in `SteppedDown` instead.
@@ -169,14 +169,14 @@ class TransferEnded(msgspec.Struct, frozen=True, tag=True):
     target: int
 
 
-class Suspicious(msgspec.Struct, frozen=True, tag=True):
+class Suspicious(msgspec.Struct, frozen=True, tag="Suspicious"):
     """A message that violates the protocol was ignored. This should be logged as an error."""
 
     sender: int
     what: str
 
 
-class Forgetful(msgspec.Struct, frozen=True, tag=True):
+class Forgetful(msgspec.Struct, frozen=True, tag="Forgetful"):
     """A peer lacks entries that it acknowledged as durable. This should be logged as an error.
 
     Either the peer's disk lost the entries, or the network duplicated an old message.
@@ -198,7 +198,7 @@ class CommitAdvanced(msgspec.Struct, frozen=True, tag=True):
     stored_by: tuple[int, ...]
 
 
-class EntriesTaken(msgspec.Struct, frozen=True, tag=True):
+class EntriesTaken(msgspec.Struct, frozen=True, tag="EntriesTaken"):
     """This follower appended the leader's entries. Emitted only with `RaftConfig.explain`.
 
     The logs matched at `after`. `replaced` is the first conflicting index that was overwritten.
@@ -210,7 +210,7 @@ class EntriesTaken(msgspec.Struct, frozen=True, tag=True):
     replaced: int | None
 
 
-class EntriesRefused(msgspec.Struct, frozen=True, tag=True):
+class EntriesRefused(msgspec.Struct, frozen=True, tag="EntriesRefused"):
     """This follower lacks the entry `after`, so the leader must send earlier entries (§5.3).
 
     Emitted only with `RaftConfig.explain`.
