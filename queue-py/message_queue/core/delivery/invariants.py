@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from message_queue.core.delivery.message import State
-from message_queue.core.delivery.partition_queues import CHUNK_BITS, PartitionQueues, Queue
+from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.delivery.queue_state import Queue
+from message_queue.core.delivery.queue_table import CHUNK_BITS
 from message_queue.core.ids import pack_lsn
 
 

@@ -18,13 +18,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final, assert_never, final
+from typing import assert_never
 
 import msgspec
-from msgspec import Struct
 
-from message_queue.core.delivery.backlog import IndexChunk, IndexView, PurgedBacklog
+from message_queue.core.delivery.backlog import IndexChunk, IndexView
+from message_queue.core.delivery.dedupe import DedupeWindow, Mark, count_new
 from message_queue.core.delivery.in_flight import Grant, decode_leases, encode_leases
+from message_queue.core.delivery.leasing import SLICE
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
     DONE,
@@ -35,22 +36,29 @@ from message_queue.core.delivery.message import (
     MessageMeta,
     Settings,
     Verdict,
-    alike,
     decode_meta,
-    encode_meta,
     entry_of,
-    meta_of,
     parse_receipt,
 )
-from message_queue.core.delivery.partition_queues import SLICE, PartitionQueues
-from message_queue.core.ids import id_bytes, ids_of, message_id, pack_lsn, unpack_lsn
+from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.delivery.proposals import (
+    Configuring,
+    Intake,
+    LsnSpans,
+    Metas,
+    ProduceRequest,
+    Proposal,
+    Purging,
+    Settling,
+    singly,
+)
+from message_queue.core.ids import id_bytes, ids_of, message_id, pack_lsn
 from message_queue.core.operations import (
     ONE_ACKED,
     Answer,
     Configure,
     Extend,
     Nack,
-    NewMessage,
     Produce,
     Purge,
     Results,
@@ -60,13 +68,8 @@ from message_queue.core.operations import (
     refusal,
     unknown_outcome,
 )
-from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
-from message_queue.core.sequence_sets import SequenceSet, Spans
+from message_queue.core.replication import Draft, SetDraft
 
-SHARED_MS: Final = 5
-"""So long may a message pass for enqueued together with one before it."""
-Key = tuple[str, str, bool]
-"""(queue, id, whether it is a move's)"""
 SETTINGS_KEY = "queue/"
 NOTE_KEY = "note/"
 INTAKE_BYTES = 64 * 1024
@@ -80,276 +83,6 @@ _IN_DOUBT = unknown_outcome("Owner changed before the answer")
 _json = msgspec.json.Encoder()
 _msgpack = msgspec.msgpack.Encoder()
 _settings_decoder = msgspec.json.Decoder(Settings)
-LsnSpans = Iterable[tuple[int, int]]
-"""(first, last) of LSNs that follow each other."""
-
-
-# --- produces -------------------------------------------------------------------------------------
-
-
-class Mark(Struct, eq=False, gc=False):
-    """One id in use."""
-
-    message_lsn: int
-    """0: not proposed yet, as `mark_lsn`."""
-    mark_lsn: int
-    until_ms: int
-
-
-class DedupeWindow:
-    """Invariant: `_order` names every mark in `_marks`, sorted by `until_ms` (the window has one
-    length; after a takeover, `sort` sees to it)."""
-
-    def __init__(self) -> None:
-        self._marks: dict[Key, Mark] = {}
-        self._order: deque[tuple[int, Key]] = deque()
-
-    def find(self, key: Key, now_ms: int) -> Mark | None:
-        """The mark of an id, if its window is open."""
-        mark = self._marks.get(key)
-        return mark if mark is not None and mark.until_ms > now_ms else None
-
-    def add(self, key: Key, mark: Mark) -> None:
-        """An id is used from now on."""
-        self._marks[key] = mark
-        self._order.append((mark.until_ms, key))
-
-    def sort(self) -> None:
-        """Marks were added out of order."""
-        self._order = deque(sorted(self._order))
-
-    def postpone(self, by_ms: int) -> None:
-        """Cluster time jumped: whoever may repeat what was not answered had no time for it.
-        O(marks)."""
-        for mark in self._marks.values():
-            mark.until_ms += by_ms
-        self._order = deque(sorted((mark.until_ms, key) for key, mark in self._marks.items()))
-
-    def next_ms(self) -> int | None:
-        """When `expire` next has something to do; None: never. O(1)."""
-        return self._order[0][0] if self._order else None
-
-    def expire(self, now_ms: int) -> list[int]:
-        """Forget ids whose window closed; the LSNs of their marks, to be acked."""
-        closed = []
-        while self._order and self._order[0][0] <= now_ms:
-            until_ms, key = self._order.popleft()
-            mark = self._marks.get(key)
-            if mark is not None and mark.until_ms == until_ms:
-                del self._marks[key]
-                closed.append(mark.mark_lsn)
-        return closed
-
-    def keys(self) -> list[Key]:
-        """All that are in use, the oldest first."""
-        return list(self._marks)
-
-    def purge(self, keys: list[Key], queue: str, upto: int) -> list[int]:
-        """Of these ids, forget those of a queue's messages up to an LSN; their marks' LSNs."""
-        marks = self._marks
-        return [
-            marks.pop(key).mark_lsn
-            for key in keys
-            if key[0] == queue and key in marks and 0 < marks[key].message_lsn <= upto
-        ]
-
-    def __len__(self) -> int:
-        return len(self._marks)
-
-
-class Metas:
-    """Gives messages their metas, and those that come within `SHARED_MS` and differ in nothing but
-    their bodies the same one. So what many clients send one by one becomes a run as well, of one
-    entry on the wire, in the log and in every index, where each millisecond would begin another.
-    The price: a message's time may be that much before its request came. What has a delay or a
-    lifetime, which are to last as long as they were asked for, has a meta of its own."""
-
-    __slots__ = ("_encoded", "_like", "_meta")
-
-    def __init__(self) -> None:
-        self._like: NewMessage | None = None
-        self._meta = MessageMeta("", 0, 0)
-        self._encoded = b""
-
-    def of(
-        self, queue: str, message: NewMessage, now_ms: int, wall_ms: int
-    ) -> tuple[MessageMeta, bytes]:
-        """The meta of a message that is enqueued now, and its encoding."""
-        like, meta = self._like, self._meta
-        if (
-            like is not None
-            and meta.queue == queue
-            and 0 <= now_ms - meta.enqueued_ms <= SHARED_MS
-            and alike(like, message)
-        ):
-            return meta, self._encoded
-        meta = meta_of(queue, message, now_ms, wall_ms)
-        encoded = encode_meta(meta)
-        if not (message.delay_ms or message.ttl_ms):
-            self._like = msgspec.structs.replace(message, body=b"")
-            self._meta, self._encoded = meta, encoded
-        return meta, encoded
-
-
-class NewRun(Struct, eq=False, gc=False):
-    """Messages that follow each other and share a meta."""
-
-    meta: MessageMeta
-    encoded: bytes
-    bodies: list[bytes]
-
-
-class ProduceRequest(Struct, frozen=True, gc=False):
-    """One client's part of an `Intake`."""
-
-    token: int
-    batch: bool
-    """Its answer names a list."""
-    offset: int
-    """Of its first new message's seq, from the intake's first."""
-    new: int
-    repeated: dict[int, Mark]
-    """By their place in the request: messages that repeat an earlier one."""
-
-
-@final
-class Intake(Struct, eq=False):
-    """Produces for one queue that came one after the other. They are stored, and enter the queue,
-    as if one client had sent them all."""
-
-    queue: str
-    requests: list[ProduceRequest] = []
-    runs: list[NewRun] = []
-    marks: list[tuple[int, Key, Mark]] = []
-    """With the offset of their message's seq."""
-    messages: int = 0
-    body_bytes: int = 0
-
-    def add(
-        self, token: int, op: Produce, window: DedupeWindow, metas: Metas, now_ms: int, wall_ms: int
-    ) -> tuple[int, int]:
-        """One more request. Its dedupe ids are in use from now on. How many messages are new, and
-        the bytes of their bodies."""
-        queue, runs = self.queue, self.runs
-        offset = count = self.messages
-        size = 0
-        repeated: dict[int, Mark] = {}
-        like: NewMessage | None = None
-        for message in op.messages:
-            if message.dedupe_id is not None:
-                key = (queue, message.dedupe_id, message.moved)
-                mark = window.find(key, now_ms)
-                if mark is not None:
-                    repeated[count - offset + len(repeated)] = mark
-                    continue
-                mark = Mark(0, 0, now_ms + DEDUPE_WINDOW_MS)
-                window.add(key, mark)
-                self.marks.append((count, key, mark))
-            if like is None or not alike(like, message):
-                like = message
-                meta, encoded = metas.of(queue, message, now_ms, wall_ms)
-                if not runs or runs[-1].meta is not meta:
-                    runs.append(NewRun(meta, encoded, []))
-                bodies = runs[-1].bodies
-            bodies.append(message.body)
-            size += len(message.body)
-            count += 1
-        self.messages = count
-        self.body_bytes += size
-        self.requests.append(ProduceRequest(token, op.batch, offset, count - offset, repeated))
-        return count - offset, size
-
-    def drafts(self) -> list[Draft]:
-        drafts: list[Draft] = [RunDraft(run.encoded, tuple(run.bodies)) for run in self.runs]
-        for at, (offset, (queue, dedupe_id, moved), mark) in enumerate(self.marks, self.messages):
-            meta = DedupeMark(queue, dedupe_id, at - offset, mark.until_ms, moved)
-            drafts.append(PutDraft(encode_meta(meta), b""))
-        return drafts
-
-    def proposed(self, first: int) -> int:
-        """Its drafts have the LSNs from `first` on. How many they are."""
-        for lsn, (offset, _, mark) in enumerate(self.marks, first + self.messages):
-            mark.message_lsn, mark.mark_lsn = first + offset, lsn
-        return self.messages + len(self.marks)
-
-
-def count_new(op: Produce, window: DedupeWindow, now_ms: int) -> int:
-    """How many of a request's messages repeat none that is stored, nor each other."""
-    used: set[Key] = set()
-    new = 0
-    for message in op.messages:
-        if message.dedupe_id is not None:
-            key = (op.queue, message.dedupe_id, message.moved)
-            if key in used or window.find(key, now_ms) is not None:
-                continue
-            used.add(key)
-        new += 1
-    return new
-
-
-def repeats(op: Produce, window: DedupeWindow, now_ms: int) -> bool:
-    """Whether a request stores nothing: all of it is there."""
-    return op.messages[0].dedupe_id is not None and not count_new(op, window, now_ms)
-
-
-# --- the other proposals, and the machine ---------------------------------------------------------
-
-
-class Purging(Struct, eq=False):
-    """A purge. Each slice is a record, and the next is cut when it is stored, so that neither the
-    leader nor a follower has much to do in one step."""
-
-    token: int
-    op: Purge
-    upto: int
-    """The last LSN that was stored when it began. A message that was on its way to the disks stays,
-    and so does its mark."""
-    keys: list[Key]
-    """Of the dedupe window, yet to be looked at."""
-    messages: int = 0
-
-
-@final
-class Settling(Struct, eq=False):
-    """Ends of messages that came one after the other: one record for all of them."""
-
-    spans: list[tuple[int, int]] = []
-    """(first, last) of LSNs; sorted and disjoint once the record is made."""
-    answers: list[tuple[int, Answer | None]] = []
-    """By token, for when it is stored."""
-    purged: PurgedBacklog | None = None
-    """Messages of a backlog that end with it."""
-    purging: Purging | None = None
-    """Goes on when it is stored."""
-    expired: int = 0
-    """How many of them time has ended."""
-
-    def drafts(self) -> list[Draft]:
-        self.spans = joined(self.spans)
-        spans = unpacked(self.spans)
-        if self.purged is not None:
-            ending = self.purged.all()
-            ending.update(SequenceSet(spans))
-            spans = ending.spans()
-        return [AckDraft(spans)]
-
-
-class Configuring(Struct, frozen=True):
-    """A setting: of a queue, or a note for the next leader. `token` 0: nobody asked."""
-
-    token: int
-    answer: Answer
-    draft: SetDraft
-    queue: str | None = None
-    settings: Settings | None = None
-    """None: the queue is deleted."""
-
-    def drafts(self) -> list[Draft]:
-        return [self.draft]
-
-
-Proposal = Intake | Settling | Configuring
-"""What waits for its drafts to be stored."""
 
 
 class PartitionMachine:
@@ -801,32 +534,6 @@ class PartitionMachine:
             if expired:
                 self._end(0, singly(expired), None, len(expired))
             self.dead_letters += [e.entry for e in endings if e.reason is EXHAUSTED]
-
-
-# --- spans of LSNs --------------------------------------------------------------------------------
-
-
-def joined(spans: LsnSpans) -> list[tuple[int, int]]:
-    """(first, last) of packed LSNs: sorted, joined where they touch or overlap."""
-    out: list[tuple[int, int]] = []
-    for first, last in sorted(spans):
-        # No epoch has so many records that the next one's LSNs would follow on its own.
-        if out and first <= out[-1][1] + 1:
-            if last > out[-1][1]:
-                out[-1] = (out[-1][0], last)
-        else:
-            out.append((first, last))
-    return out
-
-
-def unpacked(spans: LsnSpans) -> Spans:
-    """What `joined` gave, as records have it."""
-    return tuple([(*unpack_lsn(first), unpack_lsn(last)[1]) for first, last in spans])
-
-
-def singly(lsns: Iterable[int]) -> list[tuple[int, int]]:
-    """LSNs as spans of one each."""
-    return [(lsn, lsn) for lsn in lsns]
 
 
 def _runs(

@@ -1,0 +1,320 @@
+"""Leases."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from message_queue.core.delivery.in_flight import (
+    Grant,
+    InFlightBatch,
+    Taken,
+)
+from message_queue.core.delivery.message import (
+    BEHIND,
+    DONE,
+    EXHAUSTED,
+    EXPIRED,
+    LEASED,
+    MAX_LEASE_MS,
+    MIN_PREFETCH_LEASE_MS,
+    READY,
+    SETTLING,
+    Ending,
+    Entry,
+    Receipt,
+    Verdict,
+    parse_receipt,
+)
+from message_queue.core.delivery.queue_state import Queue, Waiter
+from message_queue.core.delivery.queue_table import QueueTable
+from message_queue.core.ids import unpack_lsn
+from message_queue.core.operations import MAX_ANSWER_BYTES
+
+SLICE = 1000
+"""Entries that one step of a purge, or of time, works on: a few milliseconds of the node's loop."""
+DRAWN_AT_LEAST = 16
+"""Consumers that ask for fewer take them from the line: 64 at least come into play at a time."""
+SpanVerdict = tuple[int, int, Verdict]
+"""(first, last, what became of them)"""
+
+
+class LeasingQueues(QueueTable):
+    """Base."""
+
+    # ── consumers ───────────────────────────────────────────────────────────────────────────────
+
+    def take(
+        self,
+        queue_name: str,
+        most: int,
+        visibility_ms: int | None,
+        now_ms: int,
+        prefetch: bool = False,
+    ) -> list[Taken]:
+        """Lease up to `most` messages; the queue's visibility when `visibility_ms` is None."""
+        queue = self.by_name.get(queue_name)
+        if queue is None or queue.waiters:
+            # Those who wait came first; a ready message would already be theirs.
+            return []
+        return self._take(queue, most, visibility_ms, prefetch, now_ms)
+
+    def _take(
+        self, queue: Queue, most: int, visibility_ms: int | None, prefetch: bool, now_ms: int
+    ) -> list[Taken]:
+        lease_ms = queue.settings.visibility_ms if visibility_ms is None else visibility_ms
+        if lease_ms < MIN_PREFETCH_LEASE_MS and prefetch and visibility_ms is None:
+            lease_ms = MIN_PREFETCH_LEASE_MS
+        taken: list[Taken] = []
+        left, room_bytes = 0 if queue.purges else most, MAX_ANSWER_BYTES
+        while left and room_bytes > 0:
+            if left >= DRAWN_AT_LEAST and (drawn := self._draw(queue, left, room_bytes)):
+                left -= self._lease_drawn(queue, drawn, now_ms, now_ms + lease_ms, prefetch)
+                room_bytes -= sum([batch.body_bytes for batch in drawn])
+                taken += drawn
+                continue
+            entry = self._next(queue, left)
+            if entry is None:
+                break
+            if queue.expired(entry, now_ms):
+                if len(self.endings) >= SLICE or queue.name in self._expiring:
+                    self._expiring[queue.name] = queue
+                    break
+                self._end(queue, entry, EXPIRED)
+                continue
+            entry.epoch = self.epoch
+            entry.attempt += 1
+            entry.prefetched = prefetch
+            entry.leased_ms = now_ms
+            self._lease_until(queue, entry, now_ms + lease_ms)
+            taken.append(entry)
+            left -= 1
+            room_bytes -= entry.body_bytes
+        return taken
+
+    def clearing(self, queue_name: str) -> bool:
+        """Whether ready messages may lie behind others that are being purged or expire."""
+        queue = self.by_name.get(queue_name)
+        return queue is not None and (queue.purges > 0 or queue_name in self._expiring)
+
+    def wait(
+        self,
+        token: int,
+        queue_name: str,
+        most: int,
+        visibility_ms: int | None,
+        prefetch: bool = False,
+    ) -> None:
+        """Stand in line; a `Grant` with this token comes out of `drain` once."""
+        queue = self._queue(queue_name)
+        queue.waiters[token] = Waiter(token, most, visibility_ms, prefetch)
+        self._waiting_in[token] = queue
+
+    def cancel(self, token: int) -> None:
+        """Leave the line (time over, or the client went away). Harmless when no longer in it."""
+        queue = self._waiting_in.pop(token, None)
+        if queue is not None:
+            del queue.waiters[token]
+            self._drop_if_idle(queue)
+
+    def waiting(self) -> list[int]:
+        """Tokens of all who wait."""
+        return list(self._waiting_in)
+
+    def resume(self, now_ms: int) -> None:
+        """Deliver again, first to those who waited. O(waiters)."""
+        self.paused = False
+        for queue in list({queue.name: queue for queue in self._waiting_in.values()}.values()):
+            self._serve(queue, now_ms)
+
+    def _serve(self, queue: Queue, now_ms: int) -> None:
+        """Hand ready messages to those who wait, first come, first served."""
+        while queue.waiters and not self.paused:
+            token, waiter = next(iter(queue.waiters.items()))
+            taken = self._take(queue, waiter.most, waiter.visibility_ms, waiter.prefetch, now_ms)
+            if not taken:
+                return
+            del queue.waiters[token], self._waiting_in[token]
+            self.grants.append(Grant(token, taken))
+
+    def _ready(self, queue: Queue, entry: Entry, now_ms: int) -> None:
+        self._ready_all(queue, (entry,), now_ms)
+
+    def _ready_all(self, queue: Queue, entries: Iterable[Entry], now_ms: int) -> None:
+        """All first, so that who waits for several of them gets several."""
+        for entry in entries:
+            self._move(queue, entry, READY)
+            if queue.expired(entry, now_ms):
+                self._end(queue, entry, EXPIRED)
+            else:
+                queue.line.push(entry)
+        if queue.waiters:
+            self._serve(queue, now_ms)
+
+    def drain(self) -> tuple[list[Grant], list[Ending]]:
+        """What was decided since the last call: messages for waiters, and ends to make durable."""
+        grants, self.grants = self.grants, []
+        endings, self.endings = self.endings, []
+        return grants, endings
+
+    # ── acks, nacks, extensions ─────────────────────────────────────────────────────────────────
+
+    def settle(self, lsn: int, receipt: Receipt | None) -> Verdict:
+        """Begin to end a message for a consumer: DONE moves it to SETTLING."""
+        entry = self._named(lsn, receipt)
+        if type(entry) is not Entry:
+            return entry
+        self._move(self.by_name[entry.queue], entry, SETTLING)
+        return DONE
+
+    def settle_span(self, first: int, last: int, text: str | None) -> list[SpanVerdict]:
+        """`settle` for messages that follow each other, with one receipt, as its text: a verdict
+        for each part of them that has one."""
+        receipt = parse_receipt(text) if text is not None else None
+        found: list[SpanVerdict] = []
+        lsn = first
+        while lsn <= last:
+            batch = self.in_flight.holding(lsn) if lsn not in self.entries else None
+            upto = min(last, batch.last) if batch is not None else lsn
+            if batch is None:
+                verdict = self.settle(lsn, receipt)
+            else:
+                verdict = self._settle_batch(batch, lsn, upto, receipt)
+            found.append((lsn, upto, verdict))
+            lsn = upto + 1
+        return found
+
+    def _settle_batch(
+        self, batch: InFlightBatch, first: int, last: int, receipt: Receipt | None
+    ) -> Verdict:
+        if batch.settling:
+            return Verdict.SETTLING
+        if self._stale(receipt, Receipt(batch.epoch, 1)):
+            return Verdict.OVERTAKEN
+        self._settling(self._cut(batch, first, last), settling=True)
+        return DONE
+
+    def unsettle_all(self, spans: Iterable[tuple[int, int]], now_ms: int) -> None:
+        """`unsettle` for many: (first, last) of what follows each other."""
+        for part in self._parts(spans):
+            if type(part) is not InFlightBatch:
+                self.unsettle(part, now_ms)
+            elif part.settling and part.due_ms <= now_ms:
+                self._ready_all(self.by_name[part.queue], self._apart(part), now_ms)
+            elif part.settling:
+                self._settling(part, settling=False)
+
+    def unsettle(self, lsn: int, now_ms: int) -> None:
+        """The end was refused for certain: the message stands where it stood."""
+        entry = self.entries.get(lsn)
+        if entry is None or entry.state is not SETTLING:
+            return
+        queue = self.by_name[entry.queue]
+        if entry.group is not None and queue.groups[entry.group].head is not entry:
+            self._move(queue, entry, BEHIND)
+            if expires_ms := queue.expires_ms(entry):
+                self.timers.add(expires_ms, lsn)
+        elif entry.due_ms > now_ms and entry.attempt:
+            self._lease_until(queue, entry, entry.due_ms)
+        else:
+            self._ready(queue, entry, now_ms)
+
+    def release_all(self, spans: Iterable[tuple[int, int, Receipt]], now_ms: int) -> None:
+        """`release` for many: (first, last, receipt) of what follows each other."""
+        for first, last, receipt in spans:
+            for part in self._parts([(first, last)]):
+                if type(part) is not InFlightBatch:
+                    self.release(part, receipt, now_ms)
+                elif not part.settling and receipt == Receipt(part.epoch, 1):
+                    entries = self._apart(part)
+                    for entry in entries:
+                        entry.unseen = 1
+                        entry.given_back()
+                    self._ready_all(self.by_name[part.queue], entries, now_ms)
+
+    def release(self, lsn: int, receipt: Receipt, now_ms: int) -> Verdict:
+        """Undo a delivery that never reached its consumer: it was no attempt."""
+        entry = self._named(lsn, receipt)
+        if type(entry) is not Entry:
+            return entry
+        if entry.state is LEASED and receipt == Receipt(entry.epoch, entry.attempt):
+            entry.unseen += 1
+            entry.given_back()
+            self._ready(self.by_name[entry.queue], entry, now_ms)
+        return DONE
+
+    def nack(self, lsn: int, receipt: Receipt | None, delay_ms: int, now_ms: int) -> Verdict:
+        """Give a message back, to be delivered again after `delay_ms`."""
+        entry = self._named(lsn, receipt)
+        if type(entry) is not Entry:
+            return entry
+        queue = self.by_name[entry.queue]
+        if entry.state is LEASED and queue.exhausted(entry):
+            self._end(queue, entry, EXHAUSTED)
+        elif entry.state in (LEASED, READY):
+            entry.suspect = False  # its consumer lives
+            entry.given_back()
+            if delay_ms > 0:
+                self._delay_until(queue, entry, now_ms + delay_ms)
+            elif entry.state is LEASED:
+                self._ready(queue, entry, now_ms)
+        return DONE
+
+    def extend(
+        self,
+        lsn: int,
+        receipt: Receipt | None,
+        visibility_ms: int,
+        now_ms: int,
+        begun: bool = False,
+    ) -> Verdict:
+        """Let a lease end `visibility_ms` from now. A lease that ended while nobody else took
+        the message is taken up again: its holder still is the only one. `begun`: see `Extend`."""
+        entry = self._named(lsn, receipt)
+        if type(entry) is not Entry:
+            return entry
+        if entry.state is READY and not entry.attempt and receipt is not None:
+            # An earlier leader had leased it, and could not pass that on.
+            entry.epoch, entry.attempt = receipt.epoch, receipt.attempt
+            entry.leased_ms = entry.due_ms = now_ms
+        if entry.state not in (LEASED, READY) or not entry.due_ms:
+            return Verdict.NOT_LEASED
+        left_ms = entry.leased_ms + MAX_LEASE_MS - now_ms
+        if visibility_ms > left_ms:
+            if not begun or left_ms <= 0:
+                return Verdict.TOO_LONG
+            visibility_ms = left_ms  # else work under a lease of 12 hours could never begin
+        if visibility_ms == 0:
+            return self.nack(lsn, receipt, 0, now_ms)
+        if entry.state is READY and entry.prefetched:
+            entry.unseen -= 1
+        if begun:
+            entry.prefetched = False
+        self._lease_until(self.by_name[entry.queue], entry, now_ms + visibility_ms)
+        self._trim_timers()
+        return DONE
+
+    def _named(self, lsn: int, receipt: Receipt | None) -> Entry | Verdict:
+        """The message that a consumer means, or why it has no say about it."""
+        entry = self.entries.get(lsn)
+        if entry is None:
+            batch = self.in_flight.holding(lsn)
+            if batch is not None and batch.settling:
+                return Verdict.SETTLING
+            if batch is not None and self._stale(receipt, Receipt(batch.epoch, 1)):
+                return Verdict.OVERTAKEN
+            entry = self._find(lsn)
+        if entry is None:
+            return Verdict.SETTLING if self.ending.has(*unpack_lsn(lsn)) else Verdict.UNKNOWN
+        if entry.state is SETTLING:
+            return Verdict.SETTLING
+        stale = receipt is not None and self._stale(receipt, Receipt(entry.epoch, entry.attempt))
+        return Verdict.OVERTAKEN if stale else entry
+
+    def _stale(self, receipt: Receipt | None, last: Receipt) -> bool:
+        """Whether a receipt is not that of the last delivery: a later one exists, or it was never
+        given. (One of an earlier leader whose lease was forgotten is good while nobody else has the
+        message.)"""
+        if receipt is None:
+            return False
+        # What this leader gave it knows; a later number than that was never given.
+        return receipt < last or (receipt.epoch >= self.epoch and receipt != last)

@@ -1,0 +1,446 @@
+"""Where the messages of a partition are."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator
+from itertools import islice
+
+from message_queue.core.delivery.backlog import (
+    SLOT_BYTES,
+    IndexEntry,
+    IndexView,
+    WaitingBatches,
+)
+from message_queue.core.delivery.in_flight import (
+    IN_FLIGHT_BYTES,
+    Grant,
+    InFlight,
+    InFlightBatch,
+    Taken,
+    Timers,
+    singles,
+)
+from message_queue.core.delivery.message import (
+    ALLOWED,
+    BEHIND,
+    DELAYED,
+    LEASED,
+    PRIORITIES,
+    READY,
+    SETTLING,
+    Counts,
+    Ended,
+    Ending,
+    Entry,
+    MessageMeta,
+    Settings,
+    State,
+    default_settings,
+    waits_for_nothing,
+)
+from message_queue.core.delivery.queue_state import Queue, before
+from message_queue.core.sequence_sets import SequenceSet
+
+ENTRY_BYTES = 640
+"""About what a message in play takes in memory besides its body (measured)."""
+QUEUE_BYTES = 3200
+"""About what a queue takes in memory besides its messages (measured)."""
+RECALLED_AT_LEAST = 64
+RECALLED_AT_ONCE = 256
+CHUNK_BITS = 10
+"""No batch reaches across a multiple of 1,024."""
+
+
+class QueueTable:
+    """Base."""
+
+    def __init__(self, epoch: int, index_view: IndexView | None = None) -> None:
+        """`index_view`: what the disk knows of messages without an entry; None: all have one."""
+        self.epoch = epoch
+        self.index_view = index_view
+        self.by_name: dict[str, Queue] = {}
+        self.entries: dict[int, Entry] = {}
+        self.in_flight = InFlight()
+        self.waiting_batches = WaitingBatches(index_view)
+        self.delivered: dict[int, Entry] = {}
+        """Entries that were delivered and are still held; with the batches, what a successor should
+        know."""
+        self.deliveries_changed = 0
+        """Counts changes of that."""
+        self.resident_bytes = 0
+        """Bodies of messages in play that are in memory."""
+        self.paused = False
+        """Nobody who waits is served: the right to deliver is in doubt. See `resume`."""
+        self.ending = SequenceSet()
+        """Purged out of a backlog: their end is being stored."""
+        self.timers = Timers()
+        self._retained: dict[str, int] = {}
+        """Queue -> when the oldest message of its backlog may expire."""
+        self._untimed: dict[str, deque[Entry]] = {}
+        """Queue -> entries that have no timer for its new retention yet."""
+        self._expiring: dict[str, Queue] = {}
+        """Queues in which a consumer met a whole slice of expired messages: `tick` looks on."""
+        self._waiting_in: dict[int, Queue] = {}
+        self.endings: list[Ending] = []
+        self.grants: list[Grant] = []
+
+    # ── figures ─────────────────────────────────────────────────────────────────────────────────
+
+    def queue_names(self) -> list[str]:
+        """Queues that were configured, hold a message or held one in this epoch."""
+        return [q.name for q in self.by_name.values() if q.configured or q.used]
+
+    def exists(self, queue_name: str) -> bool:
+        """Whether `queue_names` has it. O(1)."""
+        queue = self.by_name.get(queue_name)
+        return queue is not None and (queue.configured or queue.used)
+
+    def settings(self, queue_name: str) -> Settings:
+        """In force for a queue, whether it exists or not."""
+        queue = self.by_name.get(queue_name)
+        return queue.settings if queue else default_settings(queue_name)
+
+    def length(self, queue_name: str) -> int:
+        """Messages held, whatever their state. O(1)."""
+        queue = self.by_name.get(queue_name)
+        return queue.held if queue else 0
+
+    def counts(self, queue_name: str) -> Counts:
+        """Figures of a queue, zeros for one that does not exist. O(batches in flight)."""
+        queue = self.by_name.get(queue_name)
+        if queue is None:
+            return Counts(0, 0, 0, 0, None, 0)
+        at, backlog = queue.counts, queue.backlog
+        times = [entries[0].enqueued_ms for entries in (queue.arrivals, queue.recalled) if entries]
+        times += [batch.enqueued_ms for batch in self.in_flight if batch.queue == queue_name]
+        oldest = backlog.oldest()
+        if oldest is not None and (waiting := self.waiting_batches.entry(oldest)) is not None:
+            times.append(waiting.enqueued_ms)
+        return Counts(
+            ready=at[READY] + at[BEHIND] + backlog.count,
+            in_flight=at[LEASED] + at[SETTLING] + backlog.ending,
+            delayed=at[DELAYED],
+            bytes=queue.bytes + backlog.bytes + backlog.ending_bytes,
+            oldest_ms=min(times, default=None),
+            waiters=len(queue.waiters),
+            arrived=queue.arrived,
+        )
+
+    @property
+    def held(self) -> int:
+        """Messages of all queues. O(queues)."""
+        waiting = sum(q.backlog.held for q in self.by_name.values())
+        return len(self.entries) + self.in_flight.messages + waiting
+
+    @property
+    def memory_bytes(self) -> int:
+        """About what queues, messages in play, and bodies take. O(1)."""
+        of_entries = ENTRY_BYTES * len(self.entries) + QUEUE_BYTES * len(self.by_name)
+        of_batches = IN_FLIGHT_BYTES * self.in_flight.count + SLOT_BYTES * self.in_flight.bodies
+        return self.resident_bytes + self.waiting_batches.bytes + of_entries + of_batches
+
+    def _queue(self, name: str) -> Queue:
+        queue = self.by_name.get(name)
+        if queue is None:
+            queue = self.by_name[name] = Queue(name)
+        return queue
+
+    def _drop_if_idle(self, queue: Queue) -> None:
+        """A queue that nobody configured, used or waits for leaves no trace."""
+        if not (queue.used or queue.waiters or queue.configured or queue.purges):
+            self.by_name.pop(queue.name, None)
+            self._retained.pop(queue.name, None)
+
+    # ── states ──────────────────────────────────────────────────────────────────────────────────
+
+    def _move(self, queue: Queue, entry: Entry, state: State) -> None:
+        if state not in ALLOWED[entry.state]:
+            raise AssertionError(f"{entry.state.name} to {state.name}")
+        queue.counts[entry.state] -= 1
+        queue.counts[state] += 1
+        if state is LEASED:
+            self.delivered[entry.lsn] = entry
+            self.deliveries_changed += 1
+        elif entry.state is LEASED:
+            self.deliveries_changed += 1
+        entry.state = state
+
+    def _delay_until(self, queue: Queue, entry: Entry, due_ms: int) -> None:
+        self._move(queue, entry, DELAYED)
+        entry.due_ms = due_ms
+        self.timers.add(due_ms, entry.lsn)
+
+    def _lease_until(self, queue: Queue, entry: Entry, due_ms: int) -> None:
+        self._move(queue, entry, LEASED)
+        entry.due_ms = due_ms
+        self.timers.add(due_ms, entry.lsn)
+
+    def _end(self, queue: Queue, entry: Entry, reason: Ended) -> None:
+        self._move(queue, entry, SETTLING)
+        self.endings.append(Ending(entry, reason))
+
+    def _settling(self, batch: InFlightBatch, settling: bool) -> None:
+        counts = self.by_name[batch.queue].counts
+        counts[batch.state] -= batch.count
+        batch.settling = settling
+        counts[batch.state] += batch.count
+        self.deliveries_changed += 1
+
+    def _trim_timers(self) -> None:
+        """Who extends a lease leaves the old moment's timer behind."""
+        if self.timers.crowded(len(self.entries) + self.in_flight.count):
+            self.timers.replace(self._moments())
+
+    def _moments(self) -> Iterator[tuple[int, int]]:
+        """What there must be a timer for. One that is SETTLING may be refused its end."""
+        for entry in self.entries.values():
+            if entry.state is DELAYED or entry.state is LEASED:
+                yield entry.due_ms, entry.lsn
+            if expires_ms := self.by_name[entry.queue].expires_ms(entry):
+                yield expires_ms, entry.lsn
+        for batch in self.in_flight:
+            yield batch.due_ms, batch.first
+
+    def _watch_retention(self, queue: Queue) -> IndexEntry | None:
+        """Look at the backlog again when its oldest message expires. That one, if it ever does."""
+        kept_ms = queue.settings.retention_ms
+        lsn = queue.backlog.oldest() if kept_ms is not None else None
+        waiting = self.waiting_batches.entry(lsn) if lsn is not None else None
+        if waiting is None or kept_ms is None:
+            self._retained.pop(queue.name, None)
+        else:
+            self._retained[queue.name] = waiting.enqueued_ms + kept_ms
+        return waiting
+
+    # ── into play ───────────────────────────────────────────────────────────────────────────────
+
+    def _enter(self, queue: Queue, entry: Entry, among: deque[Entry]) -> None:
+        """A message has an entry from now on."""
+        self.entries[entry.lsn] = entry
+        among.append(entry)
+        queue.bytes += entry.body_bytes
+        if entry.body is not None:
+            self.resident_bytes += entry.body_bytes
+        if expires_ms := queue.expires_ms(entry):
+            self.timers.add(expires_ms, entry.lsn)
+
+    def _find(self, lsn: int) -> Entry | None:
+        """The message of an LSN: in play, taken out of its batch, or called into play."""
+        entry = self.entries.get(lsn)
+        if entry is not None:
+            return entry
+        batch = self.in_flight.holding(lsn)
+        if batch is not None:
+            return self._apart(self._cut(batch, lsn, lsn))[0]
+        waiting = self.waiting_batches.entry(lsn)
+        queue = self.by_name.get(waiting.queue) if waiting is not None else None
+        if (
+            waiting is None
+            or queue is None
+            or not queue.backlog.take_span(waiting.priority, lsn, lsn)
+        ):
+            return None
+        self._recall(queue, waiting.priority, lsn, lsn)
+        return self.entries[lsn]
+
+    def _recall(self, queue: Queue, priority: int, first: int, last: int) -> None:
+        """Messages that have just left the backlog get entries, and stand in line."""
+        for entry in self.waiting_batches.draw_each(queue.name, priority, first, last):
+            queue.backlog.bytes -= entry.body_bytes
+            self._enter(queue, entry, queue.recalled)
+            entry.state = READY
+            queue.line.push(entry)
+        queue.counts[READY] += last - first + 1
+
+    def _recall_first(self, queue: Queue, priority: int, most: int) -> None:
+        """The first ones of a backlog come into play."""
+        most = min(max(most, RECALLED_AT_LEAST), RECALLED_AT_ONCE)
+        for first, last in queue.backlog.take_first(priority, most, None):
+            self._recall(queue, priority, first, last)
+
+    def _next(self, queue: Queue, most: int) -> Entry | None:
+        """The next message in line, still in it. `most`: how many will be asked for in a row."""
+        entry = queue.line.peek()
+        head = queue.backlog.head()
+        if head is None or (entry is not None and before(entry, head)):
+            return entry
+        self._recall_first(queue, head[0], most)
+        return queue.line.peek()
+
+    def browse(self, queue_name: str, most: int) -> list[Entry]:
+        """Ready messages in the order of delivery, without leasing them."""
+        queue = self.by_name.get(queue_name)
+        if queue is None:
+            return []
+        while True:
+            found = queue.line.browse(most)
+            head = queue.backlog.head()
+            if head is None or (len(found) >= most and before(found[-1], head)):
+                return found
+            self._recall_first(queue, head[0], most)
+
+    def browse_held(self, queue_name: str, states: Collection[State], most: int) -> list[Taken]:
+        """Messages that nobody is given now, as they lie: O(messages in play). The last of what is
+        returned may be a batch that goes beyond `most`."""
+        queue = self.by_name.get(queue_name)
+        held = (entry for entry in queue.entries() if entry.state in states) if queue else ()
+        found: list[Taken] = list(islice(held, most))
+        messages = len(found)
+        for batch in self.in_flight if LEASED in states else ():
+            if messages >= most:
+                break
+            if batch.queue == queue_name:
+                found.append(batch)
+                messages += batch.count
+        return found
+
+    # ── batches in flight ───────────────────────────────────────────────────────────────────────
+
+    def _draw(self, queue: Queue, most: int, room_bytes: int) -> list[InFlightBatch]:
+        """Up to `most` messages from the head of the backlog, as far as they come before those in
+        line and (but for the last ones of a waiting batch) fit: in no state yet, and in none of the
+        counts. [] also if their lifetime must be watched."""
+        head = queue.backlog.head()
+        if head is None or queue.settings.retention_ms is not None:
+            return []
+        entry, below = queue.line.peek(), None
+        if entry is not None:
+            if before(entry, head):
+                return []
+            below = entry.lsn if entry.priority == head[0] else None
+        drawn: list[InFlightBatch] = []
+        for first, last in queue.backlog.take_first(head[0], most, below):
+            while first <= last and room_bytes > 0:
+                batch = self.waiting_batches.draw(queue.name, head[0], first, last, room_bytes)
+                room_bytes -= batch.body_bytes
+                drawn.append(batch)
+                first += batch.count
+            if first <= last:
+                queue.backlog.add_run(first, last + 1 - first, head[0], 0)
+        return drawn
+
+    def _lease_drawn(
+        self, queue: Queue, drawn: list[InFlightBatch], now_ms: int, due_ms: int, prefetch: bool
+    ) -> int:
+        """Messages straight from the backlog are leased: READY and LEASED in the same moment. How
+        many they are."""
+        messages = size = 0
+        for batch in drawn:
+            batch.epoch, batch.leased_ms, batch.due_ms = self.epoch, now_ms, due_ms
+            batch.prefetched = prefetch
+            messages += batch.count
+            size += batch.body_bytes
+            if batch.bodies is not None:
+                self.resident_bytes += batch.body_bytes
+            self.in_flight.add(batch)
+            self.timers.add(due_ms, batch.first)
+        queue.backlog.bytes -= size
+        queue.bytes += size
+        queue.counts[LEASED] += messages
+        self.deliveries_changed += 1
+        return messages
+
+    def _parts(self, spans: Iterable[tuple[int, int]]) -> Iterator[InFlightBatch | int]:
+        """What (first, last) of messages in play are: batches, cut to fit, and single LSNs."""
+        for lsn, last in spans:
+            while lsn <= last:
+                batch = self.in_flight.holding(lsn) if lsn not in self.entries else None
+                if batch is None:
+                    yield lsn
+                    lsn += 1
+                else:
+                    batch = self._cut(batch, lsn, min(last, batch.last))
+                    lsn += batch.count
+                    yield batch
+
+    def _cut(self, batch: InFlightBatch, first: int, last: int) -> InFlightBatch:
+        """Those of a batch as a batch of their own."""
+        if first == batch.first and last == batch.last:
+            return batch
+        wanted, *others = self.in_flight.cut(batch, first, last)
+        for piece in (wanted, *others):
+            self.timers.add(piece.due_ms, piece.first)
+        return wanted
+
+    def _apart(self, batch: InFlightBatch) -> list[Entry]:
+        """A batch's messages, each with an entry from now on, in the state they were in."""
+        queue = self.by_name[batch.queue]
+        found = singles(batch)
+        self._leave(queue, batch)
+        for entry in found:
+            stored = self.waiting_batches.on_disk(entry.lsn) if batch.meta is None else None
+            if stored is not None:
+                entry.enqueued_ms = stored.enqueued_ms
+            self._enter(queue, entry, queue.recalled)
+            self.delivered[entry.lsn] = entry
+            self.timers.add(entry.due_ms, entry.lsn)
+        return found
+
+    def _leave(self, queue: Queue, batch: InFlightBatch) -> None:
+        """A batch is none any more."""
+        self.in_flight.remove(batch)
+        queue.bytes -= batch.body_bytes
+        if batch.bodies is not None:
+            self.resident_bytes -= batch.body_bytes
+
+    # ── bodies that are only on disk (see `node/body_reader.py`) ─────────────────────────────────────────
+
+    def at_hand(self, queue_name: str) -> bool:
+        """Whether the body of the message whose turn it is is in memory."""
+        queue = self.by_name.get(queue_name)
+        if queue is None:
+            return True
+        entry, head = queue.line.peek(), queue.backlog.head()
+        if head is not None and (entry is None or not before(entry, head)):
+            return self.waiting_batches.holding(head[1]) is not None
+        return entry is None or entry.body is not None
+
+    def ahead(self, queue_name: str) -> list[Entry]:
+        """Messages whose turn is near and whose bodies are only on disk."""
+        queue = self.by_name.get(queue_name)
+        found = queue.line.browse(RECALLED_AT_LEAST) if queue is not None else []
+        return [entry for entry in found if entry.body is None]
+
+    def attach(self, entry: Entry, body: bytes) -> None:
+        """A body was read ahead of its delivery."""
+        if entry.body is None and self.entries.get(entry.lsn) is entry:
+            entry.body = body
+            self.resident_bytes += entry.body_bytes
+
+    def head(self, queue_name: str) -> tuple[int, int, int] | None:
+        """(priority, LSN, mean body size) of a backlog: where it begins."""
+        queue = self.by_name.get(queue_name)
+        head = queue.backlog.head() if queue is not None else None
+        if queue is None or head is None:
+            return None
+        return *head, queue.backlog.bytes // queue.backlog.count
+
+    def behind(self, queue_name: str, priority: int, lsn: int, most: int) -> list[tuple[int, int]]:
+        """Up to `most` messages of a backlog behind an LSN: (first, last) of those that lie
+        together, in a waiting batch or on disk."""
+        queue = self.by_name.get(queue_name)
+        found: list[tuple[int, int]] = []
+        for first, last in queue.backlog.after(priority, lsn, most) if queue is not None else ():
+            while first <= last:
+                end = self.waiting_batches.end(first)
+                found.append((first, min(last, end - 1)))
+                first = end
+        return found
+
+    def fill(self, queue_name: str, first: int, meta: MessageMeta, bodies: list[bytes]) -> bool:
+        """The bodies of messages that wait, which follow each other within a chunk, were read from
+        disk: they are kept if all of them still wait, and lie nowhere else."""
+        queue, last = self.by_name.get(queue_name), first + len(bodies) - 1
+        if (
+            queue is None
+            or meta.queue != queue_name
+            or not waits_for_nothing(meta)
+            or not 0 <= meta.priority < PRIORITIES
+            or not queue.backlog.covers(meta.priority, first, last)
+            or self.waiting_batches.holding(first) is not None
+            or self.waiting_batches.next_first(first) <= last
+        ):
+            return False
+        self.waiting_batches.add(first, meta, bodies)
+        return True
