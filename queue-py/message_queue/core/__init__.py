@@ -1,1 +1,1 @@
-"""What the queue decides, without doing it: no clock, no chance, no I/O."""
+"""The queue's state machines. They perform no I/O, read no clock and use only seeded randomness."""

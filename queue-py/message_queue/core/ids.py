@@ -1,8 +1,9 @@
-"""Message ids: readable, and never mistaken for one another.
+"""Encoding and parsing of message IDs and batch receipts.
 
-`3f-1c2-7-9ad1` is partition 0x3f, epoch 0x1c2, sequence number 7 and a check. The id names its
-partition, so any node knows whom to ask; the check tells an id that was issued from one that
-somebody made up or mistyped: the causal context also covers records that are no messages.
+The ID `3f-1c2-7-9ad1` consists of partition 0x3f, epoch 0x1c2, sequence number 7 and a checksum.
+Because the ID contains the partition, any node can route a request for it. The checksum
+distinguishes an issued ID from an invented or mistyped one. The replicated state cannot do that
+alone, because its context also covers records that are not messages.
 """
 
 from __future__ import annotations
@@ -20,29 +21,32 @@ MAX_EPOCH = 1 << 53
 _ID: Final = re.compile(
     r"(0|[1-9a-f][0-9a-f]{0,2})-([1-9a-f][0-9a-f]{0,13})-([1-9a-f][0-9a-f]{0,9})-([0-9a-f]{4})"
 )
-"""Only one text names a message: small letters, no zeros in front."""
+"""Each message has exactly one valid ID: lowercase, without leading zeros."""
 
 
 class MessageName(NamedTuple):
-    """What an id says."""
+    """The partition and LSN that a message ID encodes."""
 
     partition: int
     lsn: int
 
 
 def pack_lsn(epoch: int, seq: int) -> int:
-    """An LSN as one integer that sorts like (epoch, seq). An epoch has fewer than 2**40 records."""
+    """Pack an LSN into one integer that sorts like (epoch, seq).
+
+    An epoch has fewer than 2**40 records.
+    """
     return epoch << SEQ_BITS | seq
 
 
 def unpack_lsn(lsn: int) -> tuple[int, int]:
-    """(epoch, seq) of a packed LSN."""
+    """Return the (epoch, seq) of a packed LSN."""
     return lsn >> SEQ_BITS, lsn & _SEQ_MASK
 
 
 @lru_cache(maxsize=1024)
 def _head(partition: int, epoch: int) -> tuple[bytes, int]:
-    """What the ids of a partition and an epoch begin with, and its CRC."""
+    """Return the prefix that all IDs of a partition and epoch share, and its CRC."""
     head = b"%x-%x-" % (partition, epoch)
     return head, crc32(head)
 
@@ -51,18 +55,24 @@ _PAIRS: Final = [b"%02x" % low for low in range(256)]
 _CHECKS: Final = int.from_bytes(
     b"".join([((crc32(pair) ^ crc32(b"00")) & 0xFFFF).to_bytes(2) for pair in _PAIRS])
 )
-"""A CRC is linear: by so much the checks of 256 ids in a row differ from that of their first."""
+"""The XOR difference between the checksums of 256 consecutive IDs and the first one's.
+
+It is the same for every block of 256, because a CRC is linear.
+"""
 _TAILS: Final = [b"", *[pair + b"-.... " for pair in _PAIRS]]
 RUN_AT_LEAST: Final = 8
-"""So many ids in a row are made 256 at a time."""
+"""The minimum number of consecutive IDs for which a table of 256 IDs is built."""
 _STEM: Final = -len("ff-ffff")
-"""Up to here the ids of such 256 are alike."""
+"""The IDs in one table are identical up to this index."""
 _MOST_TABLES: Final = 16
 
 
 @lru_cache(maxsize=64)
 def _ids_in(partition: int, epoch: int, number: int) -> list[bytes]:
-    """The ids of the 256 seqs from `number` * 256 on: they differ in two digits and the check."""
+    """Build the IDs of the 256 sequence numbers that start at `block` * 256.
+
+    These IDs differ only in the last two digits of the sequence number and in the checksum.
+    """
     if not number:
         return [id_bytes(partition, pack_lsn(epoch, seq)) for seq in range(256)]
     head, seed = _head(partition, epoch)
@@ -77,7 +87,7 @@ def _ids_in(partition: int, epoch: int, number: int) -> list[bytes]:
 
 
 def ids_of(partition: int, first: int, count: int) -> list[bytes]:
-    """`id_bytes` of consecutive LSNs of one epoch."""
+    """Return the IDs of `count` consecutive LSNs of one epoch, as bytes."""
     if count == 1:
         return [id_bytes(partition, first)]
     if count < RUN_AT_LEAST:
@@ -94,23 +104,24 @@ def ids_of(partition: int, first: int, count: int) -> list[bytes]:
 
 @lru_cache(maxsize=64)
 def _names_in(partition: int, epoch: int, number: int) -> dict[str, MessageName]:
-    """`_ids_in`, to be read back."""
+    """Map each ID in `_id_table` to its parsed form."""
     first = pack_lsn(epoch, number << 8)
     ids = _ids_in(partition, epoch, number)
     return {
         name.decode(): MessageName(partition, first + low)
         for low, name in enumerate(ids)
-        if number or low  # no record has the seq 0
+        if number or low  # Sequence numbers start at 1.
     }
 
 
 def parse_ids(texts: Sequence[str]) -> list[MessageName | None]:
-    """`parse_id` of many: mostly neighbours, of which only the first has to be taken apart."""
+    """Parse many IDs, using a lookup table for those that are close together."""
     if len(texts) < RUN_AT_LEAST:
         return list(map(parse_id, texts))
     names: list[MessageName | None] = []
     known: dict[str, MessageName] = {}
-    # A table costs what a hundred ids do: ids that lie far apart get none, and no call many.
+    # Building a table costs as much as parsing a hundred IDs. Build one only for a block that many
+    # of the IDs belong to, and limit the number of tables per call.
     worth = max(RUN_AT_LEAST, len(texts) // _MOST_TABLES)
     neighbours = Counter([text[:_STEM] for text in texts])
     for text in texts:
@@ -125,19 +136,19 @@ def parse_ids(texts: Sequence[str]) -> list[MessageName | None]:
 
 
 def message_id(partition: int, lsn: int) -> str:
-    """The id that clients see."""
+    """Return the ID that clients see for a message."""
     return id_bytes(partition, lsn).decode()
 
 
 def id_bytes(partition: int, lsn: int) -> bytes:
-    """`message_id` as it stands in JSON."""
+    """Return `message_id` as ASCII bytes, ready to be inserted into JSON."""
     head, seed = _head(partition, lsn >> SEQ_BITS)
     seq = b"%x" % (lsn & _SEQ_MASK)
     return b"%b%b-%04x" % (head, seq, crc32(seq, seed) & 0xFFFF)
 
 
 def parse_id(text: str) -> MessageName | None:
-    """What `message_id` gave, or None: such an id was never issued."""
+    """Parse a message ID. Return None if it is malformed or its checksum is wrong."""
     found = _ID.fullmatch(text)
     if found is None:
         return None
@@ -149,8 +160,13 @@ def parse_id(text: str) -> MessageName | None:
 
 
 def delivery_text(partition: int, runs: Iterable[tuple[int, int, int, int]]) -> str:
-    """Names a whole delivery, as (first LSN, messages, epoch and attempt of the receipt): several
-    runs, each of messages of one partition that follow each other."""
+    """Encode the receipt for a delivery of several messages.
+
+    Args:
+        partition: The partition that holds the messages.
+        runs: One (first LSN, count, leader epoch, attempt) tuple for each run of consecutive
+            messages.
+    """
     return ".".join([_run_text(partition, *run) for run in runs])
 
 
@@ -161,7 +177,7 @@ def _run_text(partition: int, first: int, count: int, leader_epoch: int, attempt
 
 
 def parse_delivery(text: str) -> tuple[int, list[tuple[int, int, int, int]]] | None:
-    """What `delivery_text` gave: (partition, runs); None: no delivery was ever named so."""
+    """Parse the output of `format_batch_receipt` into (partition, runs), or None if invalid."""
     runs: list[tuple[int, int, int, int]] = []
     partitions: set[int] = set()
     for part in text.split("."):
@@ -176,7 +192,7 @@ def parse_delivery(text: str) -> tuple[int, list[tuple[int, int, int, int]]] | N
             return None
         if not (seq > 0 and count > 0 and seq + count - 1 <= _SEQ_MASK and attempt > 0):
             return None
-        # Only one text names it: the canonical one, with its check.
+        # Accept only the canonical spelling. This also verifies the checksum.
         if part != _run_text(partition, pack_lsn(epoch, seq), count, leader_epoch, attempt):
             return None
         partitions.add(partition)

@@ -1,7 +1,8 @@
-"""What must hold in every state of the replication core; executable, run after simulated steps.
+"""Invariants of the replication core, which simulations check after each step.
 
-State checks look at one node or at all of them; the ``CommitHistory`` remembers what was committed,
-as no node does, and judges every new leader by it.
+The `check_*` functions inspect the current state of one node or of all nodes. `CommitHistory`
+remembers everything that was ever committed, which no node does, and checks each new leader against
+it.
 """
 
 from __future__ import annotations
@@ -14,19 +15,21 @@ from message_queue.core.sequence_sets import Intervals, SequenceSet
 
 
 def check_state(state: PartitionState) -> None:
-    """A partition's stored state is consistent in itself."""
+    """Assert that a partition's stored state is internally consistent."""
     where = f"partition {state.partition}"
-    assert state.sealed <= state.current_epoch, f"{where}: sealed beyond its epoch"
+    assert state.sealed <= state.current_epoch, f"{where}: sealed epoch exceeds current epoch"
     for span in state.held.spans():
         assert state.records.context.within(span) == (span,), f"{where}: held but not covered"
     for setting in state.records.settings.values():
-        assert state.records.context.has(setting.epoch, setting.seq), f"{where}: stray setting"
+        assert state.records.context.has(setting.epoch, setting.seq), (
+            f"{where}: setting not covered"
+        )
     if state.status is ReplicaStatus.VOTER:
-        assert state.sealed > 0, f"{where}: a member without a seal"
+        assert state.sealed > 0, f"{where}: voter without a seal"
 
 
 def check_node(node: Replicator) -> None:
-    """One node's view is consistent."""
+    """Assert that a node's roles and positions agree with its stored state."""
     for partition, replica in node.replicas.items():
         where = f"node {node.config.node}, partition {partition}"
         leadership, state = replica.leadership, replica.state
@@ -34,14 +37,16 @@ def check_node(node: Replicator) -> None:
         if leadership is not None:
             epoch, last = leadership.epoch, leadership.last
             assert leadership.committed <= last, f"{where}: committed what was never appended"
-            assert leadership.own <= last, f"{where}: stored what was never appended"
+            assert leadership.own <= last, f"{where}: synced records that were never appended"
             assert state.sealed == epoch, f"{where}: leads an epoch that it has not sealed"
-            assert state.current_epoch == epoch, f"{where}: leads an epoch that is over"
+            assert state.current_epoch == epoch, f"{where}: leads an outdated epoch"
 
 
 def check_leaders(nodes: Iterable[tuple[Replicator, int]]) -> None:
-    """At most one node may hand out a partition's messages at any moment. Each node comes with its
-    own clock's time."""
+    """Assert that at most one node may serve each partition.
+
+    Each item of `nodes` pairs a node with the current time on that node's own clock.
+    """
     serving: dict[int, int] = {}
     for node, now_ms in nodes:
         for partition in node.replicas:
@@ -53,7 +58,7 @@ def check_leaders(nodes: Iterable[tuple[Replicator, int]]) -> None:
 
 
 class CommitHistory:
-    """All that was ever committed, seen from outside the cluster."""
+    """An outside observer's record of everything that the cluster proposed and committed."""
 
     def __init__(self) -> None:
         self._entries: dict[tuple[int, int, int], LogEntry] = {}
@@ -63,10 +68,10 @@ class CommitHistory:
         self._committed: dict[int, Intervals] = {}
 
     def proposed(self, partition: int, epoch: int, entries: Iterable[LogEntry]) -> None:
-        """A leader appended these. No LSN is ever given twice."""
+        """Record entries that a leader appended, and assert that no LSN is assigned twice."""
         for entry in one_by_one(entries):
             key = (partition, epoch, entry.seq)
-            assert key not in self._entries, f"lsn {key} was given twice"
+            assert key not in self._entries, f"LSN {key} was assigned twice"
             self._entries[key] = entry
             if isinstance(entry, Ack):
                 asked = self._asked.setdefault(partition, Intervals())
@@ -82,9 +87,12 @@ class CommitHistory:
         durable: Mapping[int, Sequence[PartitionState]],
         groups: Sequence[Sequence[int]],
     ) -> None:
-        """A leader says that first..upto are committed; ``durable``: what each node's disk holds as
-        of its last completed sync (and what it held before it rotted: a majority had it);
-        ``groups``: the replica sets that each need a majority."""
+        """Record that a leader committed `first` to `upto`, and assert that this is justified.
+
+        `durable` maps each node to the state of its disk at its last completed sync. It also
+        includes the states from before any simulated corruption, because those counted toward a
+        majority at the time. Each replica set in `groups` must have the records on a majority.
+        """
         span = (epoch, first, upto)
         have = {
             node
@@ -107,8 +115,7 @@ class CommitHistory:
                     pass
 
     def gained(self, partition: int, state: PartitionState) -> None:
-        """A node begins to lead the partition with this state: nothing committed is missing from
-        it, nothing acked is back."""
+        """Assert that a new leader has every committed record and holds no acked message."""
         for span in self._committed.get(partition, Intervals()).spans():
             assert state.records.context.within(span) == (span,), (
                 f"partition {partition}: the new leader does not know {span}"
@@ -116,7 +123,7 @@ class CommitHistory:
         acked = self._acked.get(partition, Intervals())
         for span in state.held.spans():
             back = acked.within(span)
-            assert not back, f"partition {partition}: {back} came back after their ack"
+            assert not back, f"partition {partition}: {back} reappeared after being acked"
         asked = self._asked.get(partition, Intervals())
         for span in self._puts.get(partition, SequenceSet()).minus(state.held).spans():
             known = asked.within(span)
@@ -126,7 +133,7 @@ class CommitHistory:
             )
 
     def check_held(self, partition: int, state: PartitionState) -> None:
-        """A leader that may hand out messages never holds what was acked."""
+        """Assert that a serving leader holds no message that was acked."""
         acked = self._acked.get(partition, Intervals())
         for span in state.held.spans():
             back = acked.within(span)

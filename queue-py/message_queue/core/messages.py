@@ -1,25 +1,27 @@
-"""What the replication core says to peers, and what it asks the log to keep.
+"""Peer messages and log records of the replication core.
 
-Two tagged unions of frozen structs. ``PeerMessage`` travels between nodes in batches,
-with datagram semantics: it may be lost, doubled, delayed or overtaken. ``LogRecord`` is what
-storage makes durable; replaying the records in order rebuilds the state
-(``replication.state.PartitionState``).
+This module defines two tagged unions of frozen structs. A `PeerMessage` travels between nodes with
+datagram semantics: it may be lost, duplicated, delayed or reordered. A `LogRecord` is written to
+disk. Replaying the records in order rebuilds `replication.state.PartitionState`.
 
-Words
-    partition   0..63; a queue hashes to one. 64 (``RING_PARTITION``) holds no queue but the ring.
-    node        a position: in ``--peers``, 0-based, or given to a joiner. Never an address, and
-                never given twice.
-    leader      the node that takes a partition's requests; `owner` in the HTTP API.
-    epoch       one term of one leader (Raft's term, Paxos' ballot). ``epoch % MAX_NODES`` is the
-                leader's position, so no two nodes can lead the same epoch. 0: none yet.
-    seq         counts a leader's records within its epoch, from 1 and without gaps.
-    LSN         (epoch, seq): the name of one record. A message's LSN is that of its ``Put``.
-    span        (epoch, first, last): the LSNs of one epoch from first to last, both included.
+The core uses these terms:
 
-Structs travel as msgpack arrays led by an integer tag. Numbers are bounded here, so that what gets
-past the decoder is at least well-formed; `plausible` judges the rest. Peers are authenticated, not
-trusted: a bug or an intruder there must not corrupt what is here, nor make this node allocate
-without bound.
+* partition: A number from 0 to 63. Each queue hashes to one. Partition 64 (`RING_PARTITION`) stores
+  the ring instead of queues.
+* node: A position, either the 0-based index in `--peers` or the number assigned at a join. It is
+  never an address and is never reused.
+* leader: The node that handles a partition's requests. The HTTP API calls it the `owner`.
+* epoch: One term of one leader, like a Raft term or a Paxos ballot. `epoch % MAX_NODES` is the
+  leader's position, so two nodes can never lead the same epoch. 0 means no epoch yet.
+* seq: The sequence number of a record within its epoch. It starts at 1 and has no gaps.
+* LSN: The log sequence number (epoch, seq), which identifies a record. A message's LSN is that of
+  its `Put`.
+* span: A tuple (epoch, first, last) that stands for an inclusive range of LSNs.
+
+Structs are encoded as msgpack arrays that start with an integer tag. The type annotations bound
+every number, and `is_valid_message` checks the rest. Peers are authenticated but not trusted: a
+faulty or compromised peer must not be able to corrupt this node or make it allocate unbounded
+memory.
 """
 
 from __future__ import annotations
@@ -46,62 +48,66 @@ from message_queue.core.sequence_sets import (
 )
 
 MAX_NODES: Final = 1024
-"""Positions that one cluster can give out, ever: each join takes a new one."""
+"""The number of positions that a cluster can ever assign. Each join uses a new one."""
 MAX_MEMBERS = 64
-"""At a time; MAX_NODES bounds the positions ever given."""
+"""The maximum number of members at any one time."""
 
 RING_PARTITION: Final = 64
-"""Replicated on all members like any partition; its one setting is the ring (`placement`)."""
+"""The partition that is replicated on all members and whose only setting is the ring."""
 
 Position = Annotated[int, Meta(ge=0, lt=MAX_NODES)]
 PartitionId = Annotated[int, Meta(ge=0, lt=4096)]
 
 
 class Member(Struct, frozen=True, array_like=True):
-    """A node of the ring. ``id``: empty until it was heard of."""
+    """A node in the ring. Its `id` is empty until the node has announced it."""
 
     addr: Annotated[str, Meta(max_length=300)]
     id: Annotated[str, Meta(max_length=256)] = ""
 
 
 class Membership(Struct, frozen=True, array_like=True):
-    """The ring as a versioned configuration; ``placement.membership`` has its transitions."""
+    """One version of the ring's configuration. `placement.membership` defines the transitions."""
 
-    version: Count  # 1: the founding ring, from --peers
-    founders: Position  # positions 0..founders-1 founded the cluster
+    version: Count  # Version 1 is the initial ring from --peers.
+    founders: Position  # Positions 0 to founders - 1 bootstrapped the cluster.
     virtual_nodes: Annotated[int, Meta(ge=1, le=4096)]
     copies: Annotated[int, Meta(ge=1, le=1 << 20)]
-    members: tuple[tuple[Position, Member], ...]  # who shall hold the data, by position
-    joining: Position | None = None  # a member that is being filled
-    leaving: tuple[Position, Member] | None = None  # no member any more, being emptied
+    members: tuple[tuple[Position, Member], ...]  # The nodes that should hold data.
+    joining: Position | None = None  # A member that is still receiving its partitions.
+    leaving: tuple[Position, Member] | None = None  # A former member that is handing over.
     next_position: Annotated[int, Meta(ge=1, le=MAX_NODES)] = 1
 
 
 class ReplicaStatus(IntEnum):
-    """What a replica's word about a partition is worth."""
+    """Whether a replica's copy of a partition counts toward a majority."""
 
     EMPTY = 0
-    """Never heard of it: a new node, or one that lost its whole disk."""
+    """The replica knows nothing of the partition: the node is new or has lost its disk."""
     VOTER = 1
-    """Counts in majorities."""
+    """The replica counts toward majorities."""
     RECOVERING = 2
-    """Knows that it exists and lacks it, or some of it: lost records, or never got them. Counts
-    (again) when it has copied the partition."""
+    """The replica knows that the partition exists but lacks some or all of its records.
+
+    It becomes a voter after it has copied the partition.
+    """
 
 
 def leader_of(epoch: int) -> int:
-    """The position of the node that an epoch belongs to."""
+    """Return the position of the node that an epoch belongs to."""
     return epoch % MAX_NODES
 
 
-# --- entries: what a leader appends and replicates -----------------------------------------------
+# Log entries, which a leader appends and replicates
 
 
 @final
 class Put(Struct, frozen=True, array_like=True, tag=1):
-    """A message (or anything else that is held until acked, such as a dedupe mark) comes to be.
+    """An entry that stores a message, or other data that is held until acked, such as a dedupe
+    mark.
 
-    ``meta`` is small and may stay in memory; ``body`` may live on disk only. Both are opaque here.
+    `meta` is small and may stay in memory, while `body` may exist only on disk. Replication treats
+    both as opaque.
     """
 
     seq: Count
@@ -111,14 +117,14 @@ class Put(Struct, frozen=True, array_like=True, tag=1):
 
 @final
 class Ack(Struct, frozen=True, array_like=True, tag=2):
-    """The LSNs in ``targets`` are gone for ever: acknowledged, expired, purged or moved."""
+    """An entry that removes the puts in `targets`: they were acked, expired, purged or moved."""
 
     seq: Count
     targets: Spans
 
 
 class Set(Struct, frozen=True, array_like=True, tag=3):
-    """A setting; the latest LSN of a key wins. An empty value removes the key."""
+    """An entry that changes a setting. The highest LSN wins, and an empty value removes the key."""
 
     seq: Count
     key: Annotated[str, Meta(max_length=1024)]
@@ -127,31 +133,34 @@ class Set(Struct, frozen=True, array_like=True, tag=3):
 
 @final
 class LeaveJoint(Struct, frozen=True, array_like=True, tag=4):
-    """The seal of this epoch is on a majority of the old and of the new replicas: from here on the
-    new ones decide alone."""
+    """An entry that ends a joint quorum, after which the new replicas decide alone.
+
+    The leader appends it once a majority of both the old and the new replicas has stored this
+    epoch's seal.
+    """
 
     seq: Count
 
 
 @final
 class Puts(Struct, frozen=True, array_like=True, tag=5):
-    """Consecutive puts ``seq``, ``seq`` + 1, ... that share a meta: a *run*.
+    """A run: consecutive puts, starting at `seq`, that share one meta.
 
-    It means what its `Put`s mean, seq by seq, and a thousand cost about as much as one. An ack in
-    its middle splits nothing, because nobody keeps the run as such.
+    A run is equivalent to its individual `Put` entries, but a thousand puts cost about as much as
+    one. The state does not keep runs as units, so an ack in the middle of a run needs no splitting.
     """
 
     seq: Count
     meta: bytes
-    sizes: bytes  # of each body, four bytes little-endian
-    bodies: bytes  # one after the other
+    sizes: bytes  # The size of each body, as four bytes in little-endian order.
+    bodies: bytes  # The bodies, concatenated.
 
 
 LogEntry = Put | Ack | Set | LeaveJoint | Puts
 
 
 class Copy(Struct, frozen=True, array_like=True):
-    """A ``Put`` of any epoch on its way to a node that lacks it."""
+    """A `Put` of any epoch that is sent to a node that lacks it."""
 
     epoch: Count
     seq: Count
@@ -160,7 +169,7 @@ class Copy(Struct, frozen=True, array_like=True):
 
 
 class Setting(Struct, frozen=True, array_like=True):
-    """A setting and the LSN that set it. An empty value: removed under the present epoch."""
+    """A setting and the LSN that set it. An empty value means that it was removed in this epoch."""
 
     epoch: Count
     seq: Count
@@ -169,89 +178,101 @@ class Setting(Struct, frozen=True, array_like=True):
 
 
 class Summary(Struct, frozen=True, array_like=True):
-    """A partition's whole state but the bodies.
+    """The complete state of a partition, except for the message bodies.
 
-    Covered by ``context`` and not in ``held`` means acked: an observed-remove set without
-    tombstones (Bieniusa et al. 2012). Invariant: held is a subset of context.
+    An LSN that is in `context` but not in `held` has been acked. This is an observed-remove set
+    without tombstones (Bieniusa et al. 2012). `held` is always a subset of `context`.
     """
 
-    sealed: Count  # the epoch whose leader this state comes from; 0 = there was none
-    # a number drawn when the partition was founded; 0 = none yet. Two origins never mix
+    sealed: Count  # The epoch of the leader that produced this state, or 0.
+    # A random number chosen when the partition was bootstrapped, or 0. States with different
+    # origins are never merged.
     origin: Count
     context: Spans
     held: Chunks
     settings: tuple[Setting, ...]
-    # who replicates the partition from this seal on; () = whom the founding ring names
+    # The replicas as of this seal. Empty means those that the initial ring assigns.
     replicas: tuple[Position, ...] = ()
-    # while these hand over to ``replicas``, a majority of both is needed; () = nobody does
+    # The previous replicas during a joint quorum, which needs a majority of both sets. Otherwise
+    # empty.
     before: tuple[Position, ...] = ()
 
 
-# --- what peers tell each other ------------------------------------------------------------------
+# Peer messages
 
 
 @final
 class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
-    """I am here, and I lead these partitions: renew my leases. One per pair of nodes and interval,
-    whatever the partitions."""
+    """A periodic message that asks a peer to renew the sender's leader leases.
 
-    beat: Count  # counts this sender's rounds; the reply echoes it
-    heard: Count  # the receiver's incarnation as known here; 0 = never heard of it
-    cluster_ms: Count  # the sender's cluster time
-    leads: tuple[tuple[PartitionId, Count], ...]  # (partition, epoch): elected by a majority
-    stands: tuple[tuple[PartitionId, Count], ...]  # candidate, not elected yet
-    ring: Count = 0  # the version of the sender's ring
-    moving: tuple[PartitionId, ...] = ()  # led, and not yet where that ring wants them
-    full_ms: Count = 0  # its cluster time, had it never stood still
+    One heartbeat per pair of nodes and interval covers all partitions.
+    """
+
+    beat: Count  # The sender's round number, which the reply echoes.
+    heard: Count  # The receiver's incarnation as known to the sender, or 0.
+    cluster_ms: Count  # The sender's cluster time.
+    leads: tuple[tuple[PartitionId, Count], ...]  # (partition, epoch) of elections won.
+    stands: tuple[tuple[PartitionId, Count], ...]  # The same, for open elections.
+    ring: Count = 0  # The version of the sender's ring.
+    moving: tuple[PartitionId, ...] = ()  # Led partitions that are not yet in place.
+    full_ms: Count = 0  # See `ClusterClock.uncapped_ms`.
 
 
 @final
 class HeartbeatReply(Struct, frozen=True, array_like=True, tag=2):
-    """All partitions named are renewed for ``lease_ms`` from now, except the refused ones."""
+    """A reply that renews all leases in the heartbeat for `lease_ms`, except those in `refused`."""
 
     beat: Count
     heard: Count
     cluster_ms: Count
-    refused: tuple[tuple[PartitionId, Count, Count], ...]  # (partition, epoch asked, my epoch)
+    refused: tuple[tuple[PartitionId, Count, Count], ...]  # (partition, requested, current epoch)
     ring: Count = 0
     full_ms: Count = 0
 
 
 class PreVote(Struct, frozen=True, array_like=True, tag=3):
-    """Would you vote for me? Nothing is kept on either side (Raft thesis, §9.6)."""
+    """A request to learn whether a replica would grant a vote (Raft thesis, §9.6).
+
+    Neither side stores anything.
+    """
 
     partition: PartitionId
-    epoch: Count  # the highest that the asker knows of
+    epoch: Count  # The highest epoch that the candidate knows.
 
 
 class PreVoteReply(Struct, frozen=True, array_like=True, tag=4):
+    """The reply to a `PreVote`, which also reports the voter's epoch, status and latest seal."""
+
     partition: PartitionId
-    epoch: Count  # echo
+    epoch: Count  # Echoed from the request.
     granted: bool
-    current_epoch: Count  # the voter's
+    current_epoch: Count
     status: ReplicaStatus
-    sealed: Count = 0  # the voter's seal, and whom it names (see ``Summary``)
+    sealed: Count = 0  # This and the next two fields are as in `Summary`.
     replicas: tuple[Position, ...] = ()
     before: tuple[Position, ...] = ()
 
 
 class RequestVote(Struct, frozen=True, array_like=True, tag=5):
-    """Promise never again to store records of an epoch below this one, and say what you have.
+    """A request to reject all records of lower epochs from now on and to report the stored state.
 
-    ``unanimous``: too few voters are left for a majority, so every replica is asked, whatever its
-    status (or, for a partition that never existed, a majority of empty ones).
+    `unanimous` is set when too few voters are left for a majority. Every replica must then vote,
+    whatever its status. For a partition that never existed, a majority of empty replicas may
+    suffice.
     """
 
     partition: PartitionId
     epoch: Count
     ring: Count
     unanimous: bool
-    beat: Count  # the candidate's last heartbeat: only later ones can end the lease given here
+    beat: Count  # The candidate's last heartbeat. Only later ones can end the vote's lease.
 
 
 class Vote(Struct, frozen=True, array_like=True, tag=6):
-    """Granted, and durable. ``summary`` is what the voter has on its disk (the `DoViewChange` of
-    Viewstamped Replication)."""
+    """A granted and durable vote, with the voter's stored state.
+
+    This corresponds to DoViewChange in Viewstamped Replication.
+    """
 
     partition: PartitionId
     epoch: Count
@@ -260,7 +281,9 @@ class Vote(Struct, frozen=True, array_like=True, tag=6):
 
 
 class Refusal(Struct, frozen=True, array_like=True, tag=7):
-    """To a request for a vote, a seal or records: there is a higher epoch, or a live lease."""
+    """A rejection of a `RequestVote`, `Seal` or `Append` because of a higher epoch or a valid
+    lease.
+    """
 
     partition: PartitionId
     epoch: Count
@@ -268,7 +291,7 @@ class Refusal(Struct, frozen=True, array_like=True, tag=7):
 
 
 class Pull(Struct, frozen=True, array_like=True, tag=8):
-    """Send me these puts; I am installing the summary of ``for_epoch``."""
+    """A request for the puts that the sender needs to install the seal of `for_epoch`."""
 
     partition: PartitionId
     for_epoch: Count
@@ -276,7 +299,7 @@ class Pull(Struct, frozen=True, array_like=True, tag=8):
 
 
 class Copies(Struct, frozen=True, array_like=True, tag=9):
-    """Some of what was pulled. ``missing``: what the sender does not have either."""
+    """A page of the puts requested by a `Pull`. `missing` lists those that the sender lacks too."""
 
     partition: PartitionId
     for_epoch: Count
@@ -285,10 +308,10 @@ class Copies(Struct, frozen=True, array_like=True, tag=9):
 
 
 class Seal(Struct, frozen=True, array_like=True, tag=10):
-    """The partition's state under ``epoch``: everything older that is not in here is void.
+    """The partition's state in `epoch`. Records of earlier epochs that it omits are void.
 
-    Sent by a new leader (`StartView` in Viewstamped Replication), and again to whoever falls too
-    far behind (Raft's `InstallSnapshot`).
+    A new leader sends it to all replicas, like StartView in Viewstamped Replication. It sends it
+    again to a follower that falls too far behind, like InstallSnapshot in Raft.
     """
 
     partition: PartitionId
@@ -299,7 +322,7 @@ class Seal(Struct, frozen=True, array_like=True, tag=10):
 
 @final
 class Append(Struct, frozen=True, array_like=True, tag=11):
-    """Consecutive entries of one epoch, the first with ``seq``; stored all or none."""
+    """Consecutive entries of one epoch, which a follower stores atomically."""
 
     partition: PartitionId
     epoch: Count
@@ -308,8 +331,9 @@ class Append(Struct, frozen=True, array_like=True, tag=11):
 
 @final
 class AppendReply(Struct, frozen=True, array_like=True, tag=12):
-    """The seal of ``epoch`` and its records 1..upto are durable here. ``gap``: later ones came,
-    resend.
+    """A confirmation that the seal of `epoch` and its records 1 to `upto` are durable.
+
+    `gap` is set if later records have arrived, so the leader must resend the missing ones.
     """
 
     partition: PartitionId
@@ -319,13 +343,15 @@ class AppendReply(Struct, frozen=True, array_like=True, tag=12):
 
 
 class RecoveryRequest(Struct, frozen=True, array_like=True, tag=13):
-    """What is your epoch? Asked by a node that lost (part of) its disk."""
+    """A request for a replica's current epoch, sent by a node that lost all or part of its disk."""
 
     partition: PartitionId
     nonce: Count
 
 
 class RecoveryReply(Struct, frozen=True, array_like=True, tag=14):
+    """The reply to a `RecoveryRequest`."""
+
     partition: PartitionId
     nonce: Count
     current_epoch: Count
@@ -333,18 +359,23 @@ class RecoveryReply(Struct, frozen=True, array_like=True, tag=14):
 
 
 class TransferLeadership(Struct, frozen=True, array_like=True, tag=15):
-    """I have stopped serving this epoch and nothing is in flight: the lease is yours to give to
-    ``to``, which stands for election at once."""
+    """A notice that the leader has stopped serving `epoch` and has nothing in flight.
+
+    Followers release their leases, and node `to` starts an election immediately.
+    """
 
     partition: PartitionId
     epoch: Count
     to: Position
-    leases: bytes  # see ConsumerLeases
-    target: tuple[Position, ...] = ()  # lead it with these replicas; () = with the present ones
+    leases: bytes  # See `ConsumerLeases`.
+    target: tuple[Position, ...] = ()  # The successor's replicas. Empty means unchanged.
 
 
 class ConsumerLeases(Struct, frozen=True, array_like=True, tag=16):
-    """Who has which message until when, so that a failover redelivers little. Never durable."""
+    """The consumers' current leases, shared so that a failover causes few redeliveries.
+
+    They are never written to disk.
+    """
 
     partition: PartitionId
     epoch: Count
@@ -352,14 +383,14 @@ class ConsumerLeases(Struct, frozen=True, array_like=True, tag=16):
 
 
 class ReleaseRequest(Struct, frozen=True, array_like=True, tag=17):
-    """I hold this partition and the ring does not want it here: am I needed?"""
+    """A request to drop a partition that the ring no longer assigns to the sender."""
 
     partition: PartitionId
     sealed: Count
 
 
 class Release(Struct, frozen=True, array_like=True, tag=18):
-    """These replicas decide without you: drop what you hold."""
+    """Permission to drop a partition, because `replicas` now decide without the receiver."""
 
     partition: PartitionId
     epoch: Count
@@ -369,7 +400,7 @@ class Release(Struct, frozen=True, array_like=True, tag=18):
 
 @final
 class RingUpdate(Struct, frozen=True, array_like=True, tag=19):
-    """A later ring than the receiver's, committed by a majority of the members before it."""
+    """A ring that is newer than the receiver's and was committed by a majority of the old members."""
 
     ring: Membership
 
@@ -398,19 +429,19 @@ PeerMessage = (
 
 
 class Frame(Struct, frozen=True, array_like=True):
-    """A batch of messages with what a link knows of its sender: for simulated networks."""
+    """A batch of messages with the sender's identity, for use in simulated networks."""
 
     sender: Position
-    incarnation: Count  # the sender's boot; what an earlier life of it sent is void
+    incarnation: Count  # Messages from an earlier incarnation of the sender are ignored.
     messages: tuple[PeerMessage, ...]
 
 
-# --- what storage keeps --------------------------------------------------------------------------
+# Log records
 
 
 @final
 class AppendRecord(Struct, frozen=True, array_like=True, tag=1):
-    """Entries under an epoch. One checksummed frame, so that a batch is atomic on disk."""
+    """Entries of one epoch. They share one checksummed frame, so the batch is atomic on disk."""
 
     partition: PartitionId
     epoch: Count
@@ -418,7 +449,7 @@ class AppendRecord(Struct, frozen=True, array_like=True, tag=1):
 
 
 class CopyRecord(Struct, frozen=True, array_like=True, tag=2):
-    """Bodies fetched for a view not yet installed: without effect until its ``SealRecord``."""
+    """Puts fetched for a pending seal. They take effect only with its `SealRecord`."""
 
     partition: PartitionId
     for_epoch: Count
@@ -426,10 +457,10 @@ class CopyRecord(Struct, frozen=True, array_like=True, tag=2):
 
 
 class EpochRecord(Struct, frozen=True, array_like=True, tag=3):
-    """From here on nothing of an earlier epoch is accepted (Raft's term and vote, in one number).
+    """A promise to reject earlier epochs. One number serves as both Raft's term and its vote.
 
-    ``elected``: a majority had chosen that leader already, so the partition exists: a node that has
-    nothing of it is not a founder.
+    `elected` is set if a majority has already elected this epoch's leader. That proves that the
+    partition exists, so a node without data must not bootstrap it.
     """
 
     partition: PartitionId
@@ -439,8 +470,9 @@ class EpochRecord(Struct, frozen=True, array_like=True, tag=3):
 
 
 class SealRecord(Struct, frozen=True, array_like=True, tag=4):
-    """From here on the partition's state is ``summary`` (plus what was already stored under
-    ``epoch``).
+    """A record that replaces the partition's state with `summary`.
+
+    Records that were already stored in `epoch` itself are kept.
     """
 
     partition: PartitionId
@@ -450,8 +482,9 @@ class SealRecord(Struct, frozen=True, array_like=True, tag=4):
 
 
 class WithdrawRecord(Struct, frozen=True, array_like=True, tag=5):
-    """Storage found damage: these LSNs are no longer known here, and the node counts in no majority
-    of the partition until it has copied it again.
+    """A record that removes damaged LSNs from the partition's state.
+
+    The node does not count toward a majority until it has copied the partition again.
     """
 
     partition: PartitionId
@@ -460,20 +493,18 @@ class WithdrawRecord(Struct, frozen=True, array_like=True, tag=5):
 
 @final
 class ClockRecord(Struct, frozen=True, array_like=True, tag=6):
-    """Cluster time had come this far, and this is what the node's own clocks showed: it goes on
-    from here after a power cut of all nodes."""
+    """Cluster time and the node's own clocks, stored so that time resumes after a full restart."""
 
     cluster_ms: Count
     monotonic_ms: Count = 0
-    wall_ms: Count = 0  # 0: not known
+    wall_ms: Count = 0  # 0 if unknown.
 
 
 class CheckpointRecord(Struct, frozen=True, array_like=True, tag=7):
-    """A partition's whole state, written by storage before it deletes segments: replaces all before
-    it.
+    """The complete state of a partition, which supersedes all of its earlier records.
 
-    The puts that ``summary.held`` and ``copied`` name are found in the segments that
-    stay.
+    Storage writes one before it deletes segments. The puts listed in `summary.held` and `copied`
+    are in the segments that remain.
     """
 
     partition: PartitionId
@@ -481,11 +512,11 @@ class CheckpointRecord(Struct, frozen=True, array_like=True, tag=7):
     ring: Count
     status: ReplicaStatus
     summary: Summary
-    copied: Chunks  # bodies fetched for a seal that is still to come
+    copied: Chunks  # Puts fetched for a pending seal.
 
 
 class ReleaseRecord(Struct, frozen=True, array_like=True, tag=8):
-    """This node is no replica any more: it holds nothing, and knows who does."""
+    """A record that this node dropped the partition, with the replicas that hold it now."""
 
     partition: PartitionId
     epoch: Count
@@ -508,7 +539,7 @@ frame_decoder: Final = msgspec.msgpack.Decoder(Frame)
 record_decoder: Final[msgspec.msgpack.Decoder[LogRecord]] = msgspec.msgpack.Decoder(LogRecord)
 
 
-# --- runs: consecutive puts that share a meta -----------------------------------------------------
+# Runs: consecutive puts that share a meta
 
 
 SIZE_BYTES: Final = 4
@@ -516,7 +547,7 @@ _SIZES: Final = "I"
 
 
 def put_entry(seq: int, meta: bytes, bodies: Sequence[bytes]) -> Put | Puts:
-    """Stamps the puts of `bodies`, from `seq` on."""
+    """Build the entry that stores `bodies` under consecutive sequence numbers from `seq`."""
     if len(bodies) == 1:
         return Put(seq, meta, bodies[0])
     sizes = array(_SIZES, map(len, bodies))
@@ -524,32 +555,32 @@ def put_entry(seq: int, meta: bytes, bodies: Sequence[bytes]) -> Put | Puts:
 
 
 def count(entry: LogEntry) -> int:
-    """How many seqs an entry takes."""
+    """Return how many sequence numbers an entry occupies."""
     return len(entry.sizes) // SIZE_BYTES if type(entry) is Puts else 1
 
 
 def last_seq(entry: LogEntry) -> int:
-    """The seq of an entry's last record."""
+    """Return the last sequence number that an entry occupies."""
     if type(entry) is Puts:
         return entry.seq + len(entry.sizes) // SIZE_BYTES - 1
     return entry.seq
 
 
 def sizes_of(puts: Puts) -> array[int]:
-    """Bytes of each body."""
+    """Return the size of each body in a run."""
     sizes = array(_SIZES)
     sizes.frombytes(puts.sizes)
     return _swapped(sizes)
 
 
 def bodies_of(puts: Puts) -> list[bytes]:
-    """Each body."""
+    """Split a run into its bodies."""
     sizes, bodies = sizes_of(puts), puts.bodies
     return [bodies[end - size : end] for end, size in zip(accumulate(sizes), sizes, strict=True)]
 
 
 def one_by_one(entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
-    """The long form: entries of one seq each."""
+    """Yield the entries, with each run expanded into individual puts."""
     for entry in entries:
         if type(entry) is Puts:
             for offset, body in enumerate(bodies_of(entry)):
@@ -559,7 +590,7 @@ def one_by_one(entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
 
 
 def well_formed_run(puts: Puts) -> bool:
-    """What a peer or a file must send: at least one body, and sizes that add up."""
+    """Check that a run from a peer or a file has at least one body and that its sizes add up."""
     sizes = puts.sizes
     return (
         len(sizes) >= SIZE_BYTES
@@ -569,17 +600,17 @@ def well_formed_run(puts: Puts) -> bool:
 
 
 def _swapped(sizes: array[int]) -> array[int]:
-    """Little-endian on every machine, as the log and the wire have it."""
+    """Convert between native byte order and the little-endian order of the log and the wire."""
     if sys.byteorder == "big":
         sizes.byteswap()
     return sizes
 
 
-# --- what no peer may say -------------------------------------------------------------------------
+# Validation of peer messages
 
 
 def plausible_summary(summary: Summary, below: int) -> bool:
-    """Well-formed, no LSN of an epoch above ``below``, and nothing held that is not covered."""
+    """Check that a summary is well formed, ends by `max_epoch` and holds only covered LSNs."""
     if not well_formed(summary.context) or not well_formed_chunks(summary.held):
         return False
     if summary.context and summary.context[-1][0] > below:
@@ -598,14 +629,14 @@ def plausible_summary(summary: Summary, below: int) -> bool:
 
 
 def _plausible_replicas(replicas: tuple[int, ...], before: tuple[int, ...]) -> bool:
-    """Distinct nodes, a few; nobody hands over to nobody."""
+    """Check that both sets are small and distinct, and that a joint quorum has new replicas."""
     if before and not replicas:
         return False
     return all(len(s) <= MAX_MEMBERS and len(set(s)) == len(s) for s in (replicas, before))
 
 
 def plausible_ring(ring: Membership) -> bool:
-    """A ring that ``placement.membership`` could have made."""
+    """Check that the transitions in `placement.membership` could have produced this ring."""
     positions = [position for position, _ in ring.members]
     leaving = ring.leaving
     return (
@@ -640,8 +671,8 @@ def _plausible_append(message: Append) -> bool:
 
 
 def plausible(sender: int, message: PeerMessage) -> bool:
-    """False: ignore the message. ``sender`` is the authenticated node."""
-    if type(message) is AppendReply:  # the most frequent first
+    """Check a message from the authenticated node `sender`. Invalid messages must be ignored."""
+    if type(message) is AppendReply:  # Test the most frequent types first.
         return True
     if type(message) is Append:
         epoch = message.epoch

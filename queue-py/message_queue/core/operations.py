@@ -1,8 +1,8 @@
-"""What clients ask of a partition's leader, as data: the api makes them, any node forwards them.
+"""The operations that clients request from a partition's leader, and the responses.
 
-An operation names one queue or messages of one partition. It travels to the leader as it is, and
-the `Answer` comes back as it is: a status and the JSON that the client gets, so that a node in
-between neither reads nor builds anything.
+An operation addresses one queue, or messages of one partition. The API layer creates it, and any
+node can forward it to the leader unchanged. The `Response` already contains the status and the JSON
+body for the client, so a forwarding node does not parse or build anything.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from message_queue.core.sequence_sets import Count
 MAX_BATCH: Final = 1000
 MAX_RUNS: Final = 64
 MAX_ANSWER_BYTES: Final = 4 << 20
-"""Of bodies, about: a consumer that asked for more gets fewer messages, but one at least."""
+"""The approximate limit on the message bodies in one response.
+
+A consumer that requests more receives fewer messages, but always at least one.
+"""
 MAX_WAIT_MS: Final = 20_000
 MAX_VISIBILITY_MS: Final = 12 * 3600 * 1000
 MAX_DELAY_MS: Final = 90 * 24 * 3600 * 1000
@@ -28,92 +31,103 @@ MAX_LIFETIME_MS: Final = 10 * 365 * 24 * 3600 * 1000
 
 Name = Annotated[str, Meta(min_length=1, max_length=256)]
 Lsn = Annotated[int, Meta(ge=0)]
-"""A message within its partition, packed by `ids.pack_lsn`."""
+"""A message's position within its partition, packed by `ids.pack_lsn`."""
 
 
 class NewMessage(Struct, frozen=True, array_like=True):
-    """A message to be stored. `body` and `headers` are JSON texts."""
+    """A message to be stored. `body` and `headers` are encoded JSON."""
 
     body: bytes
     headers: bytes | None = None
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
     priority: Annotated[int, Meta(ge=0, le=9)] = 0
     ttl_ms: Annotated[int, Meta(ge=0, le=MAX_LIFETIME_MS)] = 0
-    """0: no limit of its own."""
+    """0 means that the message has no time to live of its own."""
     dedupe_id: Name | None = None
     group_id: Name | None = None
     origin: bytes | None = None
-    """A dead letter's (or a redriven one's) past, as JSON members."""
+    """The history of a dead letter or redriven message, as JSON object members."""
     moved: bool = False
-    """The service itself moves it: `dedupe_id` is the service's, no client's."""
+    """Whether the service itself is moving the message.
+
+    Its `dedupe_id` is then in a separate namespace from the clients' IDs.
+    """
 
 
 @final
 class Produce(Struct, frozen=True, array_like=True, tag=1):
-    """Store messages, all or none."""
+    """An operation that stores messages atomically."""
 
     queue: Name
     messages: Annotated[tuple[NewMessage, ...], Meta(min_length=1, max_length=MAX_BATCH)]
     batch: bool = False
-    """Whether the client sent `messages` (and gets `ids`)."""
+    """Whether the client sent `messages` and therefore expects `ids`."""
 
 
 @final
 class Consume(Struct, frozen=True, array_like=True, tag=2):
-    """Lease up to `most` messages, waiting `wait_ms` for the first."""
+    """An operation that leases up to `limit` messages, waiting up to `wait_ms` for the first."""
 
     queue: Name
     most: Annotated[int, Meta(ge=1, le=MAX_BATCH)] = 1
     batch: bool = False
-    """Whether the client gave `max` (and gets `messages`)."""
+    """Whether the client passed `max` and therefore expects `messages`."""
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 0
     visibility_ms: Annotated[int, Meta(ge=0, le=MAX_VISIBILITY_MS)] | None = None
     prefetch: bool = False
-    """Its client keeps messages for later: a lease that ends is no attempt unless it said before
-    that work had begun (see `Extend`)."""
+    """Whether the client buffers messages for later.
+
+    An expired lease then counts as an attempt only if the client reported that work had begun (see
+    `Extend.begun`).
+    """
 
 
 @final
 class Settle(Struct, frozen=True, array_like=True, tag=3):
-    """Acknowledge messages of one partition. The answer's body is a `Results`."""
+    """An operation that acknowledges messages of one partition. It returns `AckStatuses`."""
 
     partition: PartitionId
     lsns: Annotated[tuple[Lsn, ...], Meta(min_length=1, max_length=MAX_BATCH)]
     receipts: tuple[str | None, ...]
-    """One for each LSN."""
+    """One receipt for each LSN."""
 
 
 class Nack(Struct, frozen=True, array_like=True, tag=4):
-    """Give a message back."""
+    """An operation that returns a leased message to its queue."""
 
     partition: PartitionId
     lsn: Lsn
     receipt: str | None = None
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
     unseen: bool = False
-    """Fetched ahead and never shown to anybody: it goes back as if it had not been delivered, and
-    does not count as an attempt. Needs the receipt."""
+    """Whether the message was prefetched and never passed to the application.
+
+    The delivery then does not count as an attempt. This requires the receipt.
+    """
 
 
 class Extend(Struct, frozen=True, array_like=True, tag=5):
-    """Lengthen (or, with 0, end) a lease."""
+    """An operation that extends a lease, or ends it if `visibility_ms` is 0."""
 
     partition: PartitionId
     lsn: Lsn
     receipt: str | None
     visibility_ms: Annotated[int, Meta(ge=0, le=MAX_VISIBILITY_MS)]
     begun: bool = False
-    """Work on a prefetched message begins: should the lease end, that was an attempt."""
+    """Whether work on a prefetched message is starting.
+
+    If so, an expired lease counts as an attempt.
+    """
 
 
 class Show(Struct, frozen=True, array_like=True, tag=6):
-    """The figures of one queue."""
+    """An operation that returns the statistics and settings of one queue."""
 
     queue: Name
 
 
 class Peek(Struct, frozen=True, array_like=True, tag=7):
-    """Browse messages without leasing them."""
+    """An operation that returns messages without leasing them."""
 
     queue: Name
     most: Annotated[int, Meta(ge=1, le=MAX_BATCH)] = 1
@@ -121,35 +135,40 @@ class Peek(Struct, frozen=True, array_like=True, tag=7):
 
 
 class Configure(Struct, frozen=True, array_like=True, tag=8):
-    """Change settings; `changes` is the client's JSON object, already checked."""
+    """An operation that changes a queue's settings. `changes` is the client's validated JSON."""
 
     queue: Name
     changes: bytes
 
 
 class Purge(Struct, frozen=True, array_like=True, tag=9):
-    """End every message of a queue; with `delete`, forget its settings too."""
+    """An operation that removes all messages of a queue, and with `delete` its settings too."""
 
     queue: Name
     delete: bool = False
 
 
 class Redrive(Struct, frozen=True, array_like=True, tag=10):
-    """Send the dead letters in `queue` back to where they came from; only those of `source`,
-    when it is given."""
+    """An operation that sends the dead letters in `queue` back to their original queues.
+
+    If `source` is given, only the dead letters from that queue are moved.
+    """
 
     queue: Name
     source: Name | None = None
     most: Annotated[int, Meta(ge=1)] | None = None
-    """None: all that are there."""
+    """None means all dead letters that are currently in the queue."""
 
 
 class ListQueues(Struct, frozen=True, array_like=True, tag=11):
-    """The queues of all partitions that this node leads."""
+    """An operation that lists the queues of all partitions that the receiving node leads."""
 
 
 class ChangeRing(Struct, frozen=True, array_like=True, tag=12):
-    """Let a node into the ring, or out of it. ``id``: of a joiner that asks for itself."""
+    """An operation that adds a node to the ring or removes one.
+
+    `id` is set when the joining node sends the request itself.
+    """
 
     join: bool
     addr: Name
@@ -157,24 +176,24 @@ class ChangeRing(Struct, frozen=True, array_like=True, tag=12):
 
 
 class Run(Struct, frozen=True, array_like=True):
-    """Messages of one partition that follow each other, delivered together under one receipt."""
+    """Consecutive messages of one partition that were delivered together under one receipt."""
 
     first: Annotated[int, Meta(ge=1)]
-    """The first one's LSN."""
+    """The LSN of the first message."""
     count: Annotated[int, Meta(ge=1, le=MAX_BATCH)]
     receipt: str
 
 
 @final
 class SettleRuns(Struct, frozen=True, array_like=True, tag=13):
-    """Acknowledge whole deliveries. The answer's body is a `SettledRuns`."""
+    """An operation that acknowledges whole deliveries. It returns `SettledRuns`."""
 
     partition: PartitionId
     runs: Annotated[tuple[Run, ...], Meta(min_length=1, max_length=MAX_RUNS)]
 
 
 Direct = Produce | Settle | SettleRuns | Nack | Extend
-"""What is answered in its own time, without anybody standing in line for it."""
+"""Operations that never wait for a message to arrive, so they need no cancellation."""
 
 Operation = (
     Produce
@@ -194,7 +213,7 @@ Operation = (
 
 
 def target_of(op: Operation) -> int:
-    """The partition that an operation belongs to; the ring's, if it is about no queue."""
+    """Return the partition that handles an operation, or `RING_PARTITION` if no queue is involved."""
     if type(op) is Produce or type(op) is Consume:
         return partition_of(op.queue)
     if type(op) is Settle or isinstance(op, (SettleRuns, Nack, Extend)):
@@ -203,71 +222,82 @@ def target_of(op: Operation) -> int:
 
 
 class Answer(Struct, frozen=True, array_like=True):
-    """What the client gets. `body` is JSON (of `Settle`: a `Results` in msgpack)."""
+    """The response to an operation.
+
+    `body` is the JSON for the client. For `Settle` and `SettleRuns` it is msgpack instead.
+    """
 
     status: int
     body: bytes = b""
     retry_after_s: int = 0
     messages: int = 0
-    """How many were stored or leased with it, so that nobody on the way has to read the body."""
+    """The number of messages stored or leased, so that a forwarding node need not parse the body.
+    """
     receipt: str = ""
-    """Of a delivery of several: they may be acked with it, all at once (see `SettleRuns`)."""
+    """For a delivery of several messages, a receipt that acks all of them (see `SettleRuns`)."""
 
 
 OnReply = Callable[[Answer | None], None]
-"""Is called once with a leader's answer; None: it leads no more, and did nothing."""
+"""Called once with the leader's response.
+
+None means that the node is no longer the leader and did nothing.
+"""
 Cancel = Callable[[], None]
-"""The client of a consume is gone: it waits no more, and what was leased for it goes back."""
+"""Called when a consumer disconnects. It ends the wait and releases any leased messages."""
 
 
 class Delivered(Struct, frozen=True):
-    """The answer to a consume. `undo` if it reaches nobody: as if nothing had been delivered."""
+    """The response to a `Consume`. Call `undo` to release the messages if it cannot be sent."""
 
     answer: Answer
     undo: Cancel = lambda: None
 
 
 class Results(Struct, frozen=True, array_like=True):
-    """One status per LSN of a `Settle`: 200, 404 or 409."""
+    """The status of each LSN in a `Settle`: 200, 404 or 409."""
 
     statuses: tuple[int, ...]
 
 
 class SettledRuns(Struct, frozen=True, array_like=True):
-    """What became of a `SettleRuns`."""
+    """The result of a `SettleRuns`."""
 
     acknowledged: int
     overtaken: tuple[int, ...]
-    """The LSNs of messages that somebody else was given meanwhile."""
+    """The LSNs of messages that have since been delivered to another consumer."""
     unknown: tuple[int, ...]
-    """Never issued."""
+    """The LSNs that were never issued."""
 
 
 ONE_ACKED: Final = Answer(200, msgspec.msgpack.encode(Results((200,))))
-"""What most acks are answered."""
+"""The prebuilt response for the common case of one successful ack."""
 results_decoder: Final = msgspec.msgpack.Decoder(Results)
 settled_runs_decoder: Final = msgspec.msgpack.Decoder(SettledRuns)
 _json = msgspec.json.Encoder()
 
 
 def refusal(status: int, error: str, retry_after_s: int = 0, **details: object) -> Answer:
-    """An error as clients see it."""
+    """Build an error response whose JSON body contains `error` and `details`."""
     return Answer(status, _json.encode({"error": error, **details}), retry_after_s)
 
 
-# --- between nodes ---------------------------------------------------------------------------
+# Forwarding between nodes
 
 
 IN_ORDER: Final = 1
-"""Not before those of the asker for the same partition that were sent before it: if one of them was
-refused, this one is refused as well."""
+"""The operation must not overtake the sender's earlier operations for the same partition.
+
+If the leader rejected one of those, it rejects this one too.
+"""
 ANEW: Final = 2
-"""The asker knows of the refusals, and has all that was refused: from here on in order again."""
+"""The sender has seen the rejections and is resending from the first rejected operation, so the
+leader accepts its ordered operations again.
+"""
 
 
 @final
 class Forward(Struct, frozen=True, array_like=True, tag=101):
-    """Do this for a client of mine. `number` is the asker's; the answer carries it back."""
+    """An operation that a node forwards for a client. The response echoes `number`."""
 
     number: Count
     operation: Operation
@@ -276,7 +306,7 @@ class Forward(Struct, frozen=True, array_like=True, tag=101):
 
 @final
 class Forwarded(Struct, frozen=True, array_like=True, tag=102):
-    """The answer; None: not the leader (any more), nothing was done."""
+    """The response to a `Forward`. None means that the node is not the leader and did nothing."""
 
     number: Count
     answer: Answer | None
@@ -284,7 +314,10 @@ class Forwarded(Struct, frozen=True, array_like=True, tag=102):
 
 @final
 class ForwardEnded(Struct, frozen=True, array_like=True, tag=103):
-    """The client of that forward went away: what it waits for, or was leased, goes back."""
+    """A notice that the client of a `Forward` disconnected.
+
+    The leader ends the client's wait and releases any messages leased to it.
+    """
 
     number: Count
 
@@ -293,10 +326,10 @@ NodeMessage = Forward | Forwarded | ForwardEnded
 
 
 def unknown_outcome(error: str) -> Answer:
-    """A refusal after the operation may have begun: a retry can double its effect."""
+    """Build a 503 for an operation that may have taken effect, so a retry could apply it twice."""
     return refusal(503, error, retry_after_s=1, definite=False)
 
 
 def certain_refusal(error: str, detail: str = "") -> Answer:
-    """A refusal of which nothing was done."""
+    """Build a 503 for an operation that certainly had no effect."""
     return refusal(503, error, 1, definite=True, **({"detail": detail} if detail else {}))

@@ -1,9 +1,9 @@
-"""Sets of records' names (epoch, seq): `SequenceSet` with many holes, `Intervals` with few.
+"""Sets of LSNs: `SequenceSet` for sets with many holes and `Intervals` for sets with few.
 
-``SequenceSet`` keeps, per epoch, chunks of 1,024 seqs as one int each. A run of consecutive seqs
-costs a bit each, an empty chunk nothing; adding or removing one copies 128 bytes. Intervals alone
-would be smaller while consumers ack in order, and would fragment (and cost a search) when they
-don't; a Python set would cost 60 bytes each.
+`SequenceSet` is a bitmap. For each epoch, it stores every chunk of 1,024 sequence numbers as one
+integer, and it omits empty chunks. Adding or removing an LSN copies at most 128 bytes. Intervals
+would be smaller while consumers ack in order, but they fragment and need a search otherwise. A
+Python set would take 60 bytes per LSN.
 """
 
 from __future__ import annotations
@@ -21,12 +21,15 @@ from message_queue.core.ids import unpack_lsn
 Count = Annotated[int, Meta(ge=0, le=2**53)]
 Span = tuple[Count, Count, Count]
 Spans = tuple[Span, ...]
-"""Sorted by epoch, then seq; never overlapping. The wire form of a set of LSNs."""
+"""The wire format of a set of LSNs: disjoint spans, sorted by epoch and then by seq."""
 
 Chunk = tuple[Count, Count, Annotated[bytes, Meta(min_length=1, max_length=128)]]
 Chunks = tuple[Chunk, ...]
-"""The wire form of a set of LSNs that may be full of holes: (epoch, n, bits), where bit i, lowest
-first, is seq n * 1024 + i. Sorted by epoch, then n. A million LSNs are 130 KB at most."""
+"""The wire format of a set of LSNs with many holes.
+
+Each chunk is (epoch, n, bits), where bit i stands for seq n * 1024 + i. Chunks are sorted by epoch
+and then by n. A million consecutive sequence numbers take at most 130 KB.
+"""
 
 CHUNK = 1024
 FULL = (1 << CHUNK) - 1
@@ -34,13 +37,13 @@ _first = itemgetter(0)
 
 
 def mask(low: int, high: int) -> int:
-    """The bits low..high, both included, as far as they lie in a chunk."""
+    """Return a mask of the bits `low` to `high` inclusive, clipped to one chunk."""
     upto = (2 << high) - 1 if high < CHUNK else FULL
     return upto >> low << low if low > 0 else upto
 
 
 class SequenceSet:
-    """A mutable set of LSNs. ``len`` is kept; iteration is sorted."""
+    """A mutable set of LSNs, stored as a bitmap. `len()` is O(1) and iteration is sorted."""
 
     __slots__ = ("_count", "_epochs")
 
@@ -65,13 +68,14 @@ class SequenceSet:
         return f"SequenceSet({self.spans()!r})"
 
     def has(self, epoch: int, seq: int) -> bool:
+        """Return whether the set contains an LSN."""
         chunks = self._epochs.get(epoch)
         if chunks is None:
             return False
         return bool(chunks.get(seq >> 10, 0) >> (seq & 1023) & 1)
 
     def covers(self, epoch: int, first: int, last: int) -> bool:
-        """Whether all of first..last are here. O(chunks)."""
+        """Return whether the set contains all of `first` to `last`. O(chunks)."""
         chunks = self._epochs.get(epoch)
         if chunks is None:
             return False
@@ -83,7 +87,7 @@ class SequenceSet:
         return True
 
     def add(self, epoch: int, seq: int) -> bool:
-        """True if it was not there."""
+        """Add an LSN. Return True if it was not in the set."""
         chunks = self._epochs.get(epoch)
         if chunks is None:
             chunks = self._epochs[epoch] = {}
@@ -97,7 +101,7 @@ class SequenceSet:
         return True
 
     def discard(self, epoch: int, seq: int) -> bool:
-        """True if it was there."""
+        """Remove an LSN. Return True if it was in the set."""
         chunks = self._epochs.get(epoch)
         if chunks is None:
             return False
@@ -119,6 +123,7 @@ class SequenceSet:
             self._epochs.pop(epoch, None)
 
     def add_range(self, epoch: int, first: int, last: int) -> None:
+        """Add the LSNs `first` to `last` of an epoch."""
         chunks = self._epochs.setdefault(epoch, {})
         for number in range(first >> 10, (last >> 10) + 1):
             base = number << 10
@@ -128,8 +133,8 @@ class SequenceSet:
             chunks[number] = bits | wanted
 
     def remove_range(self, epoch: int, first: int, last: int) -> Spans:
-        """What was there and is no longer."""
-        if first == last:  # an ack of one message
+        """Remove the LSNs `first` to `last` of an epoch and return those that were present."""
+        if first == last:  # Fast path for the ack of a single message.
             return ((epoch, first, last),) if self.discard(epoch, first) else ()
         chunks = self._epochs.get(epoch)
         if chunks is None:
@@ -147,15 +152,17 @@ class SequenceSet:
 
     @staticmethod
     def _numbers(chunks: dict[int, int], first: int, last: int) -> Iterable[int]:
-        """The chunks that first..last may touch. A hostile span may be astronomically wide: never
-        walk more chunks than there are."""
+        """Return the numbers of the chunks that `first` to `last` may overlap.
+
+        A malicious span can be extremely wide, so never iterate over more chunks than exist.
+        """
         low, high = first >> 10, last >> 10
         if high - low < len(chunks):
             return range(low, high + 1)
         return sorted(number for number in chunks if low <= number <= high)
 
     def within(self, span: Span) -> Spans:
-        """The parts of a span that are here."""
+        """Return the parts of a span that are in the set."""
         epoch, first, last = span
         chunks = self._epochs.get(epoch)
         if chunks is None:
@@ -168,11 +175,11 @@ class SequenceSet:
         return joined(out)
 
     def outside(self, spans: Spans) -> Spans:
-        """The parts of some spans that are not here."""
+        """Return the parts of `spans` that are not in the set."""
         return tuple(gap for span in spans for gap in gaps(span, self.within(span)))
 
     def runs(self) -> Iterator[Span]:
-        """The spans of consecutive LSNs, one by one: sorted, disjoint, not touching."""
+        """Yield the maximal spans of consecutive LSNs in ascending order."""
         held: Span | None = None
         for epoch in sorted(self._epochs):
             chunks = self._epochs[epoch]
@@ -188,11 +195,11 @@ class SequenceSet:
             yield held
 
     def spans(self) -> Spans:
-        """All of ``runs``."""
+        """Return the set in the `Spans` wire format."""
         return tuple(self.runs())
 
     def first(self, most: int) -> list[tuple[int, int]]:
-        """Up to ``most`` of the smallest LSNs. O(chunks + most)."""
+        """Return up to `limit` of the smallest LSNs. O(chunks + limit)."""
         found: list[tuple[int, int]] = []
         for epoch in sorted(self._epochs):
             chunks = self._epochs[epoch]
@@ -203,7 +210,7 @@ class SequenceSet:
         return found
 
     def after(self, epoch: int, seq: int, most: int) -> list[Span]:
-        """Up to ``most`` of the smallest LSNs behind one: as spans, in order. O(chunks)."""
+        """Return up to `limit` of the LSNs that follow (epoch, seq), as sorted spans. O(chunks)."""
         found: list[Span] = []
         for e in sorted(at for at in self._epochs if at >= epoch):
             low = seq + 1 if e == epoch else 0
@@ -220,8 +227,10 @@ class SequenceSet:
         return found
 
     def take_first(self, most: int, below: tuple[int, int] | None = None) -> list[Span]:
-        """Take out up to ``most`` of the smallest LSNs, only those smaller than ``below``: as
-        spans, in order."""
+        """Remove up to `limit` of the smallest LSNs and return them as sorted spans.
+
+        If `below` is given, only smaller LSNs are removed.
+        """
         taken: list[Span] = []
         while most and self._epochs:
             epoch = min(self._epochs)
@@ -243,7 +252,7 @@ class SequenceSet:
         return taken
 
     def add_chunk(self, lsn: int, bits: int) -> None:
-        """The chunk that begins at a packed LSN, as ``chunk`` gives it."""
+        """Add the LSNs in `bits` to the chunk that starts at the packed LSN `lsn`."""
         epoch, seq = unpack_lsn(lsn)
         chunks = self._epochs.setdefault(epoch, {})
         old = chunks.get(seq >> 10, 0)
@@ -251,18 +260,18 @@ class SequenceSet:
         chunks[seq >> 10] = old | bits
 
     def chunk(self, lsn: int) -> int:
-        """The bits of the chunk that begins at a packed LSN."""
+        """Return the bits of the chunk that starts at the packed LSN `lsn`."""
         epoch, seq = unpack_lsn(lsn)
         return self._epochs.get(epoch, {}).get(seq >> 10, 0)
 
     def numbered(self) -> Iterator[tuple[int, int, int]]:
-        """(epoch, number, bits) of every chunk, in order."""
+        """Yield (epoch, number, bits) for every chunk in ascending order."""
         for epoch in sorted(self._epochs):
             for number, bits in sorted(self._epochs[epoch].items()):
                 yield epoch, number, bits
 
     def chunks(self) -> Chunks:
-        """The wire form that stays small whatever was removed."""
+        """Return the set in the `Chunks` wire format, which stays small despite holes."""
         return tuple(
             (epoch, number, bits.to_bytes((bits.bit_length() + 7) >> 3, "little"))
             for epoch in sorted(self._epochs)
@@ -271,7 +280,7 @@ class SequenceSet:
 
     @classmethod
     def of(cls, chunks: Iterable[Chunk]) -> SequenceSet:
-        """The set that ``chunks`` gave."""
+        """Build a set from the `Chunks` wire format."""
         lsns = cls()
         for epoch, number, raw in chunks:
             bits = int.from_bytes(raw, "little")
@@ -280,17 +289,20 @@ class SequenceSet:
         return lsns
 
     def lsns(self) -> Iterator[tuple[int, int]]:
+        """Yield every LSN as (epoch, seq) in ascending order."""
         for epoch, first, last in self.runs():
             for seq in range(first, last + 1):
                 yield epoch, seq
 
     def copy(self) -> SequenceSet:
+        """Return an independent copy."""
         twin = SequenceSet()
         twin._epochs = {epoch: dict(chunks) for epoch, chunks in self._epochs.items()}
         twin._count = self._count
         return twin
 
     def update(self, other: SequenceSet) -> None:
+        """Add all LSNs of another set."""
         for epoch, chunks in other._epochs.items():
             mine = self._epochs.setdefault(epoch, {})
             for number, bits in chunks.items():
@@ -299,7 +311,7 @@ class SequenceSet:
                 mine[number] = old | bits
 
     def minus(self, other: SequenceSet) -> SequenceSet:
-        """A new set: what is here and not in the other."""
+        """Return a new set with the LSNs that are not in `other`."""
         out = SequenceSet()
         for epoch, chunks in self._epochs.items():
             theirs = other._epochs.get(epoch, {})
@@ -314,14 +326,17 @@ class SequenceSet:
         return out
 
     def common(self, other: SequenceSet) -> SequenceSet:
-        """A new set: what is in both."""
+        """Return a new set with the LSNs that are also in `other`."""
         return self.minus(self.minus(other))
 
 
 class Intervals:
-    """What a node has verified: one sorted list of [first, last] an epoch. Records come in order,
-    so almost every addition extends the last interval; holes come from lost frames and close again.
-    Nothing is removed but by ``remove``."""
+    """A mutable set of LSNs, stored as a sorted list of [first, last] intervals for each epoch.
+
+    It tracks the records that a node has verified. Records normally arrive in order, so almost
+    every addition extends the last interval. Lost frames cause holes, which close again after the
+    resend.
+    """
 
     __slots__ = ("_epochs",)
 
@@ -339,6 +354,7 @@ class Intervals:
         return f"Intervals({self.spans()!r})"
 
     def has(self, epoch: int, seq: int) -> bool:
+        """Return whether the set contains an LSN."""
         runs = self._epochs.get(epoch)
         if not runs or seq > runs[-1][1]:
             return False
@@ -346,7 +362,7 @@ class Intervals:
         return at >= 0 and seq <= runs[at][1]
 
     def add(self, epoch: int, first: int, last: int) -> None:
-        """Covers first..last."""
+        """Add the LSNs `first` to `last`, merging adjacent intervals."""
         runs = self._epochs.get(epoch)
         if runs is None:
             self._epochs[epoch] = [[first, last]]
@@ -365,7 +381,7 @@ class Intervals:
         runs[low:high] = [[first, last]]
 
     def remove(self, epoch: int, first: int, last: int) -> None:
-        """Uncovers first..last: what was found unreadable is no longer known."""
+        """Remove the LSNs `first` to `last`. This is needed only for unreadable records."""
         runs = self._epochs.get(epoch)
         if runs is None:
             return
@@ -384,7 +400,7 @@ class Intervals:
             del self._epochs[epoch]
 
     def within(self, span: Span) -> Spans:
-        """The parts of a span that are covered."""
+        """Return the parts of a span that are in the set."""
         epoch, first, last = span
         runs = self._epochs.get(epoch)
         if not runs:
@@ -399,7 +415,7 @@ class Intervals:
         return tuple(out)
 
     def without(self, span: Span) -> Spans:
-        """The parts of a span that are not covered."""
+        """Return the parts of a span that are not in the set."""
         epoch, first, _ = span
         runs = self._epochs.get(epoch)
         if not runs or first > runs[-1][1]:
@@ -407,11 +423,13 @@ class Intervals:
         return tuple(gaps(span, self.within(span)))
 
     def update(self, other: Intervals) -> None:
+        """Add all LSNs of another set."""
         for epoch, runs in other._epochs.items():
             for first, last in runs:
                 self.add(epoch, first, last)
 
     def spans(self) -> Spans:
+        """Return the set in the `Spans` wire format."""
         return tuple(
             (epoch, first, last)
             for epoch in sorted(self._epochs)
@@ -419,12 +437,12 @@ class Intervals:
         )
 
     def contiguous(self, epoch: int) -> int:
-        """The largest n such that 1..n are all covered; 0 if none."""
+        """Return the largest n for which the set contains all of 1 to n, or 0."""
         runs = self._epochs.get(epoch)
         return runs[0][1] if runs and runs[0][0] == 1 else 0
 
     def last(self, epoch: int) -> int:
-        """The highest seq covered; 0 if none."""
+        """Return the highest sequence number of an epoch, or 0."""
         runs = self._epochs.get(epoch)
         return runs[-1][1] if runs else 0
 
@@ -436,7 +454,7 @@ def _lsns_in(epoch: int, base: int, bits: int) -> Iterator[tuple[int, int]]:
 
 
 def runs_in(epoch: int, base: int, bits: int) -> Iterator[Span]:
-    """The runs of ones in a chunk, lowest first."""
+    """Yield the spans of consecutive set bits in a chunk, lowest first."""
     while bits:
         low = (bits & -bits).bit_length() - 1
         rest = bits >> low
@@ -446,7 +464,7 @@ def runs_in(epoch: int, base: int, bits: int) -> Iterator[Span]:
 
 
 def joined(spans: Iterable[Span]) -> Spans:
-    """Sorted spans with touching neighbours made one."""
+    """Merge adjacent spans in a sorted sequence."""
     out: list[Span] = []
     for epoch, first, last in spans:
         if out and out[-1][0] == epoch and out[-1][2] + 1 == first:
@@ -457,7 +475,7 @@ def joined(spans: Iterable[Span]) -> Spans:
 
 
 def gaps(span: Span, inside: Spans) -> Iterator[Span]:
-    """The parts of a span that are not among these spans, which lie inside it and are sorted."""
+    """Yield the parts of `span` that the sorted subspans `inside` do not cover."""
     epoch, at, last = span
     for _, low, high in inside:
         if low > at:
@@ -468,7 +486,9 @@ def gaps(span: Span, inside: Spans) -> Iterator[Span]:
 
 
 def well_formed(spans: Spans) -> bool:
-    """Sorted, disjoint, first <= last, seqs from 1: what a peer or a file must send."""
+    """Check that spans from a peer or a file are sorted, disjoint, nonempty and start at seq 1 or
+    later.
+    """
     epoch, last = 0, 0
     for e, f, t in spans:
         if f < 1 or t < f or e < epoch or (e == epoch and f <= last):
@@ -478,7 +498,7 @@ def well_formed(spans: Spans) -> bool:
 
 
 def well_formed_chunks(chunks: Chunks) -> bool:
-    """Sorted, no chunk twice, none empty, seqs from 1."""
+    """Check that chunks are sorted, unique and nonempty, and that none contains seq 0."""
     before = (0, -1)
     for epoch, number, raw in chunks:
         if (epoch, number) <= before or not raw[-1] or (number == 0 and raw[0] & 1):

@@ -1,9 +1,12 @@
-"""What waits for its turn in a queue: messages in line, each with an `Entry`, and the backlog.
+"""Messages that are waiting for delivery: the ready list and the backlog.
 
-A plain message that is ready and lies deep in line needs no more than a bit: its queue is known,
-its place in line is its LSN, and the rest is on disk (`IndexView`), or in memory together with
-those that were stored with it (`WaitingBatch`). It becomes an `Entry`, or part of a batch in
-flight, when its turn comes or somebody names it.
+The ready list holds messages that have a `MessageEntry`. The backlog holds plain messages, which
+have no group, delay or TTL, and uses only one bit for each. That is enough, because the LSN
+determines a message's position and the remaining data is either on disk (`IndexView`) or in memory
+with the rest of its run (`WaitingBatch`).
+
+A message leaves the backlog when its turn comes or a request names it. It then gets an entry or
+becomes part of an in-flight batch.
 """
 
 from __future__ import annotations
@@ -31,21 +34,23 @@ from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.sequence_sets import SequenceSet, mask
 
 SLOT_BYTES: Final = 48
-"""About what a waiting message takes in memory besides the bytes of its body."""
+"""The approximate memory overhead of a waiting message, in addition to its body."""
 WAITING_BYTES: Final = 320
-"""About what a waiting batch takes besides: of messages that were stored one by one each has its
-own (measured)."""
+"""The measured memory overhead of a `WaitingBatch`.
+
+Messages that were stored one at a time each have their own.
+"""
 _BLOCK_BITS: Final = 10
 _BLOCK: Final = 1 << _BLOCK_BITS
 _LOW: Final = _BLOCK - 1
 _first = attrgetter("first")
 
 
-# --- what the disk knows --------------------------------------------------------------------------
+# The view of the storage index
 
 
 class IndexEntry(NamedTuple):
-    """What is known of a stored plain message without reading it."""
+    """What the index knows about a stored plain message without reading it from disk."""
 
     queue: str
     priority: int
@@ -54,37 +59,37 @@ class IndexEntry(NamedTuple):
 
 
 class IndexView(Protocol):
-    """What this node's index knows of the messages of one partition."""
+    """Read access to the storage index for one partition."""
 
     def index_entry(self, lsn: int) -> IndexEntry | None:
-        """Of a stored plain message; None for any other."""
+        """Return the index entry of a stored plain message, or None for any other LSN."""
 
     def sizes(self, first: int, count: int) -> array[int]:
-        """Bytes of the bodies of consecutive messages within a chunk; 0 where nothing is known."""
+        """Return the body sizes of consecutive messages in one chunk, with 0 for unknown ones."""
 
 
 class IndexChunk(NamedTuple):
-    """The messages of one chunk of LSNs, as a takeover finds them in the index."""
+    """The held puts in one chunk of LSNs, as a new leader reads them from the index."""
 
     base: int
     """The chunk's first LSN."""
     plain: Sequence[tuple[str, int, int, int]]
-    """(queue, priority, bits, bytes of all bodies)"""
+    """Plain messages, grouped as (queue, priority, bits, total body bytes)."""
     others: Sequence[tuple[int, bytes, int]]
-    """(LSN, meta without headers, body bytes)"""
+    """Other puts, each as (LSN, meta without headers, body bytes)."""
     missing: int
-    """Bits of those that are held and not in the index."""
+    """The bits of the LSNs that are held but missing from the index."""
 
 
-# --- in line --------------------------------------------------------------------------------------
+# The ready list
 
 
 class ReadyList:
-    """Ready messages of one queue by priority, then in the order they were stored.
+    """The READY entries of one queue, ordered by priority and then by LSN.
 
-    New ones come in order and go to a deque; those that come back (a lease or a delay that ended)
-    go to a small heap; the head is the smaller of the two. So the common path is O(1), the rest
-    O(log n). Removal is lazy: a message is in line as long as its state says READY.
+    New entries arrive in order and go to a deque in O(1). Entries that return after a lease or a
+    delay go to a heap in O(log n). The next message is the smaller of the two heads. Removal is
+    lazy: an entry counts as listed only while its state is READY.
     """
 
     __slots__ = ("_fresh", "_levels", "_returned")
@@ -96,8 +101,11 @@ class ReadyList:
         """Bit p is set when priority p may have messages."""
 
     def push(self, entry: Entry) -> None:
-        """Put a READY entry in line. One that is still in line (lazily removed) may come twice:
-        the second copy is skipped, because the first changes the state."""
+        """Add a READY entry.
+
+        The entry may still be listed because of lazy removal. The duplicate is harmless: delivering
+        the first copy changes the state, so the second is skipped.
+        """
         level = entry.priority
         fresh = self._fresh[level]
         if fresh is None:
@@ -108,12 +116,12 @@ class ReadyList:
             returned = self._returned[level]
             if returned is None:
                 returned = self._returned[level] = []
-            # Entries have no order, and need none: equal LSNs are the same entry.
+            # Entries define no ordering. None is needed, because equal LSNs mean the same entry.
             heappush(returned, (entry.lsn, entry))
         self._levels |= 1 << level
 
     def peek(self) -> Entry | None:
-        """The next message, still in line."""
+        """Return the next entry without removing it."""
         while self._levels:
             level = self._levels.bit_length() - 1
             fresh, returned = self._fresh[level], self._returned[level]
@@ -130,7 +138,7 @@ class ReadyList:
         return None
 
     def browse(self, most: int) -> list[Entry]:
-        """Up to `most` messages in the order of delivery, all still in line."""
+        """Return up to `limit` entries in delivery order without removing them."""
         found: dict[int, Entry] = {}
         for level in range(PRIORITIES - 1, -1, -1):
             fresh, returned = self._fresh[level] or (), _in_order(self._returned[level] or [])
@@ -142,8 +150,11 @@ class ReadyList:
         return list(found.values())
 
     def trim(self, live: int) -> None:
-        """Drop lazily removed entries: those in front, and all when they outnumber the `live` ones.
-        Amortised O(1)."""
+        """Discard entries that are no longer READY, in amortized O(1).
+
+        Stale entries at the front are always discarded. The rest are discarded once they clearly
+        outnumber the `live` ones.
+        """
         for level in range(self._levels.bit_length()):
             fresh, returned = self._fresh[level], self._returned[level]
             while fresh and fresh[0].state is not READY:
@@ -159,7 +170,7 @@ class ReadyList:
 
 
 def _in_order(heap: list[tuple[int, Entry]]) -> Iterator[tuple[int, Entry]]:
-    """Sorts no more of it than is asked for."""
+    """Yield the items of a heap in order, sorting only as many as are consumed."""
     rest = heap.copy()
     while rest:
         yield heappop(rest)
@@ -169,20 +180,20 @@ def _in_order(heap: list[tuple[int, Entry]]) -> Iterator[tuple[int, Entry]]:
 
 
 class PurgedBacklog(NamedTuple):
-    """What a slice of a purge took out of a backlog; its end is being stored."""
+    """The messages that one slice of a purge took from a backlog, until their removal commits."""
 
     queue: str
     levels: tuple[tuple[int, SequenceSet], ...]
-    """(priority, messages)"""
+    """The messages, grouped as (priority, LSNs)."""
     bytes: int
 
     @property
     def messages(self) -> int:
-        """How many."""
+        """The number of messages."""
         return sum(len(level) for _, level in self.levels)
 
     def all(self) -> SequenceSet:
-        """The messages."""
+        """Return the LSNs of all priorities as one set."""
         lsns = SequenceSet()
         for _, level in self.levels:
             lsns.update(level)
@@ -190,28 +201,33 @@ class PurgedBacklog(NamedTuple):
 
 
 class Backlog:
-    """One queue's. Invariant: `bytes` is what the bodies of all `count` waiting messages take."""
+    """The waiting plain messages of one queue, as a bitmap for each priority.
+
+    `count` is the number of waiting messages and `bytes` is the total size of their bodies.
+    """
 
     __slots__ = ("_head", "_levels", "bytes", "count", "ending", "ending_bytes")
 
     def __init__(self) -> None:
         self._levels: list[SequenceSet | None] = [None] * PRIORITIES
         self._head: tuple[int, int] | None = None
-        """(priority, LSN) of the next in line, when it is known."""
+        """The cached (priority, LSN) of the next message, or None if not computed."""
         self.count = 0
         self.bytes = 0
         self.ending = 0
-        """Purged, and not yet gone."""
+        """The number of purged messages whose removal has not committed yet."""
         self.ending_bytes = 0
 
     @property
     def held(self) -> int:
-        """Waiting or ending."""
+        """The number of messages that are waiting or being purged."""
         return self.count + self.ending
 
     def add_run(self, first: int, messages: int, priority: int, body_bytes: int) -> None:
-        """Messages with consecutive LSNs join, none of which is here yet; `body_bytes` of all of
-        them. O(1) for a thousand."""
+        """Add new messages with consecutive LSNs, whose bodies total `body_bytes`.
+
+        This takes O(1) per thousand messages.
+        """
         epoch, seq = unpack_lsn(first)
         level = self._level(priority)
         before = len(level)
@@ -222,8 +238,10 @@ class Backlog:
             self._head = None
 
     def add_chunk(self, base: int, bits: int, priority: int, body_bytes: int) -> None:
-        """Many at once: bit i is the message `base` + i (a multiple of the chunk's size).
-        `body_bytes` of all of them. None is here yet."""
+        """Add the new messages of one chunk, whose bodies total `body_bytes`.
+
+        Bit i of `bits` stands for LSN `base` + i, and `base` is a multiple of the chunk size.
+        """
         level = self._level(priority)
         before = len(level)
         level.add_chunk(base, bits)
@@ -238,9 +256,11 @@ class Backlog:
         return level
 
     def take_first(self, priority: int, most: int, below: int | None) -> list[tuple[int, int]]:
-        """Up to `most` messages of a priority leave, in order, only those before the LSN `below`:
-        (first, last) of spans, none across a chunk. The caller takes off `bytes` what their bodies
-        take."""
+        """Remove the first `limit` messages of a priority, stopping before the LSN `below`.
+
+        Return them as (first, last) spans, none of which crosses a chunk boundary. The caller must
+        subtract their body sizes from `bytes`.
+        """
         level = self._levels[priority]
         if level is None:
             return []
@@ -252,8 +272,10 @@ class Backlog:
         return spans
 
     def take_span(self, priority: int, first: int, last: int) -> bool:
-        """Consecutive messages within a chunk leave, if all of them wait here. The caller takes off
-        `bytes` what their bodies take."""
+        """Remove consecutive messages of one chunk. Return False unless all of them were waiting.
+
+        The caller must subtract their body sizes from `bytes`.
+        """
         level = self._levels[priority]
         epoch, low = unpack_lsn(first)
         if level is None or not level.covers(epoch, low, unpack_lsn(last)[1]):
@@ -269,24 +291,26 @@ class Backlog:
         self._head = None
 
     def has(self, lsn: int, priority: int) -> bool:
-        """Whether a message waits here."""
+        """Return whether a message is in the backlog."""
         level = self._levels[priority]
         return level is not None and level.has(*unpack_lsn(lsn))
 
     def covers(self, priority: int, first: int, last: int) -> bool:
-        """Whether all of these wait here."""
+        """Return whether all messages from `first` to `last` are in the backlog."""
         level = self._levels[priority]
         epoch, low = unpack_lsn(first)
         return level is not None and level.covers(epoch, low, unpack_lsn(last)[1])
 
     def first(self, priority: int, most: int = 1) -> list[int]:
-        """Up to `most` messages of a priority, in order; they stay. O(chunks + most)."""
+        """Return the first `limit` LSNs of a priority without removing them. O(chunks + limit)."""
         level = self._levels[priority]
         return [pack_lsn(*lsn) for lsn in level.first(most)] if level is not None else []
 
     def after(self, priority: int, lsn: int, most: int) -> list[tuple[int, int]]:
-        """Up to `most` messages of a priority behind an LSN, in order; they stay: (first, last) of
-        spans, none across a chunk."""
+        """Return up to `limit` messages of a priority that follow `lsn`, without removing them.
+
+        They are returned as (first, last) spans, none of which crosses a chunk boundary.
+        """
         level = self._levels[priority]
         if level is None:
             return []
@@ -294,7 +318,7 @@ class Backlog:
         return [(pack_lsn(epoch, first), pack_lsn(epoch, last)) for epoch, first, last in spans]
 
     def head(self) -> tuple[int, int] | None:
-        """(priority, LSN) of the next in line; O(1) while it stays the same."""
+        """Return the (priority, LSN) of the next message. The result is cached."""
         if self._head is None and self.count:
             for priority in range(PRIORITIES - 1, -1, -1):
                 if self._levels[priority] is not None and (first := self.first(priority)):
@@ -303,12 +327,12 @@ class Backlog:
         return self._head
 
     def oldest(self) -> int | None:
-        """The smallest LSN that waits."""
+        """Return the smallest LSN of any priority."""
         firsts = [self.first(p)[0] for p, level in enumerate(self._levels) if level]
         return min(firsts, default=None)
 
     def chunks(self, upto: int) -> Iterator[tuple[int, int, int]]:
-        """(first LSN of a chunk, priority, bits) of what waits up to an LSN, in order."""
+        """Yield (first LSN of the chunk, priority, bits) for the messages up to an LSN, in order."""
 
         def of(priority: int, level: SequenceSet) -> Iterator[tuple[int, int, int]]:
             for epoch, number, bits in level.numbered():
@@ -319,7 +343,7 @@ class Backlog:
         return merge(*[of(priority, level) for priority, level in enumerate(self._levels) if level])
 
     def end(self, purged: PurgedBacklog) -> None:
-        """These, which wait here, begin to end."""
+        """Stop offering these messages while their removal is being stored."""
         for priority, lsns in purged.levels:
             self._levels[priority] = self._level(priority).minus(lsns)
             self._left(priority, len(lsns))
@@ -328,12 +352,12 @@ class Backlog:
         self.ending_bytes += purged.bytes
 
     def gone(self, purged: PurgedBacklog) -> None:
-        """The end of these is stored."""
+        """Forget purged messages whose removal has committed."""
         self.ending -= purged.messages
         self.ending_bytes -= purged.bytes
 
     def back(self, purged: PurgedBacklog) -> None:
-        """Their end was refused: they wait again."""
+        """Return messages to the backlog because their removal was rejected."""
         self.gone(purged)
         for priority, lsns in purged.levels:
             self._level(priority).update(lsns)
@@ -342,20 +366,20 @@ class Backlog:
         self._head = None
 
     def lsns(self) -> Iterator[tuple[int, int]]:
-        """(priority, LSN) of all that wait."""
+        """Yield the (priority, LSN) of every waiting message."""
         for priority, level in enumerate(self._levels):
             for lsn in level.lsns() if level is not None else ():
                 yield priority, pack_lsn(*lsn)
 
 
-# --- what is known of messages in backlogs --------------------------------------------------------
+# Bodies of messages in backlogs
 
 
 class WaitingBatch(Struct, eq=False, gc=False):
-    """Messages with consecutive LSNs and one meta, as they were stored; never across a multiple of
-    1,024. A body leaves when its message does.
+    """The in-memory bodies of backlog messages with consecutive LSNs and a shared meta.
 
-    Invariant: `left` bodies are not None, at least one.
+    A batch never crosses a multiple of 1,024. A body is set to None when its message leaves the
+    backlog. `remaining` counts the other bodies and is always at least 1.
     """
 
     first: int
@@ -365,10 +389,10 @@ class WaitingBatch(Struct, eq=False, gc=False):
 
 
 class WaitingBatches:
-    """Of one partition: the bodies of messages in backlogs, as far as memory has room, and what the
-    index says of the others.
+    """The bodies of a partition's backlog messages, cached in memory as far as the budget allows.
 
-    Invariants: no two batches overlap; `bytes` is about what all of them take in memory.
+    Lookups fall back to the storage index for the other messages. Batches never overlap, and
+    `bytes` is their approximate memory use.
     """
 
     __slots__ = ("_blocks", "_index_view", "_lent", "bytes")
@@ -376,17 +400,21 @@ class WaitingBatches:
     def __init__(self, index_view: IndexView | None = None) -> None:
         self._index_view = index_view
         self._blocks: dict[int, list[WaitingBatch]] = {}
-        """By first LSN >> 10, in order."""
+        """Sorted batches, keyed by their first LSN >> 10."""
         self._lent: deque[tuple[int, int]] = deque()
-        """(first, last) of runs in there that memory has no room for, in the order of LSNs: their
-        only place until this node's own disk has them as well."""
+        """The (first, last) of runs, in LSN order, that exceed the memory budget but must stay
+        until the local disk has them.
+        """
         self.bytes = 0
 
-    # in
+    # Adding messages
 
     def take_in(self, first: int, meta: MessageMeta, bodies: Sequence[bytes], keep: bool) -> bool:
-        """Plain messages were stored now, and shall wait; `keep`: there is room for their bodies.
-        False: they cannot, for nothing is on disk."""
+        """Register newly committed plain messages, and cache their bodies if `keep` is set.
+
+        Return False if they cannot wait in the backlog, because there is neither memory for the
+        bodies nor an index.
+        """
         if keep:
             self.add(first, meta, bodies)
             return True
@@ -395,14 +423,17 @@ class WaitingBatches:
             return False
         last = first + len(bodies) - 1
         if self.on_disk(last) is None:
-            # Committed by the others before this node's own disk has it.
+            # The followers committed the run before the local disk had it.
             self.add(first, meta, bodies)
             self._lent.append((first, last))
         return True
 
     def _give_back(self) -> None:
-        """What the disk has by now leaves memory. Amortised O(1) a message: a run is an entry of
-        the log, so it is there as a whole."""
+        """Evict over-budget runs that have reached the local disk, in amortized O(1) per message.
+
+        Checking a run's last LSN suffices, because a run is one log entry and is indexed as a
+        whole.
+        """
         while self._lent:
             first, last = self._lent[0]
             if self.holding(last) is not None:
@@ -412,8 +443,10 @@ class WaitingBatches:
             self._lent.popleft()
 
     def add(self, first: int, meta: MessageMeta, bodies: Sequence[bytes]) -> None:
-        """Bodies of messages that wait; none of these LSNs is here. O(1) for LSNs later than
-        all."""
+        """Cache the bodies of waiting messages that are not cached yet.
+
+        Finding the position takes O(1) if their LSNs follow all existing ones.
+        """
         self.bytes += sum(map(len, bodies)) + SLOT_BYTES * len(bodies)
         at = 0
         while at < len(bodies):
@@ -430,10 +463,10 @@ class WaitingBatches:
                 insort(block, batch, key=_first)
             at += len(part)
 
-    # what is here
+    # Lookups
 
     def entry(self, lsn: int) -> IndexEntry | None:
-        """What is known of a message that waits."""
+        """Return information about a waiting message from the cache or the index."""
         batch = self.holding(lsn)
         body = batch.bodies[lsn - batch.first] if batch is not None else None
         if batch is None or body is None:
@@ -442,11 +475,11 @@ class WaitingBatches:
         return IndexEntry(meta.queue, meta.priority, len(body), meta.enqueued_ms)
 
     def on_disk(self, lsn: int) -> IndexEntry | None:
-        """What the index says."""
+        """Return the index entry of a message, or None if it is not on the local disk."""
         return self._index_view.index_entry(lsn) if self._index_view is not None else None
 
     def holding(self, lsn: int) -> WaitingBatch | None:
-        """The batch that a message's body lies in; None: it is on disk only."""
+        """Return the batch that holds a message's body, or None if the body is only on disk."""
         block = self._blocks.get(lsn >> _BLOCK_BITS)
         if block is None:
             return None
@@ -460,47 +493,51 @@ class WaitingBatches:
         return None
 
     def next_first(self, lsn: int) -> int:
-        """Where the first batch behind `lsn` begins; at the next multiple of 1,024 at most."""
+        """Return the first LSN of the next batch after `lsn`, or else the start of the next chunk."""
         block = self._blocks.get(lsn >> _BLOCK_BITS, ())
         at = bisect_right(block, lsn, key=_first)
         return block[at].first if at < len(block) else (lsn | _LOW) + 1
 
     def end(self, lsn: int) -> int:
-        """Behind the last message that lies in the same batch, or is on disk like this one."""
+        """Return the LSN just past the batch that holds `lsn`, or past its uncached range."""
         batch = self.holding(lsn)
         return batch.first + len(batch.bodies) if batch is not None else self.next_first(lsn)
 
     def in_chunk(self, lsn: int) -> int:
-        """How many batches lie in an LSN's chunk."""
+        """Return the number of batches in the chunk of `lsn`."""
         return len(self._blocks.get(lsn >> _BLOCK_BITS, ()))
 
     def body_bytes(self, base: int, bits: int) -> int:
-        """Of the messages of a chunk whose bits are set."""
+        """Return the total body size of the messages in a chunk that `bits` selects."""
         wanted = f"{bits:b}"[::-1].encode().replace(b"0", b"\0")
         view = self._index_view
         sizes = view.sizes(base, len(wanted)) if view is not None else [0] * len(wanted)
         known = list(compress(sizes, wanted))
         if all(known):
             return sum(known)
-        # Committed by the others before this node's own disk has them.
+        # The followers committed some of these before the local disk had them.
         found = map(self.entry, compress(range(base, base + _BLOCK), wanted))
         return sum([its.body_bytes for its in found if its is not None])
 
     def lsns(self) -> Iterator[int]:
-        """All whose bodies are here."""
+        """Yield the LSN of every cached body."""
         for block in self._blocks.values():
             for batch in block:
                 for offset, body in enumerate(batch.bodies):
                     if body is not None:
                         yield batch.first + offset
 
-    # out
+    # Removing messages
 
     def draw(
         self, queue: str, priority: int, first: int, last: int, room_bytes: int = maxsize
     ) -> InFlightBatch:
-        """Messages that have just left the backlog, together: as many from `first` on as lie in one
-        batch, or on disk and fit."""
+        """Build an in-flight batch from messages that have just left the backlog.
+
+        The batch starts at `first`. If that body is cached, the batch ends with the same
+        `WaitingBatch`. Otherwise it takes as many uncached messages as fit into `max_bytes`, but at
+        least one.
+        """
         waiting = self.holding(first)
         count = min(last + 1, self.end(first)) - first
         if waiting is not None:
@@ -518,7 +555,8 @@ class WaitingBatches:
                 bodies=bodies,
             )
         index_view, known = self._index_view, self.on_disk(first)
-        # What turned out unreadable a moment ago is not in the index: reading it will say so.
+        # A message that was just found unreadable is missing from the index. The read of its body
+        # will report that.
         sizes = (
             index_view.sizes(first, count) if index_view is not None else array("I", [0]) * count
         )
@@ -529,12 +567,13 @@ class WaitingBatches:
         return InFlightBatch(first, count, queue, priority, enqueued_ms, sizes, sum(sizes))
 
     def draw_each(self, queue: str, priority: int, first: int, last: int) -> list[Entry]:
-        """Messages that have just left the backlog, each with an entry."""
+        """Build an entry for each message in a span that has just left the backlog."""
         entries: list[Entry] = []
         while (lsn := first + len(entries)) <= last:
             waiting = self.holding(lsn)
             if waiting is None:
-                # What turned out unreadable a moment ago is unknown: reading it will say so.
+                # A message that was just found unreadable is missing from the index. The read of
+                # its body will report that.
                 known = self.on_disk(lsn) or IndexEntry(queue, priority, 0, 1 << 62)
                 entries.append(
                     Entry(lsn, queue, None, known.body_bytes, known.enqueued_ms, priority=priority)
@@ -559,11 +598,11 @@ class WaitingBatches:
         return entries
 
     def _take_run(self, batch: WaitingBatch, first: int, count: int) -> list[bytes]:
-        """Consecutive messages leave the batch that holds them. Their bodies."""
+        """Remove consecutive bodies from a batch and return them."""
         low = first - batch.first
         bodies = [body for body in batch.bodies[low : low + count] if body is not None]
         if len(bodies) < count:
-            raise AssertionError("a message left twice")
+            raise AssertionError("a message was taken from the backlog twice")
         self.bytes -= sum(map(len, bodies)) + SLOT_BYTES * count
         if batch.left > count:
             batch.bodies[low : low + count] = [None] * count
@@ -582,7 +621,7 @@ class WaitingBatches:
             del block[bisect_right(block, batch.first, key=_first) - 1]
 
     def drop(self, lsns: SequenceSet) -> None:
-        """Messages that ended; those that are not here are passed over."""
+        """Discard the cached bodies of removed messages, ignoring LSNs that are not cached."""
         for epoch, number, bits in lsns.numbered():
             base = pack_lsn(epoch, number << _BLOCK_BITS)
             kept: list[WaitingBatch] = []
@@ -607,5 +646,5 @@ class WaitingBatches:
 
 
 def _shared_bytes(meta: MessageMeta) -> int:
-    """Of a batch itself, and what its messages have in common."""
+    """Return the memory used by a batch itself and the meta that its messages share."""
     return WAITING_BYTES + len(meta.headers or b"") + len(meta.origin or b"")

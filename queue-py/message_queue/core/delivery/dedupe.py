@@ -1,4 +1,4 @@
-"""The dedupe window."""
+"""The dedupe window, which remembers the dedupe IDs produced in the last five minutes."""
 
 from __future__ import annotations
 
@@ -11,53 +11,58 @@ from message_queue.core.operations import (
 )
 
 Key = tuple[str, str, bool]
-"""(queue, id, whether it is a move's)"""
+"""The queue, the dedupe ID, and whether the service created the ID to move a message."""
 
 
 class Mark(Struct, eq=False, gc=False):
-    """One id in use."""
+    """The in-memory record of a dedupe ID that is in use. `DedupeMark` is its stored form."""
 
     message_lsn: int
-    """0: not proposed yet, as `mark_lsn`."""
+    """This and `mark_lsn` are 0 until the message has been proposed."""
     mark_lsn: int
     until_ms: int
 
 
 class DedupeWindow:
-    """Invariant: `_order` names every mark in `_marks`, sorted by `until_ms` (the window has one
-    length; after a takeover, `sort` sees to it)."""
+    """The dedupe IDs in use in one partition.
+
+    `_order` lists every mark, sorted by `until_ms`. Appending keeps it sorted, because every window
+    has the same length. A new leader restores marks out of order and then calls `sort`.
+    """
 
     def __init__(self) -> None:
         self._marks: dict[Key, Mark] = {}
         self._order: deque[tuple[int, Key]] = deque()
 
     def find(self, key: Key, now_ms: int) -> Mark | None:
-        """The mark of an id, if its window is open."""
+        """Return the mark of a dedupe ID, or None if there is none or it has expired."""
         mark = self._marks.get(key)
         return mark if mark is not None and mark.until_ms > now_ms else None
 
     def add(self, key: Key, mark: Mark) -> None:
-        """An id is used from now on."""
+        """Record that a dedupe ID is in use."""
         self._marks[key] = mark
         self._order.append((mark.until_ms, key))
 
     def sort(self) -> None:
-        """Marks were added out of order."""
+        """Restore the expiry order after marks were added out of order."""
         self._order = deque(sorted(self._order))
 
     def postpone(self, by_ms: int) -> None:
-        """Cluster time jumped: whoever may repeat what was not answered had no time for it.
-        O(marks)."""
+        """Extend all windows after a jump in cluster time. O(marks).
+
+        Clients could not use the skipped time to retry their requests.
+        """
         for mark in self._marks.values():
             mark.until_ms += by_ms
         self._order = deque(sorted((mark.until_ms, key) for key, mark in self._marks.items()))
 
     def next_ms(self) -> int | None:
-        """When `expire` next has something to do; None: never. O(1)."""
+        """Return when the next mark may expire, or None if there are no marks. O(1)."""
         return self._order[0][0] if self._order else None
 
     def expire(self, now_ms: int) -> list[int]:
-        """Forget ids whose window closed; the LSNs of their marks, to be acked."""
+        """Forget expired dedupe IDs and return the LSNs of their marks, which the caller must ack."""
         closed = []
         while self._order and self._order[0][0] <= now_ms:
             until_ms, key = self._order.popleft()
@@ -68,11 +73,14 @@ class DedupeWindow:
         return closed
 
     def keys(self) -> list[Key]:
-        """All that are in use, the oldest first."""
+        """Return the keys of all marks, oldest first."""
         return list(self._marks)
 
     def purge(self, keys: list[Key], queue: str, upto: int) -> list[int]:
-        """Of these ids, forget those of a queue's messages up to an LSN; their marks' LSNs."""
+        """Forget those of `keys` that belong to messages of `queue` with an LSN up to `upto`.
+
+        Return the LSNs of their marks.
+        """
         marks = self._marks
         return [
             marks.pop(key).mark_lsn
@@ -85,7 +93,7 @@ class DedupeWindow:
 
 
 def count_new(op: Produce, window: DedupeWindow, now_ms: int) -> int:
-    """How many of a request's messages repeat none that is stored, nor each other."""
+    """Count the messages in a request that duplicate neither a stored message nor each other."""
     used: set[Key] = set()
     new = 0
     for message in op.messages:
@@ -99,5 +107,5 @@ def count_new(op: Produce, window: DedupeWindow, now_ms: int) -> int:
 
 
 def repeats(op: Produce, window: DedupeWindow, now_ms: int) -> bool:
-    """Whether a request stores nothing: all of it is there."""
+    """Return whether every message in a request is a duplicate, so that nothing would be stored."""
     return op.messages[0].dedupe_id is not None and not count_new(op, window, now_ms)

@@ -1,11 +1,12 @@
-"""What consumers have: batches in flight, what a successor is told of them, and when leases end.
+"""Leased messages: in-flight batches, the lease list for a successor, and timers.
 
-Messages that a consumer takes a hundred at a time are mostly acked a hundred at a time. So what was
-delivered together and follows each other is one `InFlightBatch`: one object, one timer, one line in
-what a successor is told; leasing, settling and forgetting it cost about the same for a hundred
-messages as for one. Whoever names a single one of them for anything but an ack (nack, extend,
-release) has it taken out, as an `Entry`; an ack of some of them cuts the batch in pieces; a lease
-that ends takes it apart. Messages with a group, a delay or a lifetime never are in one.
+A consumer that takes a hundred messages at a time usually acks them together too. Consecutive
+messages that are delivered together therefore form one `InFlightBatch`, with one object, one timer
+and one lease record. Leasing and acking it costs about as much as for a single message.
+
+An ack of part of a batch splits the batch. A nack, extension or release converts the named message
+into a `MessageEntry`, and an expired lease converts all of them. Messages with a group, a delay or
+a TTL are never in a batch.
 """
 
 from __future__ import annotations
@@ -32,49 +33,55 @@ from message_queue.core.delivery.message import (
 )
 
 MAX_LEASES = 20_000
-"""What is beyond is redelivered early after a failover; it would cost more to tell than to do."""
+"""The most messages whose leases are shared with followers.
+
+Any others are redelivered early after a failover, which is cheaper than sharing them.
+"""
 IN_FLIGHT_BYTES: Final = 500
-"""About what a batch takes in memory besides its messages' bodies (measured)."""
+"""The measured memory overhead of a batch, in addition to its bodies."""
 _BLOCK_BITS: Final = 10
 _first = attrgetter("first")
 
 
 @final
 class InFlightBatch(Struct, eq=False, gc=False):
-    """Messages with consecutive LSNs, delivered once (attempt 1), together; never across a multiple
-    of 1,024. LEASED, or all SETTLING. Times are cluster time."""
+    """Messages with consecutive LSNs that are in their first delivery and were leased together.
+
+    A batch never crosses a multiple of 1,024. Its messages are either all LEASED or all SETTLING.
+    Times are in cluster time.
+    """
 
     first: int
     count: int
     queue: str
     priority: int
     enqueued_ms: int
-    """Of the first one."""
+    """When the first message was enqueued."""
     sizes: array[int]
-    """Bytes of each body."""
+    """The size of each body."""
     body_bytes: int
-    """Of all of them."""
+    """The total size of the bodies."""
     epoch: int = 0
     leased_ms: int = 0
     due_ms: int = 0
     meta: MessageMeta | None = None
-    """Of all of them; None: their bodies (and what a meta says) are only on disk."""
+    """The shared meta, or None if it and the bodies are only on disk."""
     bodies: list[bytes] | None = None
     settling: bool = False
     prefetched: bool = False
 
     @property
     def last(self) -> int:
-        """The last one's LSN."""
+        """The LSN of the last message."""
         return self.first + self.count - 1
 
     @property
     def state(self) -> State:
-        """Of all of them."""
+        """The state of every message in the batch."""
         return SETTLING if self.settling else LEASED
 
     def part(self, first: int, last: int) -> InFlightBatch:
-        """Some of them, as a batch of their own."""
+        """Return a new batch with the messages from `first` to `last`."""
         low, high = first - self.first, last - self.first + 1
         sizes = self.sizes[low:high]
         bodies = self.bodies[low:high] if self.bodies is not None else None
@@ -84,20 +91,20 @@ class InFlightBatch(Struct, eq=False, gc=False):
 
 
 Taken = Entry | InFlightBatch
-"""What a consumer is given."""
+"""One message or a batch of messages that is leased to a consumer."""
 Spanned = Sequence[tuple[int, int, Receipt]]
-"""(first, last, receipt) of what was leased together."""
+"""The (first LSN, last LSN, receipt) of each part of a delivery."""
 
 
 class Grant(Struct, frozen=True):
-    """Messages leased to a waiter, which has left the line."""
+    """The messages leased to a waiting consumer, which ends its wait."""
 
     token: int
     entries: list[Taken]
 
 
 def receipts_of(taken: Sequence[Taken]) -> Spanned:
-    """What a consumer was given, and with which receipts."""
+    """Return the LSN span and the receipt of each leased item."""
     spans = []
     for its in taken:
         if type(its) is Entry:
@@ -108,7 +115,7 @@ def receipts_of(taken: Sequence[Taken]) -> Spanned:
 
 
 def singles(batch: InFlightBatch) -> list[Entry]:
-    """A batch's messages, each with an entry, in the state they are in."""
+    """Build an entry for each message of a batch, in the batch's current state."""
     found: list[Entry] = []
     for offset, size in enumerate(batch.sizes):
         lsn = batch.first + offset
@@ -125,25 +132,28 @@ def singles(batch: InFlightBatch) -> list[Entry]:
 
 
 def singly(taken: Iterable[Taken]) -> list[Entry]:
-    """What was taken, message by message."""
+    """Flatten leased items into one entry per message."""
     return [e for its in taken for e in (singles(its) if type(its) is InFlightBatch else (its,))]
 
 
 class InFlight:
-    """The batches of one partition. Invariants: no two overlap; `messages` is how many all of them
-    hold, `bodies` how many of these have their body here."""
+    """The in-flight batches of one partition, which never overlap.
+
+    `count` is the number of batches and `messages` the number of messages in them. `bodies` is the
+    number of those messages whose body is in memory.
+    """
 
     __slots__ = ("_blocks", "bodies", "count", "messages")
 
     def __init__(self) -> None:
         self._blocks: dict[int, list[InFlightBatch]] = {}
-        """By first LSN >> 10, in order."""
+        """Sorted batches, keyed by their first LSN >> 10."""
         self.count = 0
         self.messages = 0
         self.bodies = 0
 
     def add(self, batch: InFlightBatch) -> None:
-        """None of its LSNs is here. O(1) for LSNs later than all."""
+        """Add a batch that overlaps no existing one."""
         self.count += 1
         self.messages += batch.count
         if batch.bodies is not None:
@@ -155,7 +165,7 @@ class InFlight:
             block.insert(bisect_right(block, batch.first, key=_first), batch)
 
     def remove(self, batch: InFlightBatch) -> None:
-        """One that is here."""
+        """Remove a batch that was added before."""
         self.count -= 1
         self.messages -= batch.count
         if batch.bodies is not None:
@@ -167,8 +177,10 @@ class InFlight:
             del block[bisect_right(block, batch.first, key=_first) - 1]
 
     def cut(self, batch: InFlightBatch, first: int, last: int) -> list[InFlightBatch]:
-        """first..last of a batch become one of their own, which comes first, and so does what is
-        before and after them."""
+        """Split a batch into the span `first` to `last` and the parts before and after it.
+
+        Return the new batches, starting with the requested span.
+        """
         self.remove(batch)
         pieces = [batch.part(first, last)]
         if first > batch.first:
@@ -180,7 +192,7 @@ class InFlight:
         return pieces
 
     def holding(self, lsn: int) -> InFlightBatch | None:
-        """The batch that a message is in; None: in none."""
+        """Return the batch that contains a message, or None."""
         block = self._blocks.get(lsn >> _BLOCK_BITS)
         if block is None:
             return None
@@ -198,22 +210,22 @@ class InFlight:
             yield from block
 
 
-# --- what a successor is told ---------------------------------------------------------------------
+# Leases shared with a successor
 
 
 class Lease(Struct, frozen=True, array_like=True):
-    """The last delivery of a message that is still held, or of several that were delivered together
-    and follow each other. Times are cluster time.
+    """The latest delivery of a held message, or of consecutive messages delivered together.
 
-    Soft state, passed to the replicas so that a failover redelivers little: never stored, may be
-    lost or late. A successor that knows a lease honours it to its end, and counts the attempts that
-    it knows of; one that does not delivers the message again, as new."""
+    The leader sends these to its followers so that a failover causes few redeliveries. They are
+    never stored and may be lost or late. A successor honors the leases and attempt counts that it
+    has received, and treats all other messages as never delivered. Times are in cluster time.
+    """
 
     lsn: int
     epoch: int
     attempt: int
     due_ms: int
-    """When the lease ends; 0: it ended."""
+    """When the lease expires, or 0 if it has already ended."""
     leased_ms: int
     unseen: int = 0
     count: Annotated[int, Meta(ge=1, le=1024)] = 1
@@ -225,10 +237,10 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def encode_leases(delivered: Iterable[Entry], batches: Iterable[InFlightBatch]) -> bytes:
-    """What `decode_leases` reads."""
+    """Encode the leases of entries and batches, for at most `MAX_LEASES` messages."""
     told: list[tuple[int, ...]] = []
     messages = 0
-    # As a `Lease` lies on the wire; there are many, and often.
+    # Tuples have the same encoding as `Lease` and are faster to build on this frequent path.
     for batch in batches:
         messages += batch.count
         if messages > MAX_LEASES:
@@ -244,8 +256,10 @@ def encode_leases(delivered: Iterable[Entry], batches: Iterable[InFlightBatch]) 
 
 
 def decode_leases(raw: bytes) -> list[Lease]:
-    """The leases, of so many messages at most as a node tells of; none if the bytes are none of
-    ours (then messages are redelivered early)."""
+    """Decode the output of `encode_leases`, for at most `MAX_LEASES` messages.
+
+    Invalid input yields no leases, so the messages are merely redelivered early.
+    """
     if not raw:
         return []
     try:
@@ -256,48 +270,52 @@ def decode_leases(raw: bytes) -> list[Lease]:
     return [lease for lease, upto in zip(leases, messages, strict=True) if upto <= MAX_LEASES]
 
 
-# --- time -----------------------------------------------------------------------------------------
+# Timers
 
 
 class Timers:
-    """(due_ms, LSN), a heap, lazily invalid: whoever is told looks whether it still means
-    anything."""
+    """A heap of (due_ms, LSN) timers.
+
+    Timers are never canceled. When one fires, the caller checks whether it still applies.
+    """
 
     __slots__ = ("_heap", "_peak")
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int]] = []
         self._peak = 0
-        """The most things that were held since the last `replace`."""
+        """The highest number of held items since the last `replace`."""
 
     def add(self, due_ms: int, lsn: int) -> None:
-        """Something may be due then. O(log n)."""
+        """Add a timer for a message. O(log n)."""
         heappush(self._heap, (due_ms, lsn))
 
     def next_ms(self) -> int | None:
-        """The first moment, None: never. O(1)."""
+        """Return when the earliest timer is due, or None if there are no timers. O(1)."""
         return self._heap[0][0] if self._heap else None
 
     def pop(self, now_ms: int) -> int | None:
-        """The LSN of a timer whose moment has come, None when there is none."""
+        """Remove the earliest timer and return its LSN, or return None if none is due."""
         if self._heap and self._heap[0][0] <= now_ms:
             return heappop(self._heap)[1]
         return None
 
     def crowded(self, count: int) -> bool:
-        """Whether most of them must be stale, if `count` things are held, with two moments each at
-        most: time to `replace` them, which then is O(1) amortised. While many end, that waits
-        until few are left and it is quick."""
+        """Return whether most timers must be stale, so that `replace` is amortized O(1).
+
+        Each of the `count` held items needs at most two timers. While a large number of items is
+        shrinking, the rebuild is put off until few are left and it is quick.
+        """
         if count > self._peak:
             self._peak = count
         return len(self._heap) > 4 * (count if count <= 1024 else self._peak) + 1024
 
     def replace(self, moments: Iterable[tuple[int, int]]) -> None:
-        """These are all that matter. O(moments)."""
+        """Replace all timers with the given ones. O(timers)."""
         self._heap = list(moments)
         self._peak = 0
         heapify(self._heap)
 
     def all(self) -> list[tuple[int, int]]:
-        """Every one, stale ones too."""
+        """Return all timers, including stale ones."""
         return list(self._heap)

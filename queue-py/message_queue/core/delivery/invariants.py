@@ -1,4 +1,4 @@
-"""What must hold of delivery after every step. Executable; run by tests and the simulation."""
+"""Invariants of the delivery state, which tests and simulations check after each step."""
 
 from __future__ import annotations
 
@@ -10,28 +10,29 @@ from message_queue.core.ids import pack_lsn
 
 
 def check(queues: PartitionQueues) -> None:
-    """Raise AssertionError naming the first invariant that does not hold. O(messages)."""
+    """Raise AssertionError for the first invariant that does not hold. O(messages)."""
     timers: dict[int, int] = {}
     for due_ms, lsn in queues.timers.all():
         timers[lsn] = min(due_ms, timers.get(lsn, due_ms))
     for lsn, entry in queues.entries.items():
-        # A held message is somewhere.
+        # Every entry is stored under its own LSN and is still held.
         assert entry.lsn == lsn
         assert entry.state is not State.GONE
-        # What waits for a moment has a timer no later than that moment.
+        # A delay or a lease has a timer that fires no later than its end.
         if entry.state in (State.DELAYED, State.LEASED):
             assert timers.get(lsn, entry.due_ms + 1) <= entry.due_ms, "no timer"
-        # Who was leased has a receipt of this epoch or an earlier one.
+        # No receipt comes from a future epoch.
         assert 0 <= entry.epoch <= queues.epoch
-        # No more deliveries reached nobody than there were.
         assert 0 <= entry.unseen <= entry.attempt
     delivered = {lsn for lsn, entry in queues.entries.items() if entry.attempt}
     leased = {lsn for lsn, entry in queues.entries.items() if entry.state is State.LEASED}
-    assert delivered | leased <= set(queues.delivered) <= set(queues.entries), "untold deliveries"
+    assert delivered | leased <= set(queues.delivered) <= set(queues.entries), (
+        "`delivered` is inconsistent with the entries"
+    )
     in_batches: set[int] = set()
     for batch in queues.in_flight:
         lsns = set(range(batch.first, batch.last + 1))
-        # A message is in one place.
+        # A message is in only one place.
         assert not lsns & (in_batches | set(queues.entries)), "in a batch and elsewhere"
         assert batch.first >> CHUNK_BITS == batch.last >> CHUNK_BITS
         assert len(batch.sizes) == batch.count > 0
@@ -46,13 +47,15 @@ def check(queues: PartitionQueues) -> None:
     all_waiting = {pack_lsn(*lsn) for lsn in queues.ending.lsns()}
     for queue in queues.by_name.values():
         waiting = {lsn for _, lsn in queue.backlog.lsns()}
-        assert not waiting & (set(queues.entries) | in_batches), "in play and in the backlog"
+        assert not waiting & (set(queues.entries) | in_batches), (
+            "a message is both active and in the backlog"
+        )
         all_waiting |= waiting
         _check_queue(queues, queue, waiting)
     resident = [e.body_bytes for e in queues.entries.values() if e.body is not None]
     resident += [batch.body_bytes for batch in queues.in_flight if batch.bodies is not None]
-    assert queues.resident_bytes == sum(resident), "memory that is not counted"
-    # A body that waits in memory is that of a message that waits (or ends, purged).
+    assert queues.resident_bytes == sum(resident), "resident_bytes is wrong"
+    # Every cached body belongs to a message that is waiting or being purged.
     assert set(queues.waiting_batches.lsns()) <= all_waiting, "a body outlives its message"
 
 
@@ -64,21 +67,20 @@ def _check_queue(queues: PartitionQueues, queue: Queue, waiting: set[int]) -> No
         counted[entry.state] += 1
     for batch in batches:
         counted[batch.state] += batch.count
-    # The counters are the truth.
     assert counted == queue.counts, f"{queue.name}: {queue.counts} counted {counted}"
     sizes = [e.body_bytes for e in members] + [batch.body_bytes for batch in batches]
     assert queue.bytes == sum(sizes)
     assert len(waiting) == queue.backlog.count
     found = [queues.waiting_batches.entry(lsn) for lsn in waiting]
     sizes = [known.body_bytes for known in found if known is not None]
-    assert len(sizes) < len(waiting) or sum(sizes) == queue.backlog.bytes, "backlog's bytes"
-    # Nobody waits while something is ready for him.
+    assert len(sizes) < len(waiting) or sum(sizes) == queue.backlog.bytes, "wrong backlog size"
+    # No consumer waits while a message is available.
     ready = queue.line.peek() is not None
     served = ready or bool(waiting)
     held_up = queues.paused or queues.clearing(queue.name)
-    assert held_up or not (served and queue.waiters), "a waiter beside a ready message"
-    assert ready == bool(counted[State.READY]), "a ready message outside the line"
-    # At most one member of a group is in play, and it is the first.
+    assert held_up or not (served and queue.waiters), "a consumer waits although a message is ready"
+    assert ready == bool(counted[State.READY]), "the ready list disagrees with the READY count"
+    # Only the first message of a group can be delivered.
     for name, group in queue.groups.items():
         if group.head is None:
             continue

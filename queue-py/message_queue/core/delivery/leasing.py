@@ -1,4 +1,4 @@
-"""Leases."""
+"""The consumer operations of a partition: leasing, long polls, acks, nacks and extensions."""
 
 from __future__ import annotations
 
@@ -31,15 +31,24 @@ from message_queue.core.ids import unpack_lsn
 from message_queue.core.operations import MAX_ANSWER_BYTES
 
 SLICE = 1000
-"""Entries that one step of a purge, or of time, works on: a few milliseconds of the node's loop."""
+"""The number of entries that one step of a purge or of expiry may process.
+
+It blocks the event loop for a few milliseconds.
+"""
 DRAWN_AT_LEAST = 16
-"""Consumers that ask for fewer take them from the line: 64 at least come into play at a time."""
+"""Requests for at least this many messages lease whole batches from the backlog.
+
+Smaller requests use entries, which are created at least 64 at a time.
+"""
 SpanVerdict = tuple[int, int, Verdict]
-"""(first, last, what became of them)"""
+"""The (first LSN, last LSN, verdict) of consecutive messages with the same outcome."""
 
 
 class LeasingQueues(QueueTable):
-    """Base."""
+    """A `QueueTable` with the operations that consumers perform.
+
+    This is the middle layer of `PartitionQueues`.
+    """
 
     # ── consumers ───────────────────────────────────────────────────────────────────────────────
 
@@ -51,10 +60,13 @@ class LeasingQueues(QueueTable):
         now_ms: int,
         prefetch: bool = False,
     ) -> list[Taken]:
-        """Lease up to `most` messages; the queue's visibility when `visibility_ms` is None."""
+        """Lease up to `limit` ready messages without waiting.
+
+        If `visibility_ms` is None, the queue's setting applies.
+        """
         queue = self.by_name.get(queue_name)
         if queue is None or queue.waiters:
-            # Those who wait came first; a ready message would already be theirs.
+            # Waiting consumers go first, and would already have received any ready message.
             return []
         return self._take(queue, most, visibility_ms, prefetch, now_ms)
 
@@ -92,7 +104,7 @@ class LeasingQueues(QueueTable):
         return taken
 
     def clearing(self, queue_name: str) -> bool:
-        """Whether ready messages may lie behind others that are being purged or expire."""
+        """Return whether an unfinished purge or expiry may be hiding ready messages."""
         queue = self.by_name.get(queue_name)
         return queue is not None and (queue.purges > 0 or queue_name in self._expiring)
 
@@ -104,30 +116,30 @@ class LeasingQueues(QueueTable):
         visibility_ms: int | None,
         prefetch: bool = False,
     ) -> None:
-        """Stand in line; a `Grant` with this token comes out of `drain` once."""
+        """Register a waiting consumer. `drain` later returns at most one `Grant` with its token."""
         queue = self._queue(queue_name)
         queue.waiters[token] = Waiter(token, most, visibility_ms, prefetch)
         self._waiting_in[token] = queue
 
     def cancel(self, token: int) -> None:
-        """Leave the line (time over, or the client went away). Harmless when no longer in it."""
+        """Remove a waiting consumer after a timeout or a disconnect. Unknown tokens are ignored."""
         queue = self._waiting_in.pop(token, None)
         if queue is not None:
             del queue.waiters[token]
             self._drop_if_idle(queue)
 
     def waiting(self) -> list[int]:
-        """Tokens of all who wait."""
+        """Return the tokens of all waiting consumers."""
         return list(self._waiting_in)
 
     def resume(self, now_ms: int) -> None:
-        """Deliver again, first to those who waited. O(waiters)."""
+        """End a pause and serve the consumers that waited during it. O(waiters)."""
         self.paused = False
         for queue in list({queue.name: queue for queue in self._waiting_in.values()}.values()):
             self._serve(queue, now_ms)
 
     def _serve(self, queue: Queue, now_ms: int) -> None:
-        """Hand ready messages to those who wait, first come, first served."""
+        """Lease ready messages to waiting consumers in the order in which they arrived."""
         while queue.waiters and not self.paused:
             token, waiter = next(iter(queue.waiters.items()))
             taken = self._take(queue, waiter.most, waiter.visibility_ms, waiter.prefetch, now_ms)
@@ -140,7 +152,7 @@ class LeasingQueues(QueueTable):
         self._ready_all(queue, (entry,), now_ms)
 
     def _ready_all(self, queue: Queue, entries: Iterable[Entry], now_ms: int) -> None:
-        """All first, so that who waits for several of them gets several."""
+        """Make entries READY, and only then serve waiters, so that one consumer can get several."""
         for entry in entries:
             self._move(queue, entry, READY)
             if queue.expired(entry, now_ms):
@@ -151,7 +163,7 @@ class LeasingQueues(QueueTable):
             self._serve(queue, now_ms)
 
     def drain(self) -> tuple[list[Grant], list[Ending]]:
-        """What was decided since the last call: messages for waiters, and ends to make durable."""
+        """Return and clear the pending grants and the removals that must be made durable."""
         grants, self.grants = self.grants, []
         endings, self.endings = self.endings, []
         return grants, endings
@@ -159,7 +171,7 @@ class LeasingQueues(QueueTable):
     # ── acks, nacks, extensions ─────────────────────────────────────────────────────────────────
 
     def settle(self, lsn: int, receipt: Receipt | None) -> Verdict:
-        """Begin to end a message for a consumer: DONE moves it to SETTLING."""
+        """Start acking a message. If the verdict is DONE, the message is now SETTLING."""
         entry = self._named(lsn, receipt)
         if type(entry) is not Entry:
             return entry
@@ -167,8 +179,7 @@ class LeasingQueues(QueueTable):
         return DONE
 
     def settle_span(self, first: int, last: int, text: str | None) -> list[SpanVerdict]:
-        """`settle` for messages that follow each other, with one receipt, as its text: a verdict
-        for each part of them that has one."""
+        """Start acking consecutive messages with one receipt, and return a verdict for each part."""
         receipt = parse_receipt(text) if text is not None else None
         found: list[SpanVerdict] = []
         lsn = first
@@ -194,7 +205,7 @@ class LeasingQueues(QueueTable):
         return DONE
 
     def unsettle_all(self, spans: Iterable[tuple[int, int]], now_ms: int) -> None:
-        """`unsettle` for many: (first, last) of what follows each other."""
+        """Call `unsettle` for every message in the (first, last) spans."""
         for part in self._parts(spans):
             if type(part) is not InFlightBatch:
                 self.unsettle(part, now_ms)
@@ -204,7 +215,7 @@ class LeasingQueues(QueueTable):
                 self._settling(part, settling=False)
 
     def unsettle(self, lsn: int, now_ms: int) -> None:
-        """The end was refused for certain: the message stands where it stood."""
+        """Restore a SETTLING message to its previous state, because its removal was rejected."""
         entry = self.entries.get(lsn)
         if entry is None or entry.state is not SETTLING:
             return
@@ -219,7 +230,7 @@ class LeasingQueues(QueueTable):
             self._ready(queue, entry, now_ms)
 
     def release_all(self, spans: Iterable[tuple[int, int, Receipt]], now_ms: int) -> None:
-        """`release` for many: (first, last, receipt) of what follows each other."""
+        """Call `release` for every message in the (first, last, receipt) spans."""
         for first, last, receipt in spans:
             for part in self._parts([(first, last)]):
                 if type(part) is not InFlightBatch:
@@ -232,7 +243,7 @@ class LeasingQueues(QueueTable):
                     self._ready_all(self.by_name[part.queue], entries, now_ms)
 
     def release(self, lsn: int, receipt: Receipt, now_ms: int) -> Verdict:
-        """Undo a delivery that never reached its consumer: it was no attempt."""
+        """Undo a delivery that never reached its consumer, without counting it as an attempt."""
         entry = self._named(lsn, receipt)
         if type(entry) is not Entry:
             return entry
@@ -243,7 +254,7 @@ class LeasingQueues(QueueTable):
         return DONE
 
     def nack(self, lsn: int, receipt: Receipt | None, delay_ms: int, now_ms: int) -> Verdict:
-        """Give a message back, to be delivered again after `delay_ms`."""
+        """Return a message to its queue, to be delivered again after `delay_ms`."""
         entry = self._named(lsn, receipt)
         if type(entry) is not Entry:
             return entry
@@ -251,7 +262,7 @@ class LeasingQueues(QueueTable):
         if entry.state is LEASED and queue.exhausted(entry):
             self._end(queue, entry, EXHAUSTED)
         elif entry.state in (LEASED, READY):
-            entry.suspect = False  # its consumer lives
+            entry.suspect = False  # A nack shows that the consumer did not crash.
             entry.given_back()
             if delay_ms > 0:
                 self._delay_until(queue, entry, now_ms + delay_ms)
@@ -267,13 +278,16 @@ class LeasingQueues(QueueTable):
         now_ms: int,
         begun: bool = False,
     ) -> Verdict:
-        """Let a lease end `visibility_ms` from now. A lease that ended while nobody else took
-        the message is taken up again: its holder still is the only one. `begun`: see `Extend`."""
+        """Make a lease expire `visibility_ms` from now.
+
+        An expired lease is resumed if the message has not been delivered again, because its holder
+        is still the only consumer. See `Extend` for `begun`.
+        """
         entry = self._named(lsn, receipt)
         if type(entry) is not Entry:
             return entry
         if entry.state is READY and not entry.attempt and receipt is not None:
-            # An earlier leader had leased it, and could not pass that on.
+            # A previous leader granted this lease but could not pass it on.
             entry.epoch, entry.attempt = receipt.epoch, receipt.attempt
             entry.leased_ms = entry.due_ms = now_ms
         if entry.state not in (LEASED, READY) or not entry.due_ms:
@@ -282,7 +296,8 @@ class LeasingQueues(QueueTable):
         if visibility_ms > left_ms:
             if not begun or left_ms <= 0:
                 return Verdict.TOO_LONG
-            visibility_ms = left_ms  # else work under a lease of 12 hours could never begin
+            # Otherwise work could never begin under a lease of the maximum length.
+            visibility_ms = left_ms
         if visibility_ms == 0:
             return self.nack(lsn, receipt, 0, now_ms)
         if entry.state is READY and entry.prefetched:
@@ -294,7 +309,7 @@ class LeasingQueues(QueueTable):
         return DONE
 
     def _named(self, lsn: int, receipt: Receipt | None) -> Entry | Verdict:
-        """The message that a consumer means, or why it has no say about it."""
+        """Return the entry that a consumer's request refers to, or the verdict that rejects it."""
         entry = self.entries.get(lsn)
         if entry is None:
             batch = self.in_flight.holding(lsn)
@@ -311,10 +326,12 @@ class LeasingQueues(QueueTable):
         return Verdict.OVERTAKEN if stale else entry
 
     def _stale(self, receipt: Receipt | None, last: Receipt) -> bool:
-        """Whether a receipt is not that of the last delivery: a later one exists, or it was never
-        given. (One of an earlier leader whose lease was forgotten is good while nobody else has the
-        message.)"""
+        """Return whether a receipt was superseded by a later delivery or was never issued.
+
+        A previous leader's receipt stays valid, even if its lease was not passed on, until the
+        message is delivered again.
+        """
         if receipt is None:
             return False
-        # What this leader gave it knows; a later number than that was never given.
+        # This leader knows every receipt that it issued, so a higher one must be invented.
         return receipt < last or (receipt.epoch >= self.epoch and receipt != last)

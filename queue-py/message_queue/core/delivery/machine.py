@@ -1,17 +1,17 @@
-"""A partition at its leader: turns operations into records to store, and stored records into
-answers.
+"""The delivery machine, which turns operations into records and committed records into responses.
 
 ```
-operation ──▶ produce/settle/…  ──▶ drafts ──batch───▶ (the replication proposes and stores) ─┐
-                    │                                                                         │
-                    └─▶ an Answer at once                   answers ◀── committed(upto) ◀─────┘
+operation ──▶ produce, settle, ... ──▶ take_batch ──▶ replication ──▶ committed
+                       │                                                  │
+                       ▼                                                  ▼
+               immediate response                              response in `finished`
 ```
 
-Pure. Whoever asks gives a `token`; the answer comes back at once or later in `finished`. An answer
-of None means: not the leader any more, nothing was done, ask elsewhere. Lives for one epoch.
+A partition's leader creates one machine for each epoch. The machine performs no I/O.
 
-A produce stores its messages in runs of those that are alike, then its dedupe marks. The dedupe
-window knows what was produced within the last five minutes.
+The caller passes a `token` with each operation that may need a commit. The response is either
+returned immediately or later appended to `finished` with that token. None in `finished` means that
+this node is no longer the leader and did nothing, so the caller can retry elsewhere.
 """
 
 from __future__ import annotations
@@ -73,11 +73,14 @@ from message_queue.core.replication import Draft, SetDraft
 SETTINGS_KEY = "queue/"
 NOTE_KEY = "note/"
 INTAKE_BYTES = 64 * 1024
-"""Produces join each other up to so much; batches are cut between intakes."""
+"""Produce requests are combined up to this size.
+
+A replication batch never splits a `ProduceBatch`.
+"""
 MARK_BYTES = 500
-"""About what an id in the dedupe window takes in memory (measured)."""
+"""The measured memory use of one ID in the dedupe window."""
 MARKS_PER_ENTRY = 2
-"""So many ids of the dedupe window are purged in the time of one entry."""
+"""Purging this many dedupe IDs takes about as long as purging one entry."""
 _CREATED = b'{"id":"%b","queue":%b,"status":"created"%b}'
 _IN_DOUBT = unknown_outcome("Owner changed before the answer")
 _json = msgspec.json.Encoder()
@@ -86,8 +89,15 @@ _settings_decoder = msgspec.json.Decoder(Settings)
 
 
 class PartitionMachine:
-    """`covers(lsn)`: whether the replication's context covers it (then it was issued).
-    `index_view`: what the disk knows of messages that are not in memory; None: all of them are."""
+    """The delivery state machine of one partition during one epoch.
+
+    Args:
+        partition: The partition number.
+        epoch: The epoch that this node leads.
+        covers: Returns whether the replicated context covers an LSN, which means that it was
+            issued.
+        index_view: The index of the messages on disk, or None if all messages stay in memory.
+    """
 
     def __init__(
         self,
@@ -100,34 +110,43 @@ class PartitionMachine:
         self.epoch = epoch
         self.queues = PartitionQueues(epoch, index_view)
         self.keep_bodies = True
-        """Whether what is stored now keeps its body in memory; else it is on disk only."""
+        """Whether newly stored messages keep their bodies in memory."""
         self.finished: list[tuple[int, Answer | None]] = []
         self.grants: list[Grant] = []
         self.dead_letters: list[Entry] = []
-        """Exhausted messages: to be stored at their dead letter queue, then `remove`d."""
+        """Messages that exceeded `max_deliveries`.
+
+        The node stores them in their dead letter queue and then calls `remove`.
+        """
         self.window = DedupeWindow()
-        """Ids that were used, by messages that are stored or about to be."""
+        """The dedupe IDs of messages that are stored or about to be stored."""
         self.batched = 0
-        """Operations that wait to be proposed, about; 0: none."""
+        """The approximate number of operations that wait to be proposed.
+
+        It is 0 only if none does.
+        """
         self.batched_bytes = 0
-        """Their bodies."""
+        """The total body size of those operations."""
         self.storing_bytes = 0
-        """Bodies batched or proposed; the node's backpressure."""
+        """The total size of the bodies that are batched or proposed, used for backpressure."""
         self.assigned = 0
-        """The last seq that a batch was given."""
+        """The last sequence number that was assigned to a batch."""
         self._covers = covers
         self._metas = Metas()
         self._batched: list[Proposal] = []
         self._proposed: deque[tuple[int, Proposal]] = deque()
-        """Each with the seq at which it is done, in that order."""
+        """Uncommitted proposals in order, each with the sequence number that completes it."""
         self._storing: dict[str, int] = {}
-        """Messages batched or proposed, by queue (for `max_length`)."""
+        """The number of batched or proposed messages per queue, which count toward `max_length`."""
         self.half_done: set[int] = set()
-        """Tokens of purges of which a slice is stored: nobody may say that nothing was done."""
+        """Tokens of purges with a committed slice.
+
+        They must not be reported as having had no effect.
+        """
         self._upto = 0
         self._leases_sent = 0
 
-    # ── takeover ────────────────────────────────────────────────────────────────────────────────
+    # Restoring state in a new leader
 
     def restore(
         self,
@@ -136,15 +155,24 @@ class PartitionMachine:
         leases: bytes,
         now_ms: int,
     ) -> list[str]:
-        """Rebuild from what is stored: (LSN, meta, body_bytes) in the order of LSNs, settings by
-        key, and the last leader's leases. Returns what could not be read, as sentences."""
+        """Rebuild the machine from the stored state.
+
+        Args:
+            held: The (LSN, meta, body size) of each held put, in LSN order.
+            settings: The stored settings by key.
+            leases: The encoded leases of the previous leader.
+            now_ms: The current cluster time.
+
+        Returns:
+            A description of each record that could not be decoded.
+        """
         unreadable = self.restore_settings(settings, now_ms)
         unreadable += self.restore_messages(held, now_ms)
         self.restore_leases(leases, now_ms)
         return unreadable
 
     def restore_settings(self, settings: Mapping[str, bytes], now_ms: int) -> list[str]:
-        """First: what the queues are like."""
+        """Restore the queue settings, and describe any that are unreadable. Call this first."""
         unreadable: list[str] = []
         for key, value in settings.items():
             name = key.removeprefix(SETTINGS_KEY)
@@ -157,7 +185,10 @@ class PartitionMachine:
         return unreadable
 
     def restore_messages(self, held: Iterable[tuple[int, bytes, int]], now_ms: int) -> list[str]:
-        """Then: what they hold. May be called for one part after the other."""
+        """Restore held puts, and describe any that are unreadable.
+
+        This may be called repeatedly.
+        """
         unreadable: list[str] = []
         for lsn, raw, body_bytes in held:
             try:
@@ -169,42 +200,44 @@ class PartitionMachine:
                 case MessageMeta():
                     self.queues.put(entry_of(lsn, meta, None, body_bytes), now_ms)
                 case DedupeMark(queue, dedupe_id, back, until_ms, moved):
-                    if until_ms <= now_ms:  # while all nodes were stopped: nobody could repeat it
+                    # It expired during downtime, when no client could retry.
+                    if until_ms <= now_ms:
                         until_ms = now_ms + DEDUPE_WINDOW_MS
                     self.window.add((queue, dedupe_id, moved), Mark(lsn - back, lsn, until_ms))
         return unreadable
 
     def restore_part(self, part: IndexChunk, now_ms: int) -> list[str]:
-        """`restore_messages` for messages that the index knows: those that merely wait are not
-        even looked at one by one."""
+        """Restore one chunk of the index, adding plain messages to the backlog in bulk."""
         for queue, priority, bits, body_bytes in part.plain:
             self.queues.restore_waiting(queue, part.base, bits, priority, body_bytes)
         return self.restore_messages(part.others, now_ms)
 
     def restore_leases(self, leases: bytes, now_ms: int) -> None:
-        """Last: who was given what."""
+        """Restore the previous leader's leases. Call this last."""
         self.window.sort()
         for lease in decode_leases(leases):
             self.queues.restore_lease(lease, now_ms)
         self.collect()
 
     def exhaust(self, letters: Iterable[tuple[int, int]]) -> None:
-        """The last leader was about to move these (LSN, attempts) to their dead letter queue. They
-        come out of `dead_letters`."""
+        """Resume dead-lettering the (LSN, attempts) pairs that the previous leader was moving.
+
+        The messages appear in `dead_letters` after the next `collect`.
+        """
         for lsn, attempts in letters:
             self.queues.exhaust(lsn, attempts)
 
     # ── operations ──────────────────────────────────────────────────────────────────────────────
 
     def produce(self, token: int, op: Produce, now_ms: int, wall_ms: int) -> Answer | None:
-        """Store messages. An answer at once only when they are refused."""
+        """Add messages to the next batch. Return a response only if they are rejected."""
         queue = op.queue
         limit = self.queues.settings(queue).max_length
         if limit is not None:
             held = self.queues.length(queue) + self._storing.get(queue, 0)
             new = len(op.messages)
             if held + new > limit:
-                # What repeats an earlier produce takes no room: it is there already.
+                # Duplicates are already stored and need no extra space.
                 new = count_new(op, self.window, now_ms)
             if new and held + new > limit:
                 return refusal(429, "Queue is full", 1, queue=queue, max_length=limit)
@@ -220,18 +253,21 @@ class PartitionMachine:
         return None
 
     def settle(self, token: int, op: Settle | SettleRuns) -> Answer | None:
-        """Acknowledge. The answer's body is a `Results`, or a `SettledRuns`."""
+        """Acknowledge messages. Return the response now if nothing needs to be stored.
+
+        The response body is `AckStatuses` for a `Settle` and `SettledRuns` for a `SettleRuns`.
+        """
         answer, ending = self._settle(op) if type(op) is Settle else self._settle_runs(op)
         if not ending:
             return answer
         self._end(token, ending, answer)
-        self.batched += len(ending) - 1  # acks of several clients may come as one
+        self.batched += len(ending) - 1  # One operation may combine several clients' acks.
         return None
 
     def _settle(self, op: Settle) -> tuple[Answer, list[tuple[int, int]]]:
-        """Messages by their names; which ones are SETTLING now."""
+        """Ack individual messages. Return the response and the spans that are now SETTLING."""
         lsn = op.lsns[0]
-        if len(op.lsns) == len(op.receipts) == 1 and lsn in self.queues.entries:  # most are
+        if len(op.lsns) == len(op.receipts) == 1 and lsn in self.queues.entries:  # The common case.
             text = op.receipts[0]
             if self.queues.settle(lsn, None if text is None else parse_receipt(text)) is DONE:
                 return ONE_ACKED, [(lsn, lsn)]
@@ -241,7 +277,8 @@ class PartitionMachine:
             for low, high, verdict in self.queues.settle_span(first, last, receipt):
                 match verdict:
                     case Verdict.DONE | Verdict.SETTLING:
-                        # One that is settling already is acked once more: it is done when stored.
+                        # A message that is already SETTLING is acked again, so that this response
+                        # also waits for a commit.
                         statuses += [200] * (high - low + 1)
                         ending.append((low, high))
                     case Verdict.OVERTAKEN:
@@ -252,7 +289,7 @@ class PartitionMachine:
         return Answer(200, _msgpack.encode(Results(tuple(statuses)))), ending
 
     def _settle_runs(self, op: SettleRuns) -> tuple[Answer, list[tuple[int, int]]]:
-        """Whole deliveries."""
+        """Ack whole deliveries. Return the response and the spans that are now SETTLING."""
         overtaken: list[int] = []
         unknown: list[int] = []
         ending: list[tuple[int, int]] = []
@@ -271,7 +308,7 @@ class PartitionMachine:
         return Answer(200, body), ending
 
     def nack(self, op: Nack, now_ms: int) -> Answer:
-        """Give back."""
+        """Return a leased message to its queue."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
         if op.unseen and receipt is not None:
             verdict = self.queues.release(op.lsn, receipt, now_ms)
@@ -281,17 +318,17 @@ class PartitionMachine:
         return returned(self.partition, op.lsn, verdict, "returned")
 
     def extend(self, op: Extend, now_ms: int) -> Answer:
-        """Lengthen a lease."""
+        """Extend a lease."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
         verdict = self.queues.extend(op.lsn, receipt, op.visibility_ms, now_ms, op.begun)
         self.collect()
         return returned(self.partition, op.lsn, verdict, "extended")
 
     def configure(self, token: int, op: Configure) -> Answer | None:
-        """Change settings: those named in `changes`, the others stay."""
+        """Change the settings named in `op.changes`. Return a response only if they are invalid."""
         before = self.queues.settings(op.queue)
         changes = msgspec.json.decode(op.changes, type=dict[str, object])
-        if isinstance(kept := changes.get("sqs"), dict):  # name by name; a null removes one
+        if isinstance(kept := changes.get("sqs"), dict):  # Merge by name. Null removes a name.
             kept = {**(before.sqs or {}), **kept}
             changes["sqs"] = {name: text for name, text in kept.items() if text is not None}
         try:
@@ -304,7 +341,7 @@ class PartitionMachine:
         return None
 
     def purge(self, token: int, op: Purge, now_ms: int) -> None:
-        """End every message of a queue and clear its dedupe window; `delete`: its settings too."""
+        """Start removing all messages and dedupe IDs of a queue, and its settings if `op.delete`."""
         self.queues.begin_purge(op.queue)
         upto = pack_lsn(self.epoch, self._upto)
         self._purge_slice(Purging(token, op, upto, self.window.keys()), now_ms)
@@ -334,14 +371,13 @@ class PartitionMachine:
             item.answers.append((token, Answer(200, body)))
 
     def remove(self, lsns: Sequence[int], note: str | None = None) -> None:
-        """End messages that are already SETTLING (they are stored at their target), and with them
-        the note about their move."""
+        """Remove SETTLING messages that were stored in their target queue, with their move's note."""
         self._end(0, singly(lsns), None)
         if note is not None:
             self.keep_note(0, note, b"")
 
     def keep_note(self, token: int, key: str, value: bytes) -> None:
-        """Remember something about the partition for the next leader; empty: forget it."""
+        """Store a note for future leaders of the partition. An empty value deletes the note."""
         self._add(Configuring(token, Answer(200), SetDraft(key, value)))
 
     def _add(self, item: Proposal) -> None:
@@ -362,8 +398,11 @@ class PartitionMachine:
     # ── time ────────────────────────────────────────────────────────────────────────────────────
 
     def tick(self, now_ms: int) -> None:
-        """Let time end what it ends. A slice is stored before the next is cut, or one commit would
-        have to forget many."""
+        """Process expired timers and dedupe IDs.
+
+        Expiry pauses while a full slice of expired messages is uncommitted. Otherwise a single
+        commit could have to remove too many messages at once.
+        """
         under_way = [*self._batched, *(item for _, item in self._proposed)]
         if sum([item.expired for item in under_way if type(item) is Settling]) < SLICE:
             self.queues.tick(now_ms)
@@ -373,52 +412,53 @@ class PartitionMachine:
             self._end(0, singly(closed), None)
 
     def due(self, now_ms: int) -> bool:
-        """Whether `tick` has something to do. O(1)."""
+        """Return whether `tick` has work to do. O(1)."""
         next_ms = self.next_due_ms()
         return next_ms is not None and next_ms <= now_ms
 
     def next_due_ms(self) -> int | None:
-        """When `tick` next has something to do (or a little earlier); None: never. O(1)."""
+        """Return the earliest time at which `tick` may have work to do, or None. O(1)."""
         queues_ms, window_ms = self.queues.next_due_ms(), self.window.next_ms()
         if queues_ms is None:
             return window_ms
         return queues_ms if window_ms is None else min(queues_ms, window_ms)
 
     def postpone(self, by_ms: int) -> None:
-        """Cluster time jumped ahead by so much: leases, and the dedupe window, end as much
-        later."""
+        """Postpone consumer leases and the dedupe window after a jump in cluster time."""
         self.queues.postpone(by_ms)
         self.window.postpone(by_ms)
 
-    # ── figures ─────────────────────────────────────────────────────────────────────────────────
+    # Statistics
 
     @property
     def memory_bytes(self) -> int:
-        """About what messages in play, and ids in the dedupe window, take in memory. O(1)."""
+        """The approximate memory used by messages and dedupe IDs. O(1)."""
         return self.queues.memory_bytes + MARK_BYTES * len(self.window)
 
     @property
     def last_lsn(self) -> int:
-        """No message that is stored here has a higher LSN."""
+        """An upper bound for the LSN of every stored message."""
         return pack_lsn(self.epoch, self.assigned)
 
     def leases(self) -> bytes | None:
-        """The leases as a successor should know them; None if nothing changed since last asked."""
+        """Return the encoded consumer leases, or None if they have not changed since the last call."""
         if self.queues.deliveries_changed == self._leases_sent:
             return None
         self._leases_sent = self.queues.deliveries_changed
         return encode_leases(self.queues.delivered.values(), self.queues.in_flight)
 
-    # ── storing ─────────────────────────────────────────────────────────────────────────────────
+    # Replication
 
     @property
     def in_flight(self) -> int:
-        """Proposals that are not yet stored on a majority."""
+        """The number of proposals that have not committed yet."""
         return len(self._proposed)
 
     def take_batch(self, max_bytes: int) -> tuple[tuple[Draft, ...], list[Proposal]]:
-        """What waits to be proposed, as one batch: all of it, or about as much as fits into
-        `max_bytes` (at least one operation)."""
+        """Remove the next batch of pending proposals and return its drafts and the proposals.
+
+        The batch holds about `max_bytes` of bodies at most, but at least one proposal.
+        """
         drafts: list[Draft] = []
         size = count = 0
         for item in self._batched:
@@ -434,22 +474,25 @@ class PartitionMachine:
         return tuple(drafts), batched
 
     def proposed(self, batched: list[Proposal], first: int, now_ms: int) -> None:
-        """The batch got the seqs from `first` on (0: it had no drafts)."""
+        """Record that a batch received the sequence numbers from `first`, or 0 if it had no drafts."""
         at = first or self.assigned + 1
         for item in batched:
             at += item.proposed(pack_lsn(self.epoch, at)) if type(item) is Intake else 1
             self._proposed.append((at - 1, item))
         self.assigned = at - 1
-        if self._proposed and self._proposed[0][0] <= self._upto:  # repetitions store nothing
+        if self._proposed and self._proposed[0][0] <= self._upto:  # Duplicates store nothing.
             self.committed(self._upto, now_ms)
 
     def refused(self, batched: list[Proposal], now_ms: int) -> None:
-        """Not proposed: this node is not the leader. Everyone may ask elsewhere."""
+        """Undo a batch that could not be proposed because this node is not the leader.
+
+        Its clients can retry on another node.
+        """
         for item in batched:
             if type(item) is Intake:
                 self._storing_ends(item)
                 for _, _, mark in item.marks:
-                    mark.until_ms = 0  # closed: the id is free again
+                    mark.until_ms = 0  # Expire the mark so that the ID can be used again.
             elif type(item) is Settling:
                 self.queues.unsettle_all(item.spans, now_ms)
                 if item.purged is not None:
@@ -459,7 +502,7 @@ class PartitionMachine:
             self._finish(item, None)
 
     def committed(self, upto: int, now_ms: int) -> None:
-        """Records up to this seq are stored on a majority."""
+        """Apply the proposals whose records up to `upto` are committed, and queue their responses."""
         self._upto = upto
         proposed = self._proposed
         while proposed and proposed[0][0] <= upto:
@@ -501,7 +544,10 @@ class PartitionMachine:
             self._storing[intake.queue] = left
 
     def lost(self, clean: bool) -> None:
-        """The leadership ended. Finishes everything."""
+        """Fail all pending operations because the leadership has ended.
+
+        Operations that were already proposed have an unknown outcome, unless `clean` is set.
+        """
         for item in self._batched:
             self._finish(item, None)
         for _, item in self._proposed:
@@ -511,7 +557,7 @@ class PartitionMachine:
         self._proposed.clear()
 
     def _finish(self, item: Proposal, answer: Answer | None) -> None:
-        """The same for all who wait for it."""
+        """Give the same response to every operation that waits for a proposal."""
         if type(item) is Intake:
             tokens = [request.token for request in item.requests]
         elif type(item) is Settling:
@@ -525,7 +571,7 @@ class PartitionMachine:
             self.finished.append((token, _IN_DOUBT if in_doubt else answer))
 
     def collect(self) -> None:
-        """Take over what the queues decided; call after using `queues` directly."""
+        """Collect grants and removals from `queues`. Call this after using `queues` directly."""
         grants, endings = self.queues.drain()
         if grants:
             self.grants += grants
@@ -539,7 +585,7 @@ class PartitionMachine:
 def _runs(
     lsns: Sequence[int], receipts: Sequence[str | None]
 ) -> Iterator[tuple[int, int, str | None]]:
-    """(first, last, receipt) of LSNs that follow each other with one receipt, in their order."""
+    """Yield (first, last, receipt) for each run of consecutive LSNs with the same receipt."""
     first, last, receipt = -1, -2, None
     for lsn, its in zip(lsns, receipts, strict=False):
         if lsn != last + 1 or its != receipt:
@@ -551,11 +597,15 @@ def _runs(
         yield first, last, receipt
 
 
-# --- answers, as clients see them -----------------------------------------------------------------
+# Responses
 
 
 def created(partition: int, queue: bytes, request: ProduceRequest, stored: list[bytes]) -> Answer:
-    """Messages are stored; `queue`: as JSON; `stored`: the ids of all that came with them."""
+    """Build the response to a committed produce request.
+
+    `queue` is the JSON-encoded queue name. `batch_ids` holds the IDs of all messages in the
+    request's `ProduceBatch`.
+    """
     new, tail = request.new, b""
     if new == 1 and not (request.batch or request.repeated):
         return Answer(201, _CREATED % (stored[request.offset], queue, tail), 0, 1)
@@ -574,7 +624,7 @@ def created(partition: int, queue: bytes, request: ProduceRequest, stored: list[
 
 
 def returned(partition: int, lsn: int, verdict: Verdict, word: str) -> Answer:
-    """Of a nack or an extend."""
+    """Build the response to a nack or an extension. `status` is reported on success."""
     match verdict:
         case Verdict.DONE:
             return Answer(200, b'{"status":"%b"}' % word.encode())
@@ -583,7 +633,12 @@ def returned(partition: int, lsn: int, verdict: Verdict, word: str) -> Answer:
         case Verdict.NOT_LEASED:
             return refusal(409, "Message is not leased")
         case Verdict.TOO_LONG:
-            return refusal(400, "Invalid field", field="visibility_ms", detail="12 h in total")
+            return refusal(
+                400,
+                "Invalid field",
+                field="visibility_ms",
+                detail="a lease cannot exceed 12 h in total",
+            )
         case Verdict.SETTLING:
             return refusal(409, "Message is being settled")
         case Verdict.UNKNOWN:

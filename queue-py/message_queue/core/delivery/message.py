@@ -1,25 +1,18 @@
-"""A message: the states of its life at its leader, and what is stored of it.
-
-Every change of state goes through this table:
+"""The states of a message at its leader, and the metadata that is stored with it.
 
 ```
-            stored                 delay ends / group's turn
-  (nothing) ──────▶ DELAYED ───────────────────────────────▶ READY ◀─────────────┐
-      │                ▲                                     │   ▲               │
-      │                │ nack with delay                taken│   │lease ends,    │the settling
-      ├──────▶ BEHIND ─┼──▶ (READY or DELAYED)               ▼   │nack           │was refused
-      │     (its group │                                   LEASED┘               │
-      │      is busy)  └─────────────────────────────────────┤                   │
-      │                                                      │ack, dead letter   │
-      └──────▶ READY          ack, ttl, purge: from anywhere ▼                   │
-                                                          SETTLING ──────────────┘
-                                                             │ its end is stored on a majority
-                                                             ▼
-                                                           GONE
+ stored ──▶ BEHIND ──▶ DELAYED ──▶ READY ──▶ LEASED ──▶ SETTLING ──▶ GONE
+                          ▲          ▲         │
+                          │          └─────────┤ lease expires, or nack
+                          └────────────────────┘ nack with a delay
 ```
 
-What is stored is a put of the replication: a body, and a `meta` that is small, kept in memory on
-every replica, and opaque to the replication.
+A message skips BEHIND unless an earlier message of its group is still held, and skips DELAYED
+unless it has a delay. An ack, expiry or purge moves it to SETTLING from any earlier state. It
+becomes GONE when its removal commits, or returns to its previous state if the removal is rejected.
+`TRANSITIONS` lists every allowed change.
+
+Replication stores a message as a put with a body and a small `meta`. It treats both as opaque.
 """
 
 from __future__ import annotations
@@ -35,9 +28,10 @@ from message_queue.core.operations import NewMessage
 from message_queue.core.placement.ring import stable_hash
 
 MAX_LEASE_MS = 12 * 3600 * 1000
-"""A delivery may be extended to this long in total, as in SQS."""
+"""The maximum total length of a lease including its extensions, as in SQS."""
 MIN_PREFETCH_LEASE_MS = 100
-"""A client that fetches ahead needs time to extend, whatever the queue's `visibility_ms`."""
+"""A prefetching client needs time to extend a lease, however short the queue's `visibility_ms` is.
+"""
 DEFAULT_VISIBILITY_MS = 30_000
 DEFAULT_MAX_DELIVERIES = 5
 DEAD_SUFFIX = ".dead"
@@ -47,19 +41,19 @@ DEDUPE_WINDOW_MS = 5 * 60 * 1000
 
 
 class State(IntEnum):
-    """Where a message stands. The leader's memory only: what is durable is stored or gone."""
+    """The delivery state of a message. It exists only in the leader's memory."""
 
     BEHIND = 0
-    """An earlier message of its group has not left yet."""
+    """An earlier message of the same group is still held."""
     DELAYED = 1
     READY = 2
     LEASED = 3
     SETTLING = 4
-    """Its end (ack, expiry, dead letter, purge) was decided and is being made durable."""
+    """The message was acked, expired, dead-lettered or purged, and its removal is being stored."""
     GONE = 5
 
 
-# Looking a member up in its class costs as much as three calls (Python 3.11).
+# In Python 3.11, looking up an enum member on its class costs as much as three calls.
 BEHIND, DELAYED, READY, LEASED, SETTLING, GONE = State
 
 ALLOWED: dict[State, frozenset[State]] = {
@@ -70,13 +64,14 @@ ALLOWED: dict[State, frozenset[State]] = {
     SETTLING: frozenset({READY, LEASED, DELAYED, BEHIND, GONE}),
     GONE: frozenset(),
 }
-"""From each state, the states that may follow. A record of another node's ack (takeover) goes
-through SETTLING like any other."""
+"""The states that may follow each state. Every removal passes through SETTLING."""
 
 
 class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
-    """What `PUT /queues/{q}` sets. None: no limit. A message is dead-lettered when it has both a
-    number of deliveries and a place to go to."""
+    """The settings of a queue, as set by `PUT /queues/{q}`. None means no limit.
+
+    Messages are dead-lettered only if both `max_deliveries` and `dead_letter` are set.
+    """
 
     visibility_ms: int = DEFAULT_VISIBILITY_MS
     max_deliveries: int | None = DEFAULT_MAX_DELIVERIES
@@ -84,18 +79,18 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=False):
     retention_ms: int | None = None
     max_length: int | None = None
     sqs: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
-    """What only clients of SQS set: its attributes and tags. Nothing here goes by it."""
+    """The attributes and tags set through the SQS API. The core does not interpret them."""
 
 
 def default_settings(queue: str) -> Settings:
-    """Settings of a queue that nobody configured. A dead letter queue keeps what it holds."""
+    """Return the settings of an unconfigured queue. Dead letter queues have no delivery limit."""
     if queue.endswith(DEAD_SUFFIX):
         return Settings(max_deliveries=None)
     return Settings(dead_letter=dead_letter_queue(queue))
 
 
 def dead_letter_queue(queue: str) -> str:
-    """`<queue>.dead`; of a name too long for that, its beginning and a hash of the whole."""
+    """Return `<queue>.dead`, shortened with a hash of the name if it would be too long."""
     name = queue + DEAD_SUFFIX
     if len(name.encode()) <= MAX_NAME_BYTES:
         return name
@@ -106,11 +101,11 @@ def dead_letter_queue(queue: str) -> str:
 
 @final
 class Entry(msgspec.Struct, eq=False, gc=False):
-    """One held message. Mutable, owned by exactly one `PartitionQueues`.
+    """The mutable delivery state of one held message, owned by one `PartitionQueues`.
 
-    `lsn` orders messages: it packs the epoch and the sequence number under which the record was
-    stored. `body` and `headers` are JSON texts; `body` is None while it lies only on disk.
-    Times are cluster time in milliseconds.
+    `lsn` is the packed LSN of the message's put and determines the delivery order. `body` and
+    `headers` are encoded JSON, and `body` is None while it is only on disk. Times are cluster time
+    in milliseconds.
     """
 
     lsn: int
@@ -119,46 +114,56 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     body_bytes: int
     enqueued_ms: int
     wall_ms: int = 0
-    """The leader's wall clock when it was enqueued: for people, decides nothing."""
+    """The leader's wall clock when the message was enqueued. It is used only for display."""
     headers: bytes | None = None
     origin: bytes | None = None
-    """JSON members that tell a dead letter's past."""
+    """The history of a dead letter, as JSON object members."""
     group: str | None = None
     priority: int = 0
     ready_at_ms: int = 0
     expires_ms: int = 0
-    """0: never (the queue's retention may still end it)."""
+    """When the message's TTL ends, or 0 if it has none. The queue's retention applies as well."""
 
     state: State = GONE
     attempt: int = 0
-    """How often it was delivered."""
+    """The number of deliveries so far."""
     unseen: int = 0
-    """Deliveries of these of which no work came: they do not count, but no other bears their
-    number. Invariant: unseen <= attempt."""
+    """The number of those deliveries in which no work began.
+
+    They do not count as attempts, but their receipt numbers are not reused.
+    """
     prefetched: bool = False
-    """Its last consumer is not known to have begun. In READY: so that delivery is in `unseen`."""
+    """Whether the last consumer prefetched the message and has not reported starting work.
+
+    In READY, this means that the last delivery is counted in `unseen`.
+    """
     suspect: bool = False
-    """Its last consumer vanished at work, and one more failure will be the last."""
+    """Whether the last consumer vanished while working and one more failure would dead-letter the
+    message.
+    """
     epoch: int = 0
-    """Of the leader that made the last delivery; with `attempt` it is the receipt."""
+    """The epoch of the last delivery. Together with `attempt`, it forms the receipt."""
     leased_ms: int = 0
     due_ms: int = 0
-    """When the present delay or lease ends. In READY: when the last lease ended, 0 if the message
-    was given back: then its old holder cannot take the lease up again."""
+    """When the current delay or lease ends.
+
+    In READY, it is when the last lease ended, or 0 if the consumer returned the message and
+    therefore cannot resume the lease.
+    """
 
     @property
     def seen(self) -> int:
-        """The attempt that consumers are told of, and `max_deliveries` is held against."""
+        """The attempt number that consumers see and that is compared with `max_deliveries`."""
         return self.attempt - self.unseen
 
     def given_back(self) -> None:
-        """By its consumer, before the lease ended."""
+        """Record that the consumer returned the message before its lease expired."""
         self.due_ms = 0
         self.prefetched = False
 
 
 class Receipt(msgspec.Struct, frozen=True, order=True, gc=False):
-    """Names one delivery of a message. Order: a greater receipt is a later delivery."""
+    """The identifier of one delivery of a message. Later deliveries have greater receipts."""
 
     epoch: int
     attempt: int
@@ -168,12 +173,12 @@ class Receipt(msgspec.Struct, frozen=True, order=True, gc=False):
 
 
 NEVER_GIVEN = Receipt(-1, -1)
-"""Overtaken by whatever was or will be delivered."""
+"""A receipt that is older than every real delivery, so it is always rejected."""
 
 
 @lru_cache(maxsize=256)
 def parse_receipt(text: str) -> Receipt:
-    """The receipt that `str` gave; `NEVER_GIVEN` when the text is none of ours."""
+    """Parse the string form of a receipt. Return `INVALID_RECEIPT` if it is malformed."""
     epoch, lsn, attempt = text.partition(".")
     if not (lsn and len(text) <= 40 and epoch.isdecimal() and attempt.isdecimal()):
         return NEVER_GIVEN
@@ -183,25 +188,25 @@ def parse_receipt(text: str) -> Receipt:
 
 
 class Verdict(StrEnum):
-    """What became of an ack, nack or extend."""
+    """The outcome of an ack, nack or extension."""
 
     DONE = "done"
     UNKNOWN = "unknown"
-    """Not held. Whether it ever was is the replication's to say."""
+    """The message is not held. Only the replicated context can tell whether it ever existed."""
     SETTLING = "settling"
-    """Its end is already under way: wait for that one."""
+    """The message is already being removed."""
     OVERTAKEN = "overtaken"
-    """A later delivery of it exists; this receipt settles nothing."""
+    """The message was delivered again, so this receipt is no longer valid."""
     NOT_LEASED = "not leased"
     TOO_LONG = "too long"
-    """The extension would pass `MAX_LEASE_MS` in total."""
+    """The extension would make the lease longer than `MAX_LEASE_MS`."""
 
 
 DONE: Final = Verdict.DONE
 
 
 class Ended(StrEnum):
-    """Why the machine itself ends a message."""
+    """The reason for removing a message that no client acked."""
 
     EXPIRED = "expired"
     EXHAUSTED = "max_deliveries"
@@ -211,15 +216,18 @@ EXPIRED, EXHAUSTED = Ended
 
 
 class Ending(msgspec.Struct, frozen=True, gc=False):
-    """A message that the machine decided to end; already SETTLING. The node makes it durable
-    (for EXHAUSTED: stores it in the dead letter queue first), then calls `gone`."""
+    """A SETTLING message that the queues have decided to remove.
+
+    The caller makes the removal durable and then calls `PartitionQueues.remove_all`. An EXHAUSTED
+    message is first stored in its dead letter queue.
+    """
 
     entry: Entry
     reason: Ended
 
 
 class Counts(msgspec.Struct, frozen=True):
-    """What `GET /queues/{q}` shows."""
+    """The statistics that `GET /queues/{q}` reports."""
 
     ready: int
     in_flight: int
@@ -230,11 +238,11 @@ class Counts(msgspec.Struct, frozen=True):
     arrived: int = 0
 
 
-# --- what is stored ------------------------------------------------------------------------------
+# Stored metadata
 
 
 class MessageMeta(Struct, frozen=True, array_like=True, tag=1):
-    """A message but for its body. Times as in `Entry`."""
+    """The stored fields of a message other than its body. See `MessageEntry` for their meaning."""
 
     queue: str
     enqueued_ms: int
@@ -248,22 +256,27 @@ class MessageMeta(Struct, frozen=True, array_like=True, tag=1):
 
 
 class DedupeMark(Struct, frozen=True, array_like=True, tag=2):
-    """Remembers that a `dedupe_id` was used, after its message is long acked. It is a put of its
-    own, stored in one batch with its message and acked when the window closes: so the window
-    survives whatever messages survive, with no machinery of its own."""
+    """The stored record of a used `dedupe_id`, which outlives its message.
+
+    A mark is a separate put. It is stored in the same batch as its message and acked when its
+    window closes. Dedupe IDs are therefore as durable as messages and need no storage mechanism of
+    their own.
+    """
 
     queue: str
     dedupe_id: str
     back: int
-    """The message's seq is the mark's minus this."""
+    """The message's sequence number is the mark's minus this distance."""
     until_ms: int
     moved: bool = False
-    """A move's, not a client's: the same text means something else."""
+    """Whether the service created the ID to move a message. Such IDs never match a client's."""
 
 
 class Plain(Struct, frozen=True, gc=False):
-    """A message of which nothing else matters until it is delivered: no group, no delay, no
-    lifetime of its own."""
+    """The indexed fields of a plain message, which has no group, delay or TTL.
+
+    Nothing else about such a message matters until it is delivered.
+    """
 
     queue: str
     priority: int
@@ -274,25 +287,28 @@ Meta = MessageMeta | DedupeMark
 PRIORITY_BITS: Final = 4
 SHORT_BYTES: Final = 128
 UNREADABLE_BYTES: Final = 256
-"""Kept of a meta that nobody can read, to report it."""
+"""The number of bytes kept from a meta that cannot be decoded, so that it can be reported."""
 _decoder: Final[msgspec.msgpack.Decoder[Meta]] = msgspec.msgpack.Decoder(Meta)
 _encoder: Final = msgspec.msgpack.Encoder()
 
 
 def encode_meta(meta: Meta) -> bytes:
-    """For `PutDraft.meta`."""
+    """Encode a meta for `PutDraft.meta`."""
     return _encoder.encode(meta)
 
 
 def decode_meta(raw: bytes) -> Meta:
-    """What `encode_meta` gave. Raises msgspec.MsgspecError."""
+    """Decode the output of `encode_meta`. Raise `msgspec.MsgspecError` if it is invalid."""
     return _decoder.decode(raw)
 
 
 def digest(raw: bytes) -> Plain | bytes:
-    """What a node keeps in memory of a stored put: a million of them must fit. Of a message that is
-    not plain: its meta without headers and past, which stay on disk beside the body."""
-    # Plain messages that were stored together have one and the same meta.
+    """Reduce a stored meta to what the index keeps in memory, which must scale to millions.
+
+    A plain message yields a `PlainMeta`. Any other put yields its encoded meta without headers and
+    origin, which stay on disk with the body.
+    """
+    # Plain messages that were stored together have identical metas, so the cache usually hits.
     return _digest_short(raw) if len(raw) <= SHORT_BYTES else _digest(raw)
 
 
@@ -314,12 +330,12 @@ _digest_short = lru_cache(maxsize=256)(_digest)
 
 
 def waits_for_nothing(meta: MessageMeta) -> bool:
-    """Whether it is `Plain`."""
+    """Return whether a message has no group, delay or TTL."""
     return meta.group is None and not (meta.ready_at_ms or meta.expires_ms)
 
 
 def alike(one: NewMessage, other: NewMessage) -> bool:
-    """Whether two messages that are sent together have the same meta."""
+    """Return whether two new messages would have the same meta if enqueued together."""
     return (
         one.headers == other.headers
         and one.priority == other.priority
@@ -331,7 +347,7 @@ def alike(one: NewMessage, other: NewMessage) -> bool:
 
 
 def meta_of(queue: str, message: NewMessage, now_ms: int, wall_ms: int) -> MessageMeta:
-    """The meta of a message that is enqueued now."""
+    """Build the meta of a message that is enqueued now."""
     return MessageMeta(
         queue=queue,
         enqueued_ms=now_ms,
@@ -346,15 +362,17 @@ def meta_of(queue: str, message: NewMessage, now_ms: int, wall_ms: int) -> Messa
 
 
 def complete(entry: Entry, raw: bytes) -> None:
-    """An entry whose body was read from disk learns the rest of its meta with it. Raises
-    msgspec.MsgspecError."""
+    """Fill in the fields of an entry that the index omits, from a meta read from disk.
+
+    Raise `msgspec.MsgspecError` if the meta is invalid.
+    """
     meta = _decoder.decode(raw)
     if isinstance(meta, MessageMeta):
         entry.wall_ms, entry.headers, entry.origin = meta.wall_ms, meta.headers, meta.origin
 
 
 def entry_of(lsn: int, meta: MessageMeta, body: bytes | None, body_bytes: int) -> Entry:
-    """The leader's view of a stored message."""
+    """Build the entry for a stored message."""
     return Entry(
         lsn,
         meta.queue,

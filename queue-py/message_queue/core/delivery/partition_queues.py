@@ -1,15 +1,17 @@
-"""The queues of one partition at its leader: what is ready, delayed, in flight and ending, by group
-and priority.
+"""The queues of one partition at its leader.
 
-Pure: the caller passes `now_ms` (cluster time), and reads what was decided from the return value
-and from `drain`. It lives exactly as long as one leadership (epoch) of the partition: the messages
-are rebuilt from the stored records at each takeover, leases and attempts that were passed on with
-`restore_lease`.
+`PartitionQueues` is built in three layers. `QueueTable` tracks where each message is,
+`LeasingQueues` adds the consumer operations, and this module adds commits, purges and timers. The
+layers are base classes instead of separate objects, so that the hot path makes no extra calls.
 
-Nothing here is durable by itself. `put` is called when a message is stored on a majority; an end
-(ack, expiry, purge) first moves it to SETTLING, the caller makes that durable, then calls
-`gone_all` (or `unsettle_all` if it was refused). So a message whose ack is in doubt is never handed
-out meanwhile.
+The queues perform no I/O. The caller passes the cluster time as `now_ms` and reads the results from
+return values and from `drain`. An instance lasts for one epoch. A new leader rebuilds the messages
+from storage, and the leases and attempt counts with `restore_lease`.
+
+The caller is responsible for durability. It calls `put` once a message has committed. An ack,
+expiry or purge first moves a message to SETTLING. The caller then stores the removal and calls
+`remove_all`, or `unsettle_all` if the removal was rejected. A message is therefore never delivered
+while the outcome of its ack is unknown.
 """
 
 from __future__ import annotations
@@ -49,26 +51,32 @@ from message_queue.core.delivery.queue_table import CHUNK_BITS, RECALLED_AT_LEAS
 from message_queue.core.sequence_sets import SequenceSet
 
 MAX_IDLE_QUEUES = 1000
-"""Of one partition; beyond it, queues that fall empty are forgotten at once."""
+"""If a partition has more queues than this, it forgets a queue as soon as the queue is empty."""
 CHUNK_COST = 50
 SPAN_COST = 3
-"""Purging a chunk of a backlog, and each span in it or batch in flight, in entries."""
+"""The cost of purging a backlog chunk, and a span or in-flight batch, relative to one entry."""
 
 
 class PartitionQueues(LeasingQueues):
-    """No operation costs more than O(log n) amortised, except `browse`. What may concern all
-    messages at once (a purge, a new retention, timers) is done a `SLICE` at a time.
+    """The delivery state of all queues in one partition.
 
-    Invariants: a message is in one place, an entry, a batch in flight or a backlog; every DELAYED
-    and LEASED entry and every LEASED batch has a timer at its `due_ms` or earlier, and every entry
-    that can expire one at its expiry or earlier, unless it is in `_untimed`; every queue with a
-    retention and a backlog is in `_retained`.
+    Every operation except browsing takes amortized O(log n) time per message. Work that can affect
+    all messages, such as a purge, a new retention or expiring timers, is done in slices of
+    `SLICE_SIZE`.
+
+    These invariants hold:
+
+    * A message is in exactly one place: an entry, an in-flight batch or a backlog.
+    * Every DELAYED or LEASED entry and every LEASED batch has a timer at or before its `due_ms`.
+    * Every entry that can expire has a timer at or before its expiry, unless it is in
+      `_needs_retention_timer`.
+    * Every queue with a retention and a backlog is in `_retention_due_ms`.
     """
 
-    # ── what is stored ──────────────────────────────────────────────────────────────────────────
+    # Committed changes
 
     def put(self, entry: Entry, now_ms: int) -> None:
-        """A message became durable (or was found at takeover: then in the order of LSNs)."""
+        """Add a committed message. A new leader must restore its messages in LSN order."""
         queue = self._queue(entry.queue)
         if entry.lsn in self.entries or queue.backlog.has(entry.lsn, entry.priority):
             return
@@ -100,9 +108,12 @@ class PartitionQueues(LeasingQueues):
     def put_run(
         self, first: int, meta: MessageMeta, bodies: Sequence[bytes], keep: bool, now_ms: int
     ) -> None:
-        """Messages with consecutive LSNs and one meta became durable; `keep`: there is room for
-        their bodies in memory. Plain ones join the backlog, several at once, or one behind others:
-        that costs little more for many than for one."""
+        """Add committed messages that have consecutive LSNs and share a meta.
+
+        `keep` says whether their bodies fit into memory. Plain messages go to the backlog, where
+        many cost little more than one. A single message gets an entry instead if it is likely to be
+        delivered next.
+        """
         queue = self._queue(meta.queue)
         next_one = len(bodies) == 1 and keep and (queue.waiters or not queue.backlog.count)
         if (
@@ -124,16 +135,18 @@ class PartitionQueues(LeasingQueues):
     def restore_waiting(
         self, queue_name: str, base: int, bits: int, priority: int, body_bytes: int
     ) -> None:
-        """Plain messages join a backlog: those whose bit is set, counted from the LSN `base`, a
-        multiple of 1,024. `body_bytes` of all together. For a takeover: O(1), however many."""
+        """Restore a chunk of plain messages into a backlog in O(1).
+
+        Bit i of `bits` stands for LSN `base` + i, and `base` is a multiple of 1,024. `body_bytes`
+        is the total size of the bodies.
+        """
         queue = self._queue(queue_name)
         queue.used = True
         queue.backlog.add_chunk(base, bits, priority, body_bytes)
         self._watch_retention(queue)
 
     def gone_all(self, spans: Iterable[tuple[int, int]], now_ms: int) -> None:
-        """The ends of messages are durable: forget them. (first, last) of what follows each
-        other."""
+        """Forget the messages in the (first, last) spans, whose removal has committed."""
         touched: dict[str, Queue] = {}
         for part in self._parts(spans):
             if type(part) is InFlightBatch:
@@ -164,7 +177,7 @@ class PartitionQueues(LeasingQueues):
         self._trim_timers()
 
     def _advance(self, queue: Queue, name: str, left: Entry, now_ms: int) -> None:
-        """A member of a group left: if it was the head, the next one's turn comes."""
+        """Update a group after a message was removed. If it was the head, promote the next one."""
         group = queue.groups[name]
         if group.head is not left:
             group.lost_one()
@@ -185,7 +198,7 @@ class PartitionQueues(LeasingQueues):
         del queue.groups[name]
 
     def configure(self, queue_name: str, settings: Settings | None, now_ms: int) -> None:
-        """New settings of a queue (None: back to the defaults)."""
+        """Apply new settings to a queue. None restores the defaults."""
         queue = self._queue(queue_name)
         queue.configured = settings is not None
         retention_ms = queue.settings.retention_ms
@@ -196,24 +209,27 @@ class PartitionQueues(LeasingQueues):
         self._drop_if_idle(queue)
 
     def forget_queue(self, queue_name: str, now_ms: int) -> None:
-        """It was deleted: its settings too. What arrives later makes a new one."""
+        """Forget a deleted queue and its settings. A later message creates a new queue."""
         self.configure(queue_name, None, now_ms)
         queue = self.by_name.get(queue_name)
         if queue is not None and not queue.held:
             queue.used = False
             self._drop_if_idle(queue)
 
-    # ── at takeover ─────────────────────────────────────────────────────────────────────────────
+    # Restoring state in a new leader
 
     def restore_lease(self, lease: Lease, now_ms: int) -> None:
-        """The previous leader had delivered this message, or these."""
+        """Restore a lease that the previous leader granted."""
         if lease.epoch >= self.epoch or (lease.count > 1 and self._restore_batch(lease, now_ms)):
             return
         for lsn in range(lease.lsn, lease.lsn + lease.count):
             self._restore_one(lsn, lease, now_ms)
 
     def _restore_batch(self, lease: Lease, now_ms: int) -> bool:
-        """Several that still wait together, and whose lease runs, are a batch here too."""
+        """Restore a valid lease of backlog messages as a batch.
+
+        Return False if that is impossible.
+        """
         first, last = lease.lsn, lease.lsn + lease.count - 1
         waiting = self.waiting_batches.entry(first)
         queue = self.by_name.get(waiting.queue) if waiting is not None else None
@@ -245,7 +261,7 @@ class PartitionQueues(LeasingQueues):
         entry.epoch, entry.attempt, entry.unseen = lease.epoch, lease.attempt, lease.unseen
         self.delivered[entry.lsn] = entry
         entry.prefetched = lease.prefetched
-        # Also when it is over: it may be extended.
+        # Record the lease even if it has expired, because its holder may still extend it.
         entry.leased_ms = entry.due_ms = min(lease.leased_ms, now_ms)
         if lease.due_ms > now_ms:
             due_ms = min(lease.due_ms, entry.leased_ms + MAX_LEASE_MS)
@@ -254,11 +270,11 @@ class PartitionQueues(LeasingQueues):
             self._end(queue, entry, EXHAUSTED)
 
     def exhaust(self, lsn: int, attempts: int) -> None:
-        """Its last delivery was one too many already."""
+        """Mark a message for dead-lettering, because it has already used all its deliveries."""
         entry = self._find(lsn)
         if entry is not None and entry.state in (READY, DELAYED, LEASED):
             entry.attempt = max(entry.attempt, attempts)
-            self.delivered[lsn] = entry  # so it was, and its next leader should know
+            self.delivered[lsn] = entry  # A later leader needs the attempt count too.
             self.deliveries_changed += 1
             self._end(self.by_name[entry.queue], entry, EXHAUSTED)
 
@@ -267,9 +283,14 @@ class PartitionQueues(LeasingQueues):
     def purge(
         self, queue_name: str, upto: int, most: int
     ) -> tuple[list[tuple[int, int]], PurgedBacklog | None, int]:
-        """Begin to end a queue's messages up to an LSN, at about the cost of `most` entries. Gives
-        (first, last) of those in play, which are SETTLING now; those of the backlog (`purged` or
-        `unpurge` follows); and what is left of `most`: if anything, there are no more."""
+        """Start removing a queue's messages up to an LSN, at the cost of about `budget` entries.
+
+        Returns:
+            A tuple of three items. The first lists the (first, last) spans of the active messages
+            that are now SETTLING. The second holds the messages taken from the backlog, if any,
+            which must later be passed to `commit_purged` or `restore_purged`. The third is the
+            unused budget, which is positive only if no messages are left.
+        """
         queue = self.by_name.get(queue_name)
         if queue is None:
             return [], None, most
@@ -311,11 +332,11 @@ class PartitionQueues(LeasingQueues):
         return purged, most
 
     def begin_purge(self, queue_name: str) -> None:
-        """It may take several slices: what a later one will end is not delivered meanwhile."""
+        """Suspend delivery from a queue, so that messages of later purge slices are not delivered."""
         self._queue(queue_name).purges += 1
 
     def end_purge(self, queue_name: str, now_ms: int) -> None:
-        """No slice follows."""
+        """Resume delivery after the last slice of a purge."""
         queue = self.by_name[queue_name]
         queue.purges -= 1
         self._watch_retention(queue)
@@ -323,7 +344,7 @@ class PartitionQueues(LeasingQueues):
         self._drop_if_idle(queue)
 
     def purged(self, purged: PurgedBacklog) -> None:
-        """The end of these is durable."""
+        """Forget purged backlog messages whose removal has committed."""
         self._queue(purged.queue).backlog.gone(purged)
         gone = purged.all()
         self.ending = self.ending.minus(gone)
@@ -331,7 +352,7 @@ class PartitionQueues(LeasingQueues):
             self.waiting_batches.drop(gone)
 
     def unpurge(self, purged: PurgedBacklog, now_ms: int) -> None:
-        """Their end was refused."""
+        """Return purged messages to the backlog, because their removal was rejected."""
         queue = self._queue(purged.queue)
         queue.backlog.back(purged)
         self.ending = self.ending.minus(purged.all())
@@ -341,7 +362,7 @@ class PartitionQueues(LeasingQueues):
     # ── time ────────────────────────────────────────────────────────────────────────────────────
 
     def next_due_ms(self) -> int | None:
-        """When `tick` next has something to do (or a little earlier); None: never."""
+        """Return the earliest time at which `tick` may have work to do, or None."""
         if self._untimed or self._expiring:
             return 0
         due_ms = self.timers.next_ms()
@@ -351,8 +372,7 @@ class PartitionQueues(LeasingQueues):
         return kept_ms if due_ms is None else min(due_ms, kept_ms)
 
     def tick(self, now_ms: int) -> None:
-        """Let delays, leases and lifetimes end whose time has come: a slice of them, and the
-        rest is due again."""
+        """Process one slice of expired delays, leases and lifetimes. The rest stay due."""
         self._time_retained()
         self._recall_expired(now_ms)
         self._fire_timers(now_ms)
@@ -380,12 +400,12 @@ class PartitionQueues(LeasingQueues):
                     self._end(queue, entry, EXHAUSTED)
                 else:
                     self._ready(queue, entry, now_ms)
-            # LEASED: its consumer may finish; SETTLING: already leaving.
+            # A LEASED message may still be acked, and a SETTLING one is already being removed.
             elif entry.state not in (LEASED, SETTLING) and queue.expired(entry, now_ms):
                 self._end(queue, entry, EXPIRED)
 
     def _lease_over(self, batch: InFlightBatch, now_ms: int) -> None:
-        """Nobody settled these in time."""
+        """Requeue or dead-letter the messages of a batch whose lease has expired."""
         queue = self.by_name[batch.queue]
         back: list[Entry] = []
         for entry in self._apart(batch):
@@ -396,8 +416,10 @@ class PartitionQueues(LeasingQueues):
         self._ready_all(queue, back, now_ms)
 
     def postpone(self, by_ms: int) -> None:
-        """Cluster time jumped ahead of this leader's own: the leases that it granted end as much
-        later, for no consumer's time has gone by. O(deliveries), and jumps are rare."""
+        """Postpone all leases after a jump in cluster time. O(deliveries), but jumps are rare.
+
+        Consumers could not use the skipped time to process their messages.
+        """
         for batch in self.in_flight:
             batch.leased_ms += by_ms
             batch.due_ms += by_ms
@@ -410,7 +432,7 @@ class PartitionQueues(LeasingQueues):
         self.deliveries_changed += 1
 
     def _time_retained(self) -> None:
-        """Entries that were there before their queue's retention get their timers."""
+        """Add timers for entries that existed before their queue's retention was set."""
         left = SLICE
         for name, entries in list(self._untimed.items()):
             while entries and left:
@@ -421,8 +443,8 @@ class PartitionQueues(LeasingQueues):
                 del self._untimed[name]
 
     def _recall_expired(self, now_ms: int) -> None:
-        """Messages of backlogs whose retention is over come into play, where timers end them."""
-        left = SLICE // 2  # each is worked on twice
+        """Give entries to backlog messages whose retention has ended, so that timers remove them."""
+        left = SLICE // 2  # Each message is processed here and again by its timer.
         for name in [name for name, due_ms in self._retained.items() if due_ms <= now_ms]:
             queue = self.by_name[name]
             while left > 0 and (oldest := self._watch_retention(queue)) is not None:

@@ -1,4 +1,8 @@
-"""Proposals."""
+"""Pending changes that the delivery machine batches and proposes for replication.
+
+Each proposal produces its drafts and remembers which responses to send when they commit.
+Consecutive produce requests for one queue are combined, and so are consecutive removals.
+"""
 
 from __future__ import annotations
 
@@ -30,17 +34,20 @@ from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, 
 from message_queue.core.sequence_sets import SequenceSet, Spans
 
 SHARED_MS: Final = 5
-"""So long may a message pass for enqueued together with one before it."""
+"""A message may share the meta, and thus the timestamp, of one enqueued this much earlier."""
 LsnSpans = Iterable[tuple[int, int]]
-"""(first, last) of LSNs that follow each other."""
+"""Ranges of consecutive packed LSNs, each as (first, last)."""
 
 
 class Metas:
-    """Gives messages their metas, and those that come within `SHARED_MS` and differ in nothing but
-    their bodies the same one. So what many clients send one by one becomes a run as well, of one
-    entry on the wire, in the log and in every index, where each millisecond would begin another.
-    The price: a message's time may be that much before its request came. What has a delay or a
-    lifetime, which are to last as long as they were asked for, has a meta of its own."""
+    """A cache that lets similar messages, enqueued within `META_SHARING_MS`, share one meta.
+
+    Messages that many clients send one at a time can then form a run, which is a single entry on
+    the wire and in the log. Without sharing, every millisecond would start a new run.
+
+    The cost is that a message's timestamp may be slightly earlier than its request. Messages with a
+    delay or a TTL always get their own meta, so that neither ends early.
+    """
 
     __slots__ = ("_encoded", "_like", "_meta")
 
@@ -52,7 +59,7 @@ class Metas:
     def of(
         self, queue: str, message: NewMessage, now_ms: int, wall_ms: int
     ) -> tuple[MessageMeta, bytes]:
-        """The meta of a message that is enqueued now, and its encoding."""
+        """Return the meta for a message that is enqueued now, and its encoding."""
         like, meta = self._like, self._meta
         if (
             like is not None
@@ -70,7 +77,7 @@ class Metas:
 
 
 class NewRun(Struct, eq=False, gc=False):
-    """Messages that follow each other and share a meta."""
+    """Consecutive new messages that share a meta."""
 
     meta: MessageMeta
     encoded: bytes
@@ -78,36 +85,37 @@ class NewRun(Struct, eq=False, gc=False):
 
 
 class ProduceRequest(Struct, frozen=True, gc=False):
-    """One client's part of an `Intake`."""
+    """One client's request within a `ProduceBatch`."""
 
     token: int
     batch: bool
-    """Its answer names a list."""
+    """Whether the response contains a list of IDs."""
     offset: int
-    """Of its first new message's seq, from the intake's first."""
+    """The index of the request's first new message within the batch."""
     new: int
     repeated: dict[int, Mark]
-    """By their place in the request: messages that repeat an earlier one."""
+    """The marks of the request's duplicate messages, by their index in the request."""
 
 
 @final
 class Intake(Struct, eq=False):
-    """Produces for one queue that came one after the other. They are stored, and enter the queue,
-    as if one client had sent them all."""
+    """Consecutive produce requests for one queue, which are stored as if they were one request."""
 
     queue: str
     requests: list[ProduceRequest] = []
     runs: list[NewRun] = []
     marks: list[tuple[int, Key, Mark]] = []
-    """With the offset of their message's seq."""
+    """The new dedupe marks, each with the index of its message within the batch."""
     messages: int = 0
     body_bytes: int = 0
 
     def add(
         self, token: int, op: Produce, window: DedupeWindow, metas: Metas, now_ms: int, wall_ms: int
     ) -> tuple[int, int]:
-        """One more request. Its dedupe ids are in use from now on. How many messages are new, and
-        the bytes of their bodies."""
+        """Add a request and reserve its dedupe IDs.
+
+        Return the number of new messages and the total size of their bodies.
+        """
         queue, runs = self.queue, self.runs
         offset = count = self.messages
         size = 0
@@ -138,6 +146,7 @@ class Intake(Struct, eq=False):
         return count - offset, size
 
     def drafts(self) -> list[Draft]:
+        """Return the drafts: first the runs of messages, then their dedupe marks."""
         drafts: list[Draft] = [RunDraft(run.encoded, tuple(run.bodies)) for run in self.runs]
         for at, (offset, (queue, dedupe_id, moved), mark) in enumerate(self.marks, self.messages):
             meta = DedupeMark(queue, dedupe_id, at - offset, mark.until_ms, moved)
@@ -145,42 +154,45 @@ class Intake(Struct, eq=False):
         return drafts
 
     def proposed(self, first: int) -> int:
-        """Its drafts have the LSNs from `first` on. How many they are."""
+        """Record that the drafts received the LSNs from `first`, and return how many they use."""
         for lsn, (offset, _, mark) in enumerate(self.marks, first + self.messages):
             mark.message_lsn, mark.mark_lsn = first + offset, lsn
         return self.messages + len(self.marks)
 
 
 class Purging(Struct, eq=False):
-    """A purge. Each slice is a record, and the next is cut when it is stored, so that neither the
-    leader nor a follower has much to do in one step."""
+    """A purge in progress.
+
+    Each slice is one record, and the next slice starts when the previous one has committed. This
+    keeps every step short on both the leader and the followers.
+    """
 
     token: int
     op: Purge
     upto: int
-    """The last LSN that was stored when it began. A message that was on its way to the disks stays,
-    and so does its mark."""
+    """The last committed LSN when the purge began. Later messages and their marks are kept."""
     keys: list[Key]
-    """Of the dedupe window, yet to be looked at."""
+    """The dedupe keys that have not been examined yet."""
     messages: int = 0
 
 
 @final
 class Settling(Struct, eq=False):
-    """Ends of messages that came one after the other: one record for all of them."""
+    """Consecutive removals of messages, which are stored as one ack record."""
 
     spans: list[tuple[int, int]] = []
-    """(first, last) of LSNs; sorted and disjoint once the record is made."""
+    """The (first, last) LSN spans. `drafts` sorts and merges them."""
     answers: list[tuple[int, Answer | None]] = []
-    """By token, for when it is stored."""
+    """The (token, response) pairs to send on commit."""
     purged: PurgedBacklog | None = None
-    """Messages of a backlog that end with it."""
+    """Backlog messages that the same record removes."""
     purging: Purging | None = None
-    """Goes on when it is stored."""
+    """The purge to continue on commit."""
     expired: int = 0
-    """How many of them time has ended."""
+    """The number of messages that are removed because they expired."""
 
     def drafts(self) -> list[Draft]:
+        """Return the single ack draft that removes all the messages."""
         self.spans = joined(self.spans)
         spans = unpacked(self.spans)
         if self.purged is not None:
@@ -191,31 +203,32 @@ class Settling(Struct, eq=False):
 
 
 class Configuring(Struct, frozen=True):
-    """A setting: of a queue, or a note for the next leader. `token` 0: nobody asked."""
+    """A change to a queue's settings or to a note. `token` is 0 if no client awaits a response."""
 
     token: int
     answer: Answer
     draft: SetDraft
     queue: str | None = None
     settings: Settings | None = None
-    """None: the queue is deleted."""
+    """The new settings, or None if the queue is being deleted."""
 
     def drafts(self) -> list[Draft]:
+        """Return the single draft that stores the setting."""
         return [self.draft]
 
 
 Proposal = Intake | Settling | Configuring
-"""What waits for its drafts to be stored."""
+"""A change that waits for its drafts to commit."""
 
 
 # --- spans of LSNs --------------------------------------------------------------------------------
 
 
 def joined(spans: LsnSpans) -> list[tuple[int, int]]:
-    """(first, last) of packed LSNs: sorted, joined where they touch or overlap."""
+    """Sort spans of packed LSNs and merge those that touch or overlap."""
     out: list[tuple[int, int]] = []
     for first, last in sorted(spans):
-        # No epoch has so many records that the next one's LSNs would follow on its own.
+        # Spans of different epochs never touch, because no epoch uses all its sequence numbers.
         if out and first <= out[-1][1] + 1:
             if last > out[-1][1]:
                 out[-1] = (out[-1][0], last)
@@ -225,10 +238,10 @@ def joined(spans: LsnSpans) -> list[tuple[int, int]]:
 
 
 def unpacked(spans: LsnSpans) -> Spans:
-    """What `joined` gave, as records have it."""
+    """Convert merged spans of packed LSNs to the (epoch, first, last) form used in records."""
     return tuple([(*unpack_lsn(first), unpack_lsn(last)[1]) for first, last in spans])
 
 
 def singly(lsns: Iterable[int]) -> list[tuple[int, int]]:
-    """LSNs as spans of one each."""
+    """Return a span of length one for each LSN."""
     return [(lsn, lsn) for lsn in lsns]

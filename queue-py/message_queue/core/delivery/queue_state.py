@@ -1,4 +1,4 @@
-"""The state of one queue."""
+"""The in-memory state of one queue: its messages, groups and waiting consumers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Waiter(NamedTuple):
 
 
 class Group:
-    """The members of one group in order; `head` is the only one that may be delivered."""
+    """The messages of one message group in order. Only `head` may be delivered."""
 
     __slots__ = ("behind", "gone", "head")
 
@@ -37,10 +37,13 @@ class Group:
         self.head: Entry | None = None
         self.behind: deque[Entry] = deque()
         self.gone = 0
-        """Of these, left before their turn came."""
+        """The number of entries in `behind` that were removed before their turn."""
 
     def lost_one(self) -> None:
-        """One that waits behind the head is gone. A head may stay for months: amortised O(1)."""
+        """Count a removed entry in `behind`, and compact the deque in amortized O(1).
+
+        Compaction is needed because a delayed head can block the group for months.
+        """
         self.gone += 1
         if self.gone > len(self.behind) // 2 + 64:
             self.behind = deque(e for e in self.behind if e.state is not GONE)
@@ -48,8 +51,11 @@ class Group:
 
 
 class Queue:
-    """One queue of the partition. Messages in play stand in `line` when they are READY; the others
-    are in the `backlog`."""
+    """The state of one queue.
+
+    READY entries are in `ready`. Plain messages that have no entry yet are in `backlog`. A message
+    that has an entry or is in an in-flight batch is called active.
+    """
 
     __slots__ = (
         "arrivals",
@@ -73,33 +79,34 @@ class Queue:
         self.settings = default_settings(name)
         self.configured = False
         self.used = False
-        """It held a message in this epoch: it stays listed, empty or not."""
+        """Whether the queue has held a message in this epoch. If so, it stays listed when empty."""
         self.purges = 0
-        """Under way, with slices to come: until then nothing is delivered."""
+        """The number of unfinished purges. Nothing is delivered until it is 0."""
         self.line = ReadyList()
         self.backlog = Backlog()
         self.counts = [0] * len(State)
-        """Of messages in play, by state."""
+        """The number of active messages in each state."""
         self.bytes = 0
-        """Of their bodies."""
+        """The total body size of the active messages."""
         self.arrived = 0
-        """So many messages came since this partition has its leader."""
+        """The number of messages added during this epoch."""
         self.groups: dict[str, Group] = {}
         self.waiters: OrderedDict[int, Waiter] = OrderedDict()
         self.arrivals: deque[Entry] = deque()
         self.recalled: deque[Entry] = deque()
-        """Entries that came out of the backlog; both deques are in the order of LSNs, nearly."""
+        """Entries that came from the backlog. This and `arrivals` are roughly in LSN order."""
 
     @property
     def held(self) -> int:
+        """The number of messages in any state."""
         return sum(self.counts) + self.backlog.held
 
     def entries(self) -> Iterator[Entry]:
-        """All that have an object, ended ones too."""
+        """Iterate over all entries, which may include some that are GONE."""
         return chain(self.arrivals, self.recalled)
 
     def tidy(self) -> None:
-        """Something is gone. Amortised O(1)."""
+        """Discard references to removed entries, in amortized O(1)."""
         for entries in (self.arrivals, self.recalled):
             while entries and entries[0].state is GONE:
                 entries.popleft()
@@ -110,13 +117,13 @@ class Queue:
         self.line.trim(held)
 
     def exhausted(self, entry: Entry, more: int = 0) -> bool:
-        """Whether another delivery of `entry` would be too many; `more`: after so many others."""
+        """Return whether `entry` has no deliveries left, counting `additional` future ones."""
         most = self.settings.max_deliveries
-        # Without a place for dead letters a message is delivered on: nothing is ever dropped.
+        # Without a dead letter queue, delivery continues so that no message is dropped.
         return most is not None and entry.seen + more >= most and bool(self.settings.dead_letter)
 
     def lapsed(self, entry: Entry) -> bool:
-        """Nobody settled `entry` before its lease ended. Whether that makes it a dead letter."""
+        """Record that an entry's lease expired. Return True if it must be dead-lettered."""
         if entry.prefetched:
             entry.unseen += 1
         if self.exhausted(entry):
@@ -125,18 +132,19 @@ class Queue:
         return False
 
     def expires_ms(self, entry: Entry) -> int:
-        """When its lifetime ends, by its own ttl or the queue's retention; 0: never."""
+        """Return when an entry expires by its TTL or the queue's retention, or 0 for never."""
         if self.settings.retention_ms is None:
             return entry.expires_ms
         kept_until = entry.enqueued_ms + self.settings.retention_ms
         return min(entry.expires_ms, kept_until) if entry.expires_ms else kept_until
 
     def expired(self, entry: Entry, now_ms: int) -> bool:
+        """Return whether an entry's TTL or the queue's retention has ended."""
         if self.settings.retention_ms is None:
             return 0 < entry.expires_ms <= now_ms
         return 0 < self.expires_ms(entry) <= now_ms
 
 
 def before(entry: Entry, head: tuple[int, int]) -> bool:
-    """Whether a message in play is delivered before a backlog's head, (priority, LSN)."""
+    """Return whether an entry is delivered before a backlog's head, given as (priority, LSN)."""
     return entry.lsn < head[1] if entry.priority == head[0] else entry.priority > head[0]

@@ -1,4 +1,8 @@
-"""Where the messages of a partition are."""
+"""The bookkeeping of a partition's messages as entries, in-flight batches and backlogs.
+
+A message that has an entry or is in an in-flight batch is called active. Activating a backlog
+message means creating an entry for it.
+"""
 
 from __future__ import annotations
 
@@ -43,20 +47,27 @@ from message_queue.core.delivery.queue_state import Queue, before
 from message_queue.core.sequence_sets import SequenceSet
 
 ENTRY_BYTES = 640
-"""About what a message in play takes in memory besides its body (measured)."""
+"""The measured memory overhead of an entry, in addition to its body."""
 QUEUE_BYTES = 3200
-"""About what a queue takes in memory besides its messages (measured)."""
+"""The measured memory overhead of a queue, in addition to its messages."""
 RECALLED_AT_LEAST = 64
 RECALLED_AT_ONCE = 256
 CHUNK_BITS = 10
-"""No batch reaches across a multiple of 1,024."""
+"""A chunk has 1,024 LSNs. No batch crosses a chunk boundary."""
 
 
 class QueueTable:
-    """Base."""
+    """The queues of one partition and the location of each message.
+
+    This is the bottom layer of `PartitionQueues`. It provides statistics, state transitions and
+    conversions between the three representations of a message, but never serves a consumer.
+
+    Args:
+        epoch: The epoch that this node leads.
+        index_view: The index of the messages on disk, or None if all messages stay in memory.
+    """
 
     def __init__(self, epoch: int, index_view: IndexView | None = None) -> None:
-        """`index_view`: what the disk knows of messages without an entry; None: all have one."""
         self.epoch = epoch
         self.index_view = index_view
         self.by_name: dict[str, Queue] = {}
@@ -64,50 +75,55 @@ class QueueTable:
         self.in_flight = InFlight()
         self.waiting_batches = WaitingBatches(index_view)
         self.delivered: dict[int, Entry] = {}
-        """Entries that were delivered and are still held; with the batches, what a successor should
-        know."""
+        """Held entries that were delivered at least once.
+
+        A successor needs these and the batches.
+        """
         self.deliveries_changed = 0
-        """Counts changes of that."""
+        """A counter that increases whenever `delivered` or the batches change."""
         self.resident_bytes = 0
-        """Bodies of messages in play that are in memory."""
+        """The total size of the active messages' bodies that are in memory."""
         self.paused = False
-        """Nobody who waits is served: the right to deliver is in doubt. See `resume`."""
+        """Whether waiting consumers are not served, because the leader's lease is in doubt."""
         self.ending = SequenceSet()
-        """Purged out of a backlog: their end is being stored."""
+        """Purged backlog messages whose removal has not committed yet."""
         self.timers = Timers()
         self._retained: dict[str, int] = {}
-        """Queue -> when the oldest message of its backlog may expire."""
+        """Maps a queue to the time when the oldest message in its backlog may expire."""
         self._untimed: dict[str, deque[Entry]] = {}
-        """Queue -> entries that have no timer for its new retention yet."""
+        """Maps a queue to the entries that have no timer for its new retention yet."""
         self._expiring: dict[str, Queue] = {}
-        """Queues in which a consumer met a whole slice of expired messages: `tick` looks on."""
+        """Queues in which a consumer found a full slice of expired messages.
+
+        `tick` continues there.
+        """
         self._waiting_in: dict[int, Queue] = {}
         self.endings: list[Ending] = []
         self.grants: list[Grant] = []
 
-    # ── figures ─────────────────────────────────────────────────────────────────────────────────
+    # Statistics
 
     def queue_names(self) -> list[str]:
-        """Queues that were configured, hold a message or held one in this epoch."""
+        """Return the queues that are configured or have held a message in this epoch."""
         return [q.name for q in self.by_name.values() if q.configured or q.used]
 
     def exists(self, queue_name: str) -> bool:
-        """Whether `queue_names` has it. O(1)."""
+        """Return whether a queue is in `queue_names`. O(1)."""
         queue = self.by_name.get(queue_name)
         return queue is not None and (queue.configured or queue.used)
 
     def settings(self, queue_name: str) -> Settings:
-        """In force for a queue, whether it exists or not."""
+        """Return the settings of a queue, or the defaults if it does not exist."""
         queue = self.by_name.get(queue_name)
         return queue.settings if queue else default_settings(queue_name)
 
     def length(self, queue_name: str) -> int:
-        """Messages held, whatever their state. O(1)."""
+        """Return the number of messages in a queue, in any state. O(1)."""
         queue = self.by_name.get(queue_name)
         return queue.held if queue else 0
 
     def counts(self, queue_name: str) -> Counts:
-        """Figures of a queue, zeros for one that does not exist. O(batches in flight)."""
+        """Return a queue's statistics, or zeros if it does not exist. O(batches in flight)."""
         queue = self.by_name.get(queue_name)
         if queue is None:
             return Counts(0, 0, 0, 0, None, 0)
@@ -129,13 +145,13 @@ class QueueTable:
 
     @property
     def held(self) -> int:
-        """Messages of all queues. O(queues)."""
+        """The number of messages in all queues. O(queues)."""
         waiting = sum(q.backlog.held for q in self.by_name.values())
         return len(self.entries) + self.in_flight.messages + waiting
 
     @property
     def memory_bytes(self) -> int:
-        """About what queues, messages in play, and bodies take. O(1)."""
+        """The approximate memory used by the queues, active messages and cached bodies. O(1)."""
         of_entries = ENTRY_BYTES * len(self.entries) + QUEUE_BYTES * len(self.by_name)
         of_batches = IN_FLIGHT_BYTES * self.in_flight.count + SLOT_BYTES * self.in_flight.bodies
         return self.resident_bytes + self.waiting_batches.bytes + of_entries + of_batches
@@ -147,16 +163,16 @@ class QueueTable:
         return queue
 
     def _drop_if_idle(self, queue: Queue) -> None:
-        """A queue that nobody configured, used or waits for leaves no trace."""
+        """Forget a queue that has no settings, messages, waiters or purges."""
         if not (queue.used or queue.waiters or queue.configured or queue.purges):
             self.by_name.pop(queue.name, None)
             self._retained.pop(queue.name, None)
 
-    # ── states ──────────────────────────────────────────────────────────────────────────────────
+    # State transitions
 
     def _move(self, queue: Queue, entry: Entry, state: State) -> None:
         if state not in ALLOWED[entry.state]:
-            raise AssertionError(f"{entry.state.name} to {state.name}")
+            raise AssertionError(f"invalid transition from {entry.state.name} to {state.name}")
         queue.counts[entry.state] -= 1
         queue.counts[state] += 1
         if state is LEASED:
@@ -188,12 +204,12 @@ class QueueTable:
         self.deliveries_changed += 1
 
     def _trim_timers(self) -> None:
-        """Who extends a lease leaves the old moment's timer behind."""
+        """Rebuild the timers if too many are stale. Every extended lease leaves one behind."""
         if self.timers.crowded(len(self.entries) + self.in_flight.count):
             self.timers.replace(self._moments())
 
     def _moments(self) -> Iterator[tuple[int, int]]:
-        """What there must be a timer for. One that is SETTLING may be refused its end."""
+        """Yield all timers that are needed, including for SETTLING messages that may be restored."""
         for entry in self.entries.values():
             if entry.state is DELAYED or entry.state is LEASED:
                 yield entry.due_ms, entry.lsn
@@ -203,7 +219,10 @@ class QueueTable:
             yield batch.due_ms, batch.first
 
     def _watch_retention(self, queue: Queue) -> IndexEntry | None:
-        """Look at the backlog again when its oldest message expires. That one, if it ever does."""
+        """Schedule a check for when a backlog's oldest message expires, and return that message.
+
+        Return None if the queue has no retention or no backlog.
+        """
         kept_ms = queue.settings.retention_ms
         lsn = queue.backlog.oldest() if kept_ms is not None else None
         waiting = self.waiting_batches.entry(lsn) if lsn is not None else None
@@ -213,10 +232,10 @@ class QueueTable:
             self._retained[queue.name] = waiting.enqueued_ms + kept_ms
         return waiting
 
-    # ── into play ───────────────────────────────────────────────────────────────────────────────
+    # Activating messages
 
     def _enter(self, queue: Queue, entry: Entry, among: deque[Entry]) -> None:
-        """A message has an entry from now on."""
+        """Register a new entry and append it to `target`."""
         self.entries[entry.lsn] = entry
         among.append(entry)
         queue.bytes += entry.body_bytes
@@ -226,7 +245,7 @@ class QueueTable:
             self.timers.add(expires_ms, entry.lsn)
 
     def _find(self, lsn: int) -> Entry | None:
-        """The message of an LSN: in play, taken out of its batch, or called into play."""
+        """Return the entry for an LSN, creating it from a batch or the backlog if necessary."""
         entry = self.entries.get(lsn)
         if entry is not None:
             return entry
@@ -245,7 +264,7 @@ class QueueTable:
         return self.entries[lsn]
 
     def _recall(self, queue: Queue, priority: int, first: int, last: int) -> None:
-        """Messages that have just left the backlog get entries, and stand in line."""
+        """Create READY entries for messages that have just left the backlog."""
         for entry in self.waiting_batches.draw_each(queue.name, priority, first, last):
             queue.backlog.bytes -= entry.body_bytes
             self._enter(queue, entry, queue.recalled)
@@ -254,13 +273,17 @@ class QueueTable:
         queue.counts[READY] += last - first + 1
 
     def _recall_first(self, queue: Queue, priority: int, most: int) -> None:
-        """The first ones of a backlog come into play."""
+        """Activate about `limit` messages from the start of a backlog."""
         most = min(max(most, RECALLED_AT_LEAST), RECALLED_AT_ONCE)
         for first, last in queue.backlog.take_first(priority, most, None):
             self._recall(queue, priority, first, last)
 
     def _next(self, queue: Queue, most: int) -> Entry | None:
-        """The next message in line, still in it. `most`: how many will be asked for in a row."""
+        """Return the next entry to deliver without removing it.
+
+        `limit` is the number of messages that the caller wants, so that they can be activated
+        together.
+        """
         entry = queue.line.peek()
         head = queue.backlog.head()
         if head is None or (entry is not None and before(entry, head)):
@@ -269,7 +292,7 @@ class QueueTable:
         return queue.line.peek()
 
     def browse(self, queue_name: str, most: int) -> list[Entry]:
-        """Ready messages in the order of delivery, without leasing them."""
+        """Return up to `limit` ready messages in delivery order, without leasing them."""
         queue = self.by_name.get(queue_name)
         if queue is None:
             return []
@@ -281,8 +304,10 @@ class QueueTable:
             self._recall_first(queue, head[0], most)
 
     def browse_held(self, queue_name: str, states: Collection[State], most: int) -> list[Taken]:
-        """Messages that nobody is given now, as they lie: O(messages in play). The last of what is
-        returned may be a batch that goes beyond `most`."""
+        """Return messages in the given states in no particular order. O(active messages).
+
+        The last item may be a batch that takes the total beyond `limit`.
+        """
         queue = self.by_name.get(queue_name)
         held = (entry for entry in queue.entries() if entry.state in states) if queue else ()
         found: list[Taken] = list(islice(held, most))
@@ -295,12 +320,17 @@ class QueueTable:
                 messages += batch.count
         return found
 
-    # ── batches in flight ───────────────────────────────────────────────────────────────────────
+    # In-flight batches
 
     def _draw(self, queue: Queue, most: int, room_bytes: int) -> list[InFlightBatch]:
-        """Up to `most` messages from the head of the backlog, as far as they come before those in
-        line and (but for the last ones of a waiting batch) fit: in no state yet, and in none of the
-        counts. [] also if their lifetime must be watched."""
+        """Take up to `limit` messages from the head of the backlog as batches.
+
+        Stop at the first message that must follow a READY entry, and when `max_bytes` is used up. A
+        cached batch may exceed that size. Return nothing if the queue has a retention, because
+        expiry needs entries.
+
+        The batches are not yet included in any count. Pass them to `_lease_batches`.
+        """
         head = queue.backlog.head()
         if head is None or queue.settings.retention_ms is not None:
             return []
@@ -323,8 +353,7 @@ class QueueTable:
     def _lease_drawn(
         self, queue: Queue, drawn: list[InFlightBatch], now_ms: int, due_ms: int, prefetch: bool
     ) -> int:
-        """Messages straight from the backlog are leased: READY and LEASED in the same moment. How
-        many they are."""
+        """Lease batches that come straight from the backlog, and return the number of messages."""
         messages = size = 0
         for batch in drawn:
             batch.epoch, batch.leased_ms, batch.due_ms = self.epoch, now_ms, due_ms
@@ -342,7 +371,7 @@ class QueueTable:
         return messages
 
     def _parts(self, spans: Iterable[tuple[int, int]]) -> Iterator[InFlightBatch | int]:
-        """What (first, last) of messages in play are: batches, cut to fit, and single LSNs."""
+        """Yield the active messages in (first, last) spans as batches split to fit, or single LSNs."""
         for lsn, last in spans:
             while lsn <= last:
                 batch = self.in_flight.holding(lsn) if lsn not in self.entries else None
@@ -355,7 +384,7 @@ class QueueTable:
                     yield batch
 
     def _cut(self, batch: InFlightBatch, first: int, last: int) -> InFlightBatch:
-        """Those of a batch as a batch of their own."""
+        """Return the messages `first` to `last` of a batch as a separate batch."""
         if first == batch.first and last == batch.last:
             return batch
         wanted, *others = self.in_flight.cut(batch, first, last)
@@ -364,7 +393,7 @@ class QueueTable:
         return wanted
 
     def _apart(self, batch: InFlightBatch) -> list[Entry]:
-        """A batch's messages, each with an entry from now on, in the state they were in."""
+        """Replace a batch with one entry per message, in the same state, and return the entries."""
         queue = self.by_name[batch.queue]
         found = singles(batch)
         self._leave(queue, batch)
@@ -378,16 +407,16 @@ class QueueTable:
         return found
 
     def _leave(self, queue: Queue, batch: InFlightBatch) -> None:
-        """A batch is none any more."""
+        """Remove a batch and subtract its bodies from the byte counts."""
         self.in_flight.remove(batch)
         queue.bytes -= batch.body_bytes
         if batch.bodies is not None:
             self.resident_bytes -= batch.body_bytes
 
-    # ── bodies that are only on disk (see `node/body_reader.py`) ─────────────────────────────────────────
+    # Read-ahead of bodies that are only on disk (see node/body_reader.py)
 
     def at_hand(self, queue_name: str) -> bool:
-        """Whether the body of the message whose turn it is is in memory."""
+        """Return whether the next message's body is in memory, or the queue is empty."""
         queue = self.by_name.get(queue_name)
         if queue is None:
             return True
@@ -397,19 +426,19 @@ class QueueTable:
         return entry is None or entry.body is not None
 
     def ahead(self, queue_name: str) -> list[Entry]:
-        """Messages whose turn is near and whose bodies are only on disk."""
+        """Return the entries that will be delivered soon and whose bodies are only on disk."""
         queue = self.by_name.get(queue_name)
         found = queue.line.browse(RECALLED_AT_LEAST) if queue is not None else []
         return [entry for entry in found if entry.body is None]
 
     def attach(self, entry: Entry, body: bytes) -> None:
-        """A body was read ahead of its delivery."""
+        """Attach a body that was read ahead, if its entry is still held."""
         if entry.body is None and self.entries.get(entry.lsn) is entry:
             entry.body = body
             self.resident_bytes += entry.body_bytes
 
     def head(self, queue_name: str) -> tuple[int, int, int] | None:
-        """(priority, LSN, mean body size) of a backlog: where it begins."""
+        """Return the priority and LSN of a backlog's first message, and the mean body size."""
         queue = self.by_name.get(queue_name)
         head = queue.backlog.head() if queue is not None else None
         if queue is None or head is None:
@@ -417,8 +446,10 @@ class QueueTable:
         return *head, queue.backlog.bytes // queue.backlog.count
 
     def behind(self, queue_name: str, priority: int, lsn: int, most: int) -> list[tuple[int, int]]:
-        """Up to `most` messages of a backlog behind an LSN: (first, last) of those that lie
-        together, in a waiting batch or on disk."""
+        """Return up to `limit` backlog messages that follow `lsn`, as (first, last) spans.
+
+        Each span is either entirely in one cached batch or entirely on disk.
+        """
         queue = self.by_name.get(queue_name)
         found: list[tuple[int, int]] = []
         for first, last in queue.backlog.after(priority, lsn, most) if queue is not None else ():
@@ -429,8 +460,11 @@ class QueueTable:
         return found
 
     def fill(self, queue_name: str, first: int, meta: MessageMeta, bodies: list[bytes]) -> bool:
-        """The bodies of messages that wait, which follow each other within a chunk, were read from
-        disk: they are kept if all of them still wait, and lie nowhere else."""
+        """Cache bodies that were read ahead for consecutive backlog messages in one chunk.
+
+        Return False and cache nothing if any of the messages has left the backlog or is already
+        cached.
+        """
         queue, last = self.by_name.get(queue_name), first + len(bodies) - 1
         if (
             queue is None

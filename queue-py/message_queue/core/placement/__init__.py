@@ -1,1 +1,1 @@
-"""Where things live: queues hash to partitions, partitions to preference lists of nodes."""
+"""Data placement: queues hash to partitions, and partitions to preference lists of nodes."""

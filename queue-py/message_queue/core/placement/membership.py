@@ -1,16 +1,20 @@
-"""The ring as a versioned configuration: who may be asked to change it to what.
+"""The ring as a versioned configuration, and the transitions between its versions.
 
 ```
- stable ──admit──▶ joining ──finish──▶ stable          one change at a time; a change
-    │                 │ ▲                              may be turned round midway:
-    │               dismiss, admit                     leave of the joiner, join of
-    │                 ▼ │                              the leaver
-    └────dismiss──▶ leaving ──finish──▶ stable
+stable ──admit──▶ joining ──finish──▶ stable
+   │                 │ ▲
+   │         dismiss │ │ admit
+   │                 ▼ │
+   └────dismiss──▶ leaving ──finish──▶ stable
 ```
 
-Every arrow is a new version, committed by a majority of the members of the version before it (in
-``RING_PARTITION``). The ring only says where partitions *shall* be; who may decide for one is
-written in its own seal (``Quorum``), so no ring, late or early, can split a partition.
+Only one change runs at a time. It can be reversed midway by dismissing the joining node or
+admitting the leaving node.
+
+Each arrow creates a new version, which a majority of the previous version's members commits in
+`RING_PARTITION`. The ring only determines where partitions should be. The nodes that decide for a
+partition are named in its own seal (see `Quorum`), so nodes with different ring versions cannot
+split a partition.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from message_queue.core.placement.ring import HashRing
 
 
 class Declined(Struct, frozen=True):
-    """The ring stays as it is; ``status`` and ``error`` as clients get them."""
+    """A rejected ring change, with the HTTP status and error for the client."""
 
     status: int
     error: str
@@ -34,7 +38,10 @@ class Declined(Struct, frozen=True):
 def founding(
     addresses: tuple[str, ...], virtual_nodes: int, copies: int, first_id: tuple[int, str] = (0, "")
 ) -> Membership:
-    """Version 1: the members that ``--peers`` names. ``first_id``: this node's position and id."""
+    """Build version 1 of the ring from the addresses in `--peers`.
+
+    `first_id` is this node's own (position, ID).
+    """
     members = tuple(
         (position, Member(addr, first_id[1] if position == first_id[0] else ""))
         for position, addr in enumerate(addresses)
@@ -45,7 +52,7 @@ def founding(
 
 
 def nodes(ring: Membership) -> dict[int, Member]:
-    """Everybody who takes part, a leaving node included."""
+    """Return all participating nodes by position, including a node that is leaving."""
     found = dict(ring.members)
     if ring.leaving is not None:
         found[ring.leaving[0]] = ring.leaving[1]
@@ -53,7 +60,7 @@ def nodes(ring: Membership) -> dict[int, Member]:
 
 
 def named(ring: Membership, heard: Mapping[int, Member]) -> Membership:
-    """The same ring with nodes as they announce themselves; itself if that is nothing new."""
+    """Return the ring with the addresses and IDs that nodes announced, or `ring` if unchanged."""
     members = tuple((p, heard.get(p, member)) for p, member in ring.members)
     leaving = ring.leaving
     if leaving is not None:
@@ -64,17 +71,20 @@ def named(ring: Membership, heard: Mapping[int, Member]) -> Membership:
 
 
 def departed(ring: Membership, position: int) -> bool:
-    """That node was one, and has left for ever. (A joiner that has no position yet is at -1.)"""
+    """Return whether a position belonged to a node that has left for good.
+
+    A joining node that has no position yet uses -1.
+    """
     return 0 <= position < ring.next_position and position not in nodes(ring)
 
 
 def changing(ring: Membership) -> bool:
-    """A change is under way."""
+    """Return whether a join or a leave is in progress."""
     return ring.joining is not None or ring.leaving is not None
 
 
 def admit(ring: Membership, addr: str, node_id: str = "") -> Membership | Declined:
-    """The ring with that node as a member; the same ring if it is one, or about to be."""
+    """Return the ring with a node added, or `ring` itself if the node is already a member."""
     for position, member in ring.members:
         if member.addr == addr:
             if node_id and member.id and member.id != node_id:
@@ -103,7 +113,7 @@ def admit(ring: Membership, addr: str, node_id: str = "") -> Membership | Declin
 
 
 def dismiss(ring: Membership, addr: str) -> Membership | Declined:
-    """The ring without that node; the same ring if it is leaving already."""
+    """Return the ring with a node removed, or `ring` itself if the node is already leaving."""
     if ring.leaving is not None and ring.leaving[1].addr == addr:
         return ring
     found = [(position, member) for position, member in ring.members if member.addr == addr]
@@ -125,12 +135,15 @@ def dismiss(ring: Membership, addr: str) -> Membership | Declined:
 
 
 def finish(ring: Membership) -> Membership:
-    """All partitions are where the ring wants them: the change is over."""
+    """Return the ring that ends the current change, once all partitions are in place."""
     return replace(ring, version=ring.version + 1, joining=None, leaving=None)
 
 
 def placement(ring: Membership) -> dict[int, tuple[int, ...]]:
-    """Partition -> its replicas, best leader first; the ring's own partition is everywhere."""
+    """Map each partition to its replicas, with the preferred leader first.
+
+    `RING_PARTITION` is replicated on all members.
+    """
     positions = [position for position, _ in ring.members]
     placed = HashRing(positions, ring.virtual_nodes, ring.copies, ring.version)
     found = dict(enumerate(placed.preference))
@@ -139,7 +152,7 @@ def placement(ring: Membership) -> dict[int, tuple[int, ...]]:
 
 
 def before(ring: Membership) -> Membership:
-    """The members as they were before the change under way."""
+    """Return the ring with the members that it had before the current change."""
     members = dict(ring.members)
     if ring.joining is not None:
         del members[ring.joining]

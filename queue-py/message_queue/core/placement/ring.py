@@ -1,9 +1,11 @@
-"""Consistent hashing: queue -> partition -> the nodes that hold it (Karger et al. 1997; the fixed
-partitions and preference lists are Dynamo's, DeCandia et al. 2007, §6.2).
+"""Consistent hashing from queues to partitions and from partitions to nodes.
 
-Everything is hashed with BLAKE2b, so every node, version and platform computes the same ring. Nodes
-are named by their position in the member list, never by an address: a node behind a proxy or with a
-new address keeps its place.
+The ring follows Karger et al. 1997. The fixed partitions and preference lists come from Dynamo
+(DeCandia et al. 2007, §6.2).
+
+All hashing uses BLAKE2b, so every node, release and platform computes the same ring. Nodes are
+identified by their position in the member list instead of their address, so a node keeps its
+partitions behind a proxy or at a new address.
 """
 
 from __future__ import annotations
@@ -18,21 +20,25 @@ PARTITIONS: Final = 64
 
 
 def stable_hash(text: str) -> int:
-    """64 bits, the same everywhere and for ever."""
+    """Return a 64-bit hash that is the same on every platform and in every release."""
     return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "big")
 
 
 @lru_cache(maxsize=65536)
 def partition_of(queue: str) -> int:
-    """The partition that a queue lives in: 0..63."""
+    """Return the partition, from 0 to 63, that holds a queue."""
     return stable_hash(f"queue/{queue}") % PARTITIONS
 
 
 class HashRing:
     """An immutable ring of virtual nodes.
 
-    ``members``: positions of the nodes that take part; ``virtual_nodes``: points per node (the
-    load's standard deviation falls with its square root).
+    Args:
+        members: Positions of the participating nodes.
+        virtual_nodes: Points on the ring per node. The standard deviation of the load falls with
+            its square root.
+        replication_factor: Replicas per partition, capped at the number of members.
+        version: Version of the membership that the ring was built from.
     """
 
     __slots__ = ("_owners", "_points", "members", "preference", "version", "virtual_nodes")
@@ -41,9 +47,9 @@ class HashRing:
         self, members: Sequence[int], virtual_nodes: int, replication_factor: int, version: int = 1
     ) -> None:
         if not members or len(set(members)) != len(members):
-            raise ValueError("a ring needs distinct members")
+            raise ValueError("a ring needs at least one member and no duplicates")
         if virtual_nodes < 1 or replication_factor < 1:
-            raise ValueError("virtual nodes and replicas are counted from 1")
+            raise ValueError("virtual_nodes and replication_factor must be at least 1")
         self.members = tuple(sorted(members))
         self.virtual_nodes = virtual_nodes
         self.version = version
@@ -59,10 +65,10 @@ class HashRing:
             self._walk(stable_hash(f"partition/{partition}"), copies)
             for partition in range(PARTITIONS)
         )
-        """Per partition its replicas, best leader first."""
+        """The replicas of each partition, with the preferred leader first."""
 
     def _walk(self, point: int, copies: int) -> tuple[int, ...]:
-        """The first distinct nodes clockwise from a point."""
+        """Return the first `copies` distinct nodes clockwise from a point."""
         found: list[int] = []
         start = bisect_right(self._points, point)
         for step in range(len(self._owners)):

@@ -1,64 +1,69 @@
-"""Replication: who leads a partition, and what a majority of its replicas has stored.
+"""Replication: electing each partition's leader and storing its records on a majority.
 
-Theory of operation
-===================
+A partition normally has three replicas. A majority of them elects a leader for one epoch. The
+leader assigns each record a sequence number (seq) and sends it to the followers. A record is
+committed once a majority has it on disk. Records store a message (`Put`), remove messages (`Ack`)
+or change a setting (`Set`).
 
-A partition has three replicas, as a rule. A majority of them elects one as its *leader* for an
-*epoch*. The leader gives each record a *seq* and sends it to the others; what a majority has on
-disk is committed. Records put a message or end it (`Put`, `Ack`), or set a setting.
+```
+client ─▶ leader: (epoch, seq) ─▶ own log ────────────────────┐
+              └─▶ Append ─▶ follower: log, sync ─▶ AppendReply ─┴▶ majority ─▶ Committed
+```
 
-    client ─▶ leader: (epoch, seq) ─▶ own log ────────────────────┐
-                  └─▶ Append ─▶ follower: log, sync ─▶ AppendReply ─┴▶ a majority ─▶ Committed
+The protocol is Viewstamped Replication (Liskov and Cowling, "Viewstamped Replication Revisited",
+2012) with Raft's terminology. It differs from both in four ways:
 
-This is Viewstamped Replication (Liskov and Cowling, "Viewstamped Replication Revisited", 2012) in
-Raft's words. It differs from both in this:
+* Records form a set instead of a log. The state consists of the puts that are held and the LSNs
+  that were ever stored, regardless of order. Messages can therefore be acked in any order, and
+  bodies are never copied into a snapshot.
+* A vote carries the voter's state. The winner merges the states by union and publishes the result
+  as its seal, which closes all earlier epochs. A record that the seal omits is void, even if some
+  replica still has it.
+* Leaders hold leases. A follower that renewed a lease votes for no other node until it expires, so
+  the leader can deliver messages without a round trip and still be sure that it has not been
+  replaced.
+* A lost disk is distinguished from a new node. The replica counts again only after it has copied
+  the partition.
 
-* **Records are a set, not a log.** What is held and what was ever stored says all, in any order:
-  messages are acked in any order, nothing has to be compacted, and bodies stay where they lie.
-* **A vote brings what the voter has.** The winner merges it by union, and its *seal* closes all
-  earlier epochs: what the union does not contain is void, whoever still has it.
-* **Leaders hold leases.** Followers that renewed one vote for nobody else meanwhile. So a leader
-  hands out messages without asking anybody, and is never a deposed one that has not noticed.
-* **A lost disk is told from a new one**, and counts again when it has copied the partition.
+```
+This package                  Raft                      Viewstamped Replication epoch (implies its
+leader)    term                      view number current_epoch                 currentTerm and
+votedFor  view number sealed                        term of the last entry    last normal view
+RequestVote, Vote             the same                  StartViewChange, DoViewChange Seal
+InstallSnapshot           StartView Append, AppendReply           AppendEntries             Prepare,
+PrepareOk RecoveryRequest               (none)                    Recovery Seal with old_replicas
+C-old,new                 (none) LeaveJoint                    C-new                     (none)
+```
 
-    here                          Raft                      Viewstamped Replication
-    epoch, names its leader       term                      view number
-    current_epoch                 currentTerm and votedFor  view number
-    sealed                        term of the last entry    last normal view
-    RequestVote, Vote             the same                  StartViewChange, DoViewChange
-    Seal                          InstallSnapshot           StartView
-    Append, AppendReply           AppendEntries             Prepare, PrepareOk
-    RecoveryRequest               –                         Recovery
-    Seal with `before`            C-old,new                 –
-    LeaveJoint                    C-new                     –
+Read the modules in this order:
 
-Reading on
-==========
+```
+core/messages.py    peer messages, log records and their validation
+state.py            a node's durable state of one partition
+step.py             the interface to the node: proposals and effects
+election.py         voting, and building the new leader's state
+leader.py           appending and committing
+replica.py          the follower, and the transitions between roles
+heartbeats.py       leader leases for all partitions
+clock.py            cluster time
+membership.py       moving partitions, joining and leaving
+replicator.py       the entry point for all partitions of a node
+core/invariants.py  the invariants that every simulation checks
+```
 
-    core/messages.py    what nodes say to each other and store, and what no peer may say
-    state.py            what a node durably knows of a partition
-    step.py             the boundary: proposals in, `Effects` out; "durable before told"
-    election.py         votes, and the new leader's state out of them
-    leader.py           appending and committing
-    replica.py          the follower, and its ways to candidate and leader
-    heartbeats.py       leases, for all partitions at once; clock.py: cluster time
-    membership.py       other replicas for a partition; nodes that join and leave
-    replicator.py       all partitions of a node
+The core performs no I/O. The caller passes in the time and a random seed, and carries out the
+returned effects:
 
-`core/invariants.py` says what holds at any time, and runs in every simulation.
+```
+core = Replicator(config, states, restored_ms, now_ms)  # states come from the log
 
-Using it
-========
+effects = core.receive_all(sender, incarnation, messages, now_ms)  # for each frame effects =
+core.tick(now_ms)                                        # every 50 ms effects =
+core.propose(partition, drafts, now_ms).effects          # for client requests
 
-    core = Replicator(config, states, restored_ms, now_ms)      # states: what the log held
-    on a frame:       effects = core.receive_all(sender, incarnation, messages, now_ms)
-    every 50 ms:      effects = core.tick(now_ms)
-    on requests:      accepted = core.propose(partition, drafts, now_ms); accepted.effects
-    always then:      log.write(effects.persist)                # when synced: core.durable(batch)
-                      send(effects.send)                        # meanwhile
-                      …                                         # then the rest, in order
-
-The core is pure: no clock, no chance, no disk, no network. Time is passed in, chance is a seed.
+log.write(effects.persist)  # when it is synced, call core.durable(effects.batch, now_ms)
+send(effects.send)          # then handle the other effects in the order given in step.py
+```
 """
 
 from message_queue.core.messages import plausible_ring

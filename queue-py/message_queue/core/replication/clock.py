@@ -1,10 +1,12 @@
-"""Cluster time: what delays, leases, TTLs and the dedupe window are measured in.
+"""Cluster time, in which delays, consumer leases, TTLs and the dedupe window are measured.
 
-It runs on this node's monotonic clock, jumps forward to whatever a peer has seen, and never goes
-back. A step counts at most ``GAP_MS``, so that a node that was paused (or whose machine slept) does
-not expire everything on waking. What it left out, also while it was stopped, is remembered as
-``missed_ms``, and counts as soon as a majority of the nodes has missed as much: so the time for
-which all of them stood still goes by, and a single clock that is wrong moves nothing.
+Cluster time advances with the local monotonic clock and jumps forward to any later value that a
+peer reports. It never goes back.
+
+One step advances it by at most `MAX_STEP_MS`, so a node that was paused or suspended does not
+expire everything when it resumes. The skipped time, including any time for which the node was
+stopped, accumulates in `missed_ms`. It is added once a majority of the nodes has missed that much.
+Time therefore passes while the whole cluster is down, but a single wrong clock has no effect.
 """
 
 from __future__ import annotations
@@ -15,15 +17,19 @@ from message_queue.core.messages import ClockRecord
 
 GAP_MS = 500
 JUMP_MS = 20
-"""Jumps are told from here on: corrections of a few milliseconds matter to nobody."""
+"""Smaller jumps are not reported, because a few milliseconds do not affect leases."""
 SET_MS = 1_600_000_000_000
-"""A wall clock that shows less (2020) was never set."""
+"""A wall clock that shows an earlier time (before September 2020) is assumed to be unset."""
 
 
 def stopped_ms(kept: ClockRecord, monotonic_ms: int, wall_ms: int, *, alone: bool) -> int:
-    """For how long a node was stopped that kept its clocks in ``kept``, as far as they agree: both,
-    if its machine ran on. If that was started anew, only the wall clock knows, which the majority
-    judges; who has no peers (``alone``) counts what the machine has been up for."""
+    """Estimate how long a node was stopped since it stored `record`.
+
+    If the machine kept running, use the smaller of the wall clock's and the monotonic clock's
+    elapsed time. After a reboot, only the wall clock can tell, and a majority must later confirm
+    the result. A node without peers (`alone`) has no such check, so it counts at most the machine's
+    uptime.
+    """
     by_wall_ms = max(0, wall_ms - kept.wall_ms) if kept.wall_ms > SET_MS else 0
     ran_on_ms = monotonic_ms - kept.monotonic_ms
     if ran_on_ms >= 0:
@@ -32,24 +38,24 @@ def stopped_ms(kept: ClockRecord, monotonic_ms: int, wall_ms: int, *, alone: boo
 
 
 class ClusterClock:
-    """Invariant: ``ms`` never falls."""
+    """A node's view of cluster time. `ms` never decreases."""
 
     __slots__ = ("jumped_ms", "last_ms", "missed_ms", "ms")
 
     def __init__(self, restored_ms: int, now_ms: int, missed_ms: int = 0) -> None:
         self.ms = restored_ms
-        """0 while unknown: a node without a past keeps silent about time until it hears of it."""
+        """The current cluster time. It is 0 on a new node until a peer reports it."""
         self.missed_ms = missed_ms if restored_ms else 0
         self.last_ms = now_ms
         self.jumped_ms = 0
 
     @property
     def full_ms(self) -> int:
-        """What it would be, had this node never stood still."""
+        """The cluster time including all time that this node has missed."""
         return self.ms + self.missed_ms
 
     def advance(self, now_ms: int) -> None:
-        """Monotonic time went on."""
+        """Advance cluster time to match the monotonic clock, by at most `MAX_STEP_MS`."""
         went_ms = now_ms - self.last_ms
         if went_ms <= 0:
             return
@@ -61,16 +67,21 @@ class ClusterClock:
             self.ms += went_ms
 
     def agree(self, others: Iterable[int], majority: int) -> None:
-        """``others``: the ``full_ms`` of peers."""
+        """Add the time that a majority has missed. `others` holds the peers' `uncapped_ms`."""
         full = sorted((self.full_ms, *others), reverse=True)
         if len(full) >= majority:
             self.hear(full[majority - 1])
 
     def hear(self, cluster_ms: int) -> None:
-        """A peer's cluster time, or a stored one. `advance` first: what is compared must be of the
-        same moment, or the clocks of a cluster push each other on. And one less: up to a
-        millisecond of the own reading is not shown, so that taking over a peer's as it is would
-        run ahead of that peer, which would take over that, and so on."""
+        """Jump forward to a cluster time that a peer reported or that was stored.
+
+        Call `advance` first. If the two readings refer to different moments, the nodes keep pushing
+        each other's clocks forward.
+
+        One millisecond is subtracted for a similar reason. The local reading hides up to a
+        millisecond, so adopting a peer's value exactly could put this node ahead of that peer,
+        which would then adopt this node's value, and so on.
+        """
         cluster_ms -= 1
         if cluster_ms > self.ms:
             if self.ms:
@@ -79,8 +90,7 @@ class ClusterClock:
             self.ms = cluster_ms
 
     def take_jump(self) -> int:
-        """By how much it jumped ahead of this node's own time since the last call; 0 while that is
-        next to nothing."""
+        """Return and reset the accumulated jumps, or return 0 while they are below `MIN_JUMP_MS`."""
         if self.jumped_ms < JUMP_MS:
             return 0
         jumped_ms, self.jumped_ms = self.jumped_ms, 0

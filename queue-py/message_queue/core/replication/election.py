@@ -1,21 +1,24 @@
-"""An election: pre-votes, votes, and the new leader's state out of what the voters have.
+"""Leader election: pre-votes, votes, and building the new leader's state from the votes.
 
 ```
- PRE_VOTE ── enough would vote ──▶ VOTE ── votes, durable ──▶ FETCH ── all bodies here ──▶ WON
-     ▲                              │                           │
-     └────────── later, again ◀─────┴──── refused, or out of time (LOST)
+PRE_VOTE ── majority agrees ──▶ VOTE ── durable votes ──▶ FETCH ── all bodies fetched ──▶ WON
+    ▲                            │                          │
+    └────────── retry later ◀────┴──── rejected or timed out (LOST)
 ```
 
-Votes come with what each voter has. Among those, only the latest seal counts: it was made from a
-majority's votes, so it contains whatever was committed before it, and a record of an older epoch
-that it does not contain is void for ever (a refused produce must not come back beside its retry).
-Records under that seal are merged by union; read quorum and write quorum overlap, so every
-committed put and ack is among them. This is the view change of Viewstamped Replication (Liskov and
-Cowling 2012, §4.2) with a union of sets in place of the longest log.
+Each vote carries the voter's stored state. Only the states with the latest seal count. That seal
+was built from a majority's votes, so it contains everything that was committed before it. An older
+record that it omits is permanently void, which prevents a failed produce from reappearing next to
+its retry.
 
-Whose votes are needed is written in the latest seal that anybody shows (`Quorum`): a candidate with
-an outdated idea of it learns on the way, asks the others too, or finds that it is no replica any
-more. With a ``target`` the seal names new replicas, and a majority of those must vote too.
+The states with the latest seal are merged by union. Read and write quorums overlap, so the union
+contains every committed put and ack. This is the view change of Viewstamped Replication (Liskov and
+Cowling 2012, §4.2), with a union of sets in place of the longest log.
+
+The latest seal that any node reports determines whose votes are needed (see `Quorum`). A candidate
+with an outdated quorum learns the new one from the replies. It then contacts the additional nodes,
+or gives up if it is no longer a replica. If the election has a `target`, its seal names new
+replicas, and a majority of them must vote too.
 """
 
 from __future__ import annotations
@@ -43,24 +46,28 @@ from message_queue.core.sequence_sets import SequenceSet
 
 VOTE_TIMEOUTS = 3
 EAGER_MS = 30
-"""A pre-vote that follows a transfer is repeated: the word of it may come later than the request.
-So is one that follows a start.
+"""The retry interval for pre-votes after a leadership transfer or a restart.
+
+The pre-vote may reach a follower before the message that ends the follower's lease.
 """
 FETCH_PATIENCE_MS = 5_000
 PULL_SPANS = 2_048
 
 
 class Founding(Enum):
-    """What a partition without a seal, as far as can be seen, is taken for."""
+    """The condition for treating a partition without any known seal as new."""
 
-    NEVER = "never"  # lost, or out of sight
-    ALL = "all"  # new, if all replicas say so
-    MAJORITY = "majority"  # new, if a majority says so and nobody else
+    NEVER = "never"  # The partition may be lost or unreachable.
+    ALL = "all"  # All replicas must report that they are empty.
+    MAJORITY = "majority"  # A majority must be empty, and no reply may contradict that.
 
 
 def founding(step: Step) -> Founding:
-    """Whether a partition of which nobody shows a seal may be made now. All nodes have to be there
-    and to know of no later ring: only then is it sure that it never existed."""
+    """Return the condition under which a partition without a seal may be bootstrapped now.
+
+    Normally all nodes must be up and on the initial ring. Only that proves that the partition never
+    existed.
+    """
     if step.placement.ring.version > 1:
         return Founding.NEVER
     if step.now_ms - step.born_ms >= step.config.founding_ms:
@@ -73,6 +80,8 @@ def founding(step: Step) -> Founding:
 
 
 class Phase(Enum):
+    """The stage that an election has reached."""
+
     PRE_VOTE = "pre-vote"
     VOTE = "vote"
     FETCH = "fetch"
@@ -81,7 +90,7 @@ class Phase(Enum):
 
 
 class Election:
-    """One attempt. ``phase`` says what it waits for; the replica acts on WON and LOST."""
+    """One attempt to become the leader. The replica acts when `phase` becomes WON or LOST."""
 
     def __init__(
         self,
@@ -92,14 +101,21 @@ class Election:
         *,
         eager: bool = False,
     ) -> None:
-        """``seen_epoch``: the highest known of anybody. ``target``: the replicas to hand over to;
-        (): those that there are. ``eager``: who refuses may agree in a moment (the last leader
-        named this node, or all are just starting)."""
+        """Prepare an election.
+
+        Args:
+            step: The shared step context.
+            state: This node's stored state of the partition.
+            seen_epoch: The highest epoch that any node is known to have.
+            target: The replicas to move the partition to. Empty keeps the current ones.
+            eager: Retry rejected pre-votes quickly, because the previous leader chose this node or
+                the whole cluster is starting.
+        """
         self.phase = Phase.PRE_VOTE
         self.epoch = 0
         self.seen_epoch = max(seen_epoch, state.current_epoch)
         self.quorum = step.placement.quorum(state)
-        """Whose votes are needed, and who replicates the partition from the seal on."""
+        """The nodes whose votes are needed, and the replicas that the new seal will name."""
         self.origin = 0
         self.records = RecordSet()
         self._step = step
@@ -107,7 +123,7 @@ class Election:
         self._target = target
         self._eager = eager
         self._sealed = 0
-        """The latest seal that anybody showed."""
+        """The epoch of the latest seal that any node has reported."""
         self._asked: set[int] = set()
         self._pre_votes: dict[int, PreVoteReply] = {}
         self._requested_ms: dict[int, int] = {}
@@ -120,22 +136,26 @@ class Election:
         self._learn(state.sealed, self.quorum)
 
     def begin(self) -> None:
+        """Send the pre-votes."""
         if self.phase is Phase.PRE_VOTE:
             self._ask()
             self._count_pre_votes()
 
     @property
     def elected(self) -> bool:
-        """A majority voted for this node."""
+        """Whether a majority has voted for this node."""
         return self.phase in (Phase.FETCH, Phase.WON)
 
     @property
     def lease_starts(self) -> dict[int, int]:
-        """The other nodes that voted, which gave a lease: it runs from when they were asked."""
+        """The start of the lease that each voter granted, which is when its vote was requested."""
         return {node: at_ms for node, at_ms in self._requested_ms.items() if node in self._votes}
 
     def _learn(self, sealed: int, shown: Quorum) -> bool:
-        """Somebody's seal: the latest one says who decides. True if that is news."""
+        """Adopt the quorum of a reported seal if it is the latest.
+
+        Return True if the quorum changed.
+        """
         now = self.quorum
         settled = now.before and not self._target and not shown.before
         if not (sealed > self._sealed or self._sealed == 0 or (sealed == self._sealed and settled)):
@@ -145,7 +165,7 @@ class Election:
             self._target = ()
         self.quorum = Quorum(self._target, shown.replicas) if self._target else shown
         if self._step.me not in self.quorum.replicas:
-            self.phase = Phase.LOST  # others decide by now
+            self.phase = Phase.LOST  # This node is no longer a replica.
         return self.quorum != now
 
     # -- pre-votes -------------------------------------------------------------------------------
@@ -157,6 +177,7 @@ class Election:
                 self._step.send(peer, PreVote(self._state.partition, self.seen_epoch))
 
     def on_pre_vote_reply(self, peer: int, reply: PreVoteReply) -> None:
+        """Count a pre-vote reply, and contact any replicas that its seal adds."""
         if self.phase is not Phase.PRE_VOTE:
             return
         self.seen_epoch = max(self.seen_epoch, reply.current_epoch)
@@ -168,8 +189,11 @@ class Election:
             self._count_pre_votes()
 
     def _count_pre_votes(self) -> None:
-        """Stands when a majority of voters would vote. If too few voters exist, all replicas must
-        be there; and only a partition that nobody knows may be made by a majority of empty ones."""
+        """Request votes if the pre-votes show that the election can succeed.
+
+        A majority of voters suffices. If there are too few voters, all replicas must agree. A
+        majority of empty replicas suffices only to bootstrap a partition that no reply knows.
+        """
         mine = self._state.status
         granted = {self._step.me: mine}
         granted |= {node: reply.status for node, reply in self._pre_votes.items() if reply.granted}
@@ -207,7 +231,7 @@ class Election:
         self._asked_ms = self._step.now_ms
         for peer in self.quorum.others(self._step.me):
             if peer not in self._votes:
-                # The earliest request: which of several was granted is not known.
+                # Keep the earliest time, because the vote may answer any of the requests.
                 self._requested_ms.setdefault(peer, self._step.now_ms)
                 self._request_vote(peer)
 
@@ -218,12 +242,13 @@ class Election:
         step.send(peer, request)
 
     def own_vote(self, epoch: int) -> None:
-        """This node's vote for itself is durable."""
+        """Count this node's own vote, which has become durable."""
         if epoch == self.epoch and self.phase is Phase.VOTE:
             self._votes[self._step.me] = (self._state.status, self._state.summary())
             self._count_votes()
 
     def on_vote(self, peer: int, vote: Vote) -> None:
+        """Count a vote. A vote that arrives while fetching adds a source of bodies."""
         if vote.epoch != self.epoch or peer in self._votes:
             return
         summary = vote.summary
@@ -240,8 +265,11 @@ class Election:
             self._fetch.ask()
 
     def on_refusal(self, peer: int, current_epoch: int) -> None:
-        """A higher epoch ends the attempt; a live lease, or a replica that doesn't count, only when
-        too few are left."""
+        """Handle a rejected vote request.
+
+        A higher epoch ends the election. Other rejections, caused by a valid lease or a replica
+        that is not a voter, end it only if too few nodes are left.
+        """
         self.seen_epoch = max(self.seen_epoch, current_epoch)
         self._refusals.add(peer)
         if self._unanimous and not self._founding:
@@ -252,7 +280,7 @@ class Election:
             self.phase = Phase.LOST
 
     def _count_votes(self) -> None:
-        """Merges once the votes suffice."""
+        """Merge the voters' states once there are enough votes."""
         statuses = {node: status for node, (status, _) in self._votes.items()}
         if self._step.me not in statuses:
             return
@@ -268,7 +296,7 @@ class Election:
         if enough:
             self._merge()
 
-    # -- the new leader's state ------------------------------------------------------------------
+    # Building the new leader's state
 
     def _merge(self) -> None:
         step, state = self._step, self._state
@@ -297,6 +325,7 @@ class Election:
         self._settle()
 
     def on_copies(self, sender: int, copies: Copies) -> None:
+        """Store fetched bodies and check whether the election is complete."""
         if self._fetch is not None:
             before = len(self._fetch.remaining)
             self._fetch.take(sender, copies)
@@ -305,8 +334,10 @@ class Election:
             self._settle()
 
     def _settle(self) -> None:
-        """WON when every body is here. A put that no replica can read any more is given up, but
-        only when every replica has been asked; until then the partition is unavailable, not wrong.
+        """Win the election once all bodies are stored locally.
+
+        A put that no replica can read is abandoned, but only after every replica has voted. Until
+        then the partition stays unavailable, so that no recoverable message is lost.
         """
         fetch = self._fetch
         if fetch is None or self.phase is not Phase.FETCH:
@@ -320,10 +351,10 @@ class Election:
         if fetch.done:
             self.phase = Phase.WON
 
-    # -- time, and links that come back ----------------------------------------------------------
+    # Timeouts and reconnections
 
     def connected(self, peer: int) -> None:
-        """What that peer was asked before was lost with the last connection, or was never sent."""
+        """Resend the current request to a peer whose connection was just established."""
         if peer not in self.quorum.others(self._step.me):
             return
         if self.phase is Phase.PRE_VOTE:
@@ -333,6 +364,7 @@ class Election:
             self._request_vote(peer)
 
     def tick(self) -> None:
+        """Resend unanswered requests, and give up if the current phase has timed out."""
         now_ms, timeout_ms = self._step.now_ms, self._step.config.timeout_ms
         if self.phase is Phase.PRE_VOTE:
             if now_ms - self._began_ms >= timeout_ms:
@@ -357,18 +389,18 @@ class Election:
 
 
 def voters(statuses: dict[int, ReplicaStatus]) -> set[int]:
-    """Those whose word counts."""
+    """Return the nodes whose status is VOTER."""
     return {node for node, status in statuses.items() if status is ReplicaStatus.VOTER}
 
 
 class Fetch:
-    """Copies puts from peers that hold them, a page at a time, for a seal that needs them.
+    """A transfer of the puts that a seal needs from the peers that hold them.
 
-    Stop and wait: one pull is in flight; each page is bounded by the source, and the next asks for
-    what is still missing. What was fetched is persisted before the seal, so the log's order makes
-    it durable in time.
+    One `Pull` is in flight at a time. The source limits the size of each page, and the next request
+    asks for what is still missing. The puts are persisted before the seal, so they are durable
+    whenever the seal is.
 
-    Invariant: ``remaining`` only shrinks; a source is asked only for what it may have.
+    `remaining` only shrinks, and a source is asked only for puts that it may have.
     """
 
     def __init__(self, step: Step, state: PartitionState, epoch: int, wanted: SequenceSet) -> None:
@@ -381,21 +413,23 @@ class Fetch:
         self._asked_ms = 0
 
     def add_source(self, peer: int, held: SequenceSet) -> None:
+        """Register a peer and the puts that it holds."""
         self._sources[peer] = held
 
     @property
     def done(self) -> bool:
+        """Whether all puts have been fetched."""
         return not self.remaining
 
     def lost(self) -> SequenceSet:
-        """What no source has."""
+        """Return the remaining puts that no source holds."""
         left = self.remaining.copy()
         for held in self._sources.values():
             left = left.minus(held)
         return left
 
     def ask(self) -> None:
-        """Pulls the next page, from a source that has something of it."""
+        """Request the next page from a source that holds some of the remaining puts."""
         for peer, held in self._sources.items():
             wanted = self.remaining.common(held)
             if wanted:
@@ -407,7 +441,7 @@ class Fetch:
         self._source = None
 
     def tick(self) -> None:
-        """An unanswered pull goes to the next source, or again to the only one."""
+        """Retry a request that timed out, using the next source if there is one."""
         if self.done or self._step.now_ms - self._asked_ms < 2 * self._step.config.timeout_ms:
             return
         if self._source is not None and len(self._sources) > 1:
@@ -415,7 +449,7 @@ class Fetch:
         self.ask()
 
     def take(self, sender: int, message: Copies) -> None:
-        """A page came."""
+        """Persist a page of puts and request the next one."""
         held = self._sources.get(sender)
         if held is None or message.for_epoch != self.epoch:
             return

@@ -1,9 +1,11 @@
-"""Heartbeats: leases, routes, cluster time, signs of life. One exchange per pair of nodes, whatever
-they lead.
+"""Heartbeats, which renew leader leases and spread routes, cluster time and the ring version.
 
-A follower that renewed a leader votes for nobody else for ``lease_ms`` of its own monotonic clock;
-the leader counts from when it *sent* the heartbeat, and stops a little earlier. Without the lease
-it hands nothing out and takes nothing in: its successor cannot exist before that.
+Each pair of nodes exchanges one heartbeat per interval, however many partitions they lead.
+
+A follower that renews a lease votes for no other node for `lease_ms` on its own monotonic clock.
+The leader measures the lease from when it sent the heartbeat, and stops slightly earlier. Without a
+lease, it neither delivers nor accepts messages. A successor can therefore be elected only after the
+old leader has stopped serving.
 """
 
 from __future__ import annotations
@@ -20,33 +22,44 @@ from message_queue.core.replication.replica import Replica
 from message_queue.core.replication.step import Peer, Step
 
 RING_EVERY = 5
-"""Beats. A peer that does not know this node can't ask for the ring, and is not heard."""
+"""How often, in heartbeat rounds, the ring is sent to a peer that is silent or outdated.
+
+A peer that does not know this node sends it no heartbeats, so it cannot reveal its ring version.
+"""
 
 
 class Heartbeats:
-    """Both sides of the exchange."""
+    """The sending and receiving sides of the heartbeat exchange."""
 
     def __init__(self, step: Step, replicas: dict[int, Replica]) -> None:
         self._step = step
         self._replicas = replicas
         self._due_ms = 0
         self.routes: dict[int, tuple[int, int]] = {}
-        """Partition -> (epoch, when heard) of the node that says it leads it, for forwarding."""
+        """Maps a partition to the epoch of its last announced leader and the time of that
+        announcement.
+
+        It is used for forwarding.
+        """
 
     def tick(self) -> None:
+        """Send a round of heartbeats if one is due."""
         if self._step.now_ms >= self._due_ms:
             self._due_ms = self._step.now_ms + self._step.config.heartbeat_ms
             self.send(tuple(self._step.peers))
 
     def soon(self) -> None:
-        """There is news in the next round: it comes with the next tick."""
+        """Make the next tick send a round, because there is a change to announce."""
         self._due_ms = 0
 
     # -- sending ---------------------------------------------------------------------------------
 
     def send(self, nodes: tuple[int, ...]) -> None:
-        """One round, for these peers. One that has just come is greeted out of turn: the leases
-        that it gave to an earlier life of this node end when it hears this one."""
+        """Send one round of heartbeats to `nodes`.
+
+        This is also called immediately for a peer that has just connected. The leases that it
+        granted to an earlier incarnation of this node end when it receives the heartbeat.
+        """
         step = self._step
         leading: list[tuple[int, int]] = []
         standing: list[tuple[int, int]] = []
@@ -59,7 +72,7 @@ class Heartbeats:
                 if not leadership.in_place or set(leadership.quorum.replicas) != set(wanted):
                     away.append(partition)
             elif election is not None and election.epoch:
-                # Their leases run too.
+                # A candidate must keep the leases that came with its votes alive.
                 (leading if election.elected else standing).append((partition, election.epoch))
                 if election.elected:
                     away.append(partition)
@@ -88,8 +101,10 @@ class Heartbeats:
     def _placed(
         self, leads: tuple[tuple[int, int], ...], moving: tuple[int, ...], version: int
     ) -> None:
-        """A leader says which of its partitions are where that ring wants them. What is in place
-        stays there until the next ring, whoever leads it."""
+        """Record which of a leader's partitions are on the replicas that the ring assigns.
+
+        A partition stays in place until the next ring version, even if its leader changes.
+        """
         placement = self._step.placement
         if version != placement.ring.version:
             return
@@ -101,7 +116,7 @@ class Heartbeats:
                     self._step.note("ring_moved", partition, version, f"{done}/{total}")
 
     def _tell_ring(self, peer: int, version: int) -> None:
-        """If what it knows is older."""
+        """Send the ring to a peer whose version is older."""
         ring = self._step.placement.ring
         if 0 < version < ring.version:
             self._step.send(peer, RingUpdate(ring))
@@ -109,7 +124,7 @@ class Heartbeats:
     # -- the follower's side ---------------------------------------------------------------------
 
     def on_heartbeat(self, sender: int, message: Heartbeat) -> None:
-        """A peer's round: renew what it leads, unless there is a higher epoch."""
+        """Renew the sender's leases, except where this node has a higher epoch or is not a replica."""
         step, peer = self._step, self._step.peers[sender]
         if message.beat <= peer.beat:
             return
@@ -123,13 +138,14 @@ class Heartbeats:
             if replica is None:
                 continue
             replica.seen_epoch = max(replica.seen_epoch, epoch)
-            # Silence is consent. Who decides about a partition no more may still be asked by a
-            # leader that does not know it, was deposed, and must not take it for its majority.
+            # The reply renews every partition that it does not list. A deposed leader may still
+            # contact a former replica, so that replica must refuse explicitly, or it would count
+            # toward the leader's majority.
             if not self._concerned(replica, epoch) or not self._renew(replica, epoch, message.beat):
                 refused.append((partition, epoch, replica.state.current_epoch))
         for partition, epoch in message.stands:
             replica = self._replicas.get(partition)
-            # A candidate's lease began with the vote; what was not granted then is not granted now.
+            # A candidate's lease starts with the vote, so renew it only if this node voted.
             if replica is not None and (
                 replica.lease_epoch != epoch or not self._renew(replica, epoch, message.beat)
             ):
@@ -154,16 +170,20 @@ class Heartbeats:
                 self._replicas[partition].follow()
 
     def _know(self, peer: Peer, sender: int, message: Heartbeat) -> None:
-        """What a heartbeat says about its sender, and about how it sees this node."""
+        """Record what a heartbeat reveals about its sender and the sender's view of this node."""
         step, config = self._step, self._step.config
         peer.beat = message.beat
         peer.hears_me = message.heard == config.incarnation
         if config.fresh and 0 < message.heard < config.incarnation:
             self._not_a_founder()
         if message.heard > config.incarnation and not peer.outlived:
-            # Its disk is lost *and* its clock went back: incarnations come from both.
+            # Incarnations derive from both the disk and the wall clock, so this happens only if the
+            # disk was lost and the clock also went back.
             peer.outlived = True
-            detail = f"node {sender} hears only a later life of this node: set the clock, restart"
+            detail = (
+                f"node {sender} knows a later incarnation of this node: correct the clock and "
+                "restart"
+            )
             step.note("outlived", 0, message.heard, detail)
         step.clock.hear(message.cluster_ms)
         peer.full_ms = message.full_ms or message.cluster_ms
@@ -172,7 +192,9 @@ class Heartbeats:
         self._placed(message.leads, message.moving, message.ring)
 
     def _not_a_founder(self) -> None:
-        """A peer knows an earlier life of this node, whose disk is empty: it lost it."""
+        """Mark all empty partitions as lost, because a peer knows an earlier incarnation of this
+        node.
+        """
         step = self._step
         for partition, replica in self._replicas.items():
             state = replica.state
@@ -182,21 +204,23 @@ class Heartbeats:
                 step.note("disk_lost", partition, epoch)
 
     def _concerned(self, replica: Replica, epoch: int) -> bool:
-        """This node is a replica, or is learning to be one. Others take note and renew nothing."""
+        """Return whether this node is a replica or a learner of the partition, and may renew
+        leases.
+        """
         state = replica.state
         return (
             state.status is ReplicaStatus.VOTER and state.sealed == epoch
         ) or self._step.me in self._step.placement.quorum(state).nodes
 
     def _renew(self, replica: Replica, epoch: int, beat: int) -> bool:
-        """Lengthens the lease of a leader that this node voted for, or begins to follow it."""
+        """Renew the lease of an epoch's leader. Return False if the renewal must be refused."""
         step, state = self._step, replica.state
         if epoch < state.current_epoch:
             return False
         replica.reset_timer()
         if epoch > state.current_epoch:
-            # Elected without this node. Its epoch is to be durable first, like any other, so the
-            # lease is renewed at a later heartbeat.
+            # The leader was elected without this node. Its epoch must be durable before a lease is
+            # granted, so only a later heartbeat can be confirmed.
             ring = step.placement.ring.version
             step.persist(EpochRecord(state.partition, epoch, ring, True), state)
             replica.epoch_batch = step.batch
@@ -211,7 +235,7 @@ class Heartbeats:
     # -- the leader's side -----------------------------------------------------------------------
 
     def on_reply(self, sender: int, message: HeartbeatReply) -> None:
-        """A peer renewed the leases of a round, counted from when the round was sent."""
+        """Extend the leases that a peer renewed, measured from when the heartbeat was sent."""
         step, peer = self._step, self._step.peers[sender]
         step.clock.hear(message.cluster_ms)
         peer.full_ms = message.full_ms or message.cluster_ms

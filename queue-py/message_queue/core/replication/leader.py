@@ -1,21 +1,21 @@
-"""One leader's epoch: appending, replicating and committing its records.
+"""The leader role for one epoch: appending, replicating and committing records.
 
 ```
- propose ─▶ seq ─▶ own log ──────────┐
-                └▶ Append to replicas │ AppendReply(upto)
-                        ▼             ▼
-                 the majority-th highest of (own, match...) = committed
+propose ─▶ assign seq ─▶ own log ──────────────────────────────┐
+               └▶ Append to followers ─▶ AppendReply(upto) ────┤
+                                                               ▼
+                            committed = highest seq that a majority has stored
 ```
 
-An epoch begins with its seal. The leader *serves* once a majority has installed that; before, a
-failure simply leaves the partition to the next candidate. Replicas acknowledge prefixes, so the
-cost of an acknowledgement does not depend on how many records it covers.
+An epoch begins with its seal. The leader starts serving once a majority has installed the seal. If
+it fails before that, the next candidate simply takes over. Followers acknowledge prefixes of the
+epoch, so an acknowledgment costs the same however many records it covers.
 
-Under load, the followers that the last commit did without are *spare*: the node may gather what it
-sends them for some milliseconds, so that they sync once for many batches.
+Under load, followers that the last commit did not need are called spare. The node may buffer
+messages to them for a few milliseconds, so that they sync once for many batches.
 
-*Learners* are followers that count in no majority: they copy the partition before they are named as
-replicas in the next seal, so that the change itself takes no longer than an election.
+Learners are followers that do not count toward a majority. They copy the partition before the next
+seal names them as replicas, so the move itself takes no longer than an election.
 """
 
 from __future__ import annotations
@@ -50,45 +50,52 @@ from message_queue.core.replication.step import (
 )
 
 IN_FLIGHT_MAX = 16_384
-"""Records sent to a replica and not yet acknowledged by it; beyond that it has to catch up first.
+"""The limit on records sent to a follower and not yet acknowledged.
+
+A follower that reaches it must catch up before it receives more.
 """
 BUSY_MS = 2
-"""A batch that follows a commit within this time will hardly be the last."""
+"""The leader counts as busy if a batch follows a commit within this time."""
 
 
 class Progress:
-    """How far one follower is, as its leader knows."""
+    """The leader's view of one follower's replication progress."""
 
     __slots__ = ("asked_ms", "match", "renewed_ms", "sent")
 
     def __init__(self, asked_ms: int, renewed_ms: int) -> None:
         self.match = -1
-        """Records 1..match are durable there; 0: its seal is; -1: not sealed, or not known."""
+        """Records 1 to `match` are durable on the follower. 0 means only the seal, and -1 means
+        that the seal is not confirmed.
+        """
         self.sent = 0
         self.asked_ms = asked_ms
-        """When something unanswered was sent (again) last."""
+        """When the resend timer was last restarted."""
         self.renewed_ms = renewed_ms
-        """The lease runs from here: when the renewal that it answered was *sent*."""
+        """The start of the follower's lease: when the last request that it confirmed was sent."""
 
 
 class Leadership:
-    """Invariants: committed <= last; match only grows (but for a replica that lost its disk);
-    every seq in (window's first .. last) is in the window.
+    """The state of a partition's leader during one epoch.
+
+    `committed` never exceeds `last`. A follower's `match` only grows, unless the follower loses its
+    disk. The resend window contains every record from its first one up to `last`.
     """
 
     def __init__(
         self, step: Step, state: PartitionState, epoch: int, lease_starts: dict[int, int]
     ) -> None:
-        """``lease_starts``: when the voters were asked that gave their first lease."""
+        """Start leading. `lease_starts` maps each voter to the time when its first lease began."""
         self._step = step
         self._state = state
         self.epoch = epoch
         self.last = 0
         self.own = -1
-        """Records 1..own are durable here; -1: not even the seal."""
+        """Records 1 to `own_match` are durable locally. -1 means that the seal is not yet durable.
+        """
         self.committed = 0
         self._spare: Collection[int] = ()
-        """The followers without which the last commit was made."""
+        """The followers that the last commit did not need."""
         self._spare_until_ms = -1
         self.serving = False
         self.quorum = step.placement.quorum(state)
@@ -96,28 +103,29 @@ class Leadership:
         for peer in self.quorum.others(step.me):
             self._follow(peer, lease_starts.get(peer))
         self.lease_until_ms = 0
-        """A majority (this node included) will vote for nobody else before this time."""
+        """A majority, including this node, will not vote for another node before this time."""
         self.renewed()
         self._left_joint_at = 0
-        """The seq of this epoch's ``LeaveJoint``."""
+        """The sequence number of this epoch's `LeaveJoint` entry, or 0."""
         self._window: deque[tuple[int, Append, int]] = deque()
-        """(last seq, batch, bytes) of what some follower may have to be sent again."""
+        """The resend window: (last seq, message, bytes) for each batch that a follower may lack."""
         self._window_bytes = 0
         self.leases = b""
-        """The last leader's consumer leases, for ``Gained``; later the present ones."""
+        """The encoded consumer leases: first the previous leader's, later this leader's own."""
         self.higher_epoch = 0
-        """A replica voted for somebody in this epoch and can't follow any more."""
+        """The epoch of a follower that has voted in a later election and now rejects this leader.
+        """
         self.transfer_to: int | None = None
         self.transfer_until_ms = 0
         self.target: tuple[int, ...] = ()
-        """The replicas that the successor shall name; (): the present ones."""
+        """The replicas that the successor should name. Empty keeps the current ones."""
         self.paused = False
-        """Deliveries have ended, and the consumer leases were passed on after that."""
+        """Whether delivery has stopped for a transfer and `leases` is final."""
 
     # -- the lease -------------------------------------------------------------------------------
 
     def renewed(self) -> None:
-        """A follower's `renewed_ms` has changed, or the quorum."""
+        """Recompute `lease_until_ms` after a renewal or a change of quorum."""
         me, config = self._step.me, self._step.config
         until_ms = 1 << 62
         for group in self.quorum.groups:
@@ -135,7 +143,7 @@ class Leadership:
         self.followers[peer] = Progress(now_ms, lease_start_ms)
 
     def learn(self, peers: Collection[int]) -> None:
-        """These learners, and no others."""
+        """Make `peers` the only learners, and send the seal to those that are new."""
         voters = self.quorum.nodes
         for peer in tuple(self.followers):
             if peer not in voters and peer not in peers:
@@ -147,12 +155,14 @@ class Leadership:
 
     @property
     def in_place(self) -> bool:
-        """Serving, and no older replicas are needed any more, whoever leads the partition next."""
+        """Whether the leader is serving and no future leader will need the old replicas."""
         return self.serving and not self.quorum.before and self.committed >= self._left_joint_at
 
     def _leave_joint(self) -> None:
-        """The seal that names new replicas is on both majorities: nobody can be elected without the
-        new ones any more, so they decide alone."""
+        """End the joint quorum once both majorities have the seal.
+
+        No candidate can win without the new replicas from then on, so they can decide alone.
+        """
         self._left_joint_at = self.last + 1
         self._append((LeaveJoint(self._left_joint_at),), 16)
         self.quorum = Quorum(self.quorum.replicas)
@@ -163,8 +173,9 @@ class Leadership:
     # -- records ---------------------------------------------------------------------------------
 
     def propose(self, drafts: tuple[Draft, ...]) -> int:
-        """Appends the drafts as one atomic batch; returns the first seq. The caller checked that
-        this leader serves.
+        """Append the drafts as one atomic batch and return the first sequence number.
+
+        The caller must have checked that this leader is serving.
         """
         entries: list[LogEntry] = []
         size = 0
@@ -214,15 +225,15 @@ class Leadership:
         return first
 
     def _trim(self, stored: int) -> None:
-        """Drops from the window what every follower has ``stored``, and the oldest beyond the
-        bound."""
+        """Drop the batches that all followers have stored, and the oldest ones beyond the size
+        limit.
+        """
         window, limit = self._window, self._step.config.window_bytes
         while window and (window[0][0] <= stored or self._window_bytes > limit):
             self._window_bytes -= window.popleft()[2]
 
     def send_missing(self, peer: int) -> None:
-        """Sends a follower what it was not sent yet; the seal again if the window no longer
-        reaches."""
+        """Send a follower the records that it lacks, or the seal if they have left the window."""
         follower = self.followers[peer]
         follower.asked_ms = self._step.now_ms
         if follower.match < 0:
@@ -234,8 +245,8 @@ class Leadership:
             self.send_seal(peer)
             return
         for last, append, _ in self._window:
-            # Not by the first: an ack that overtook its put covers it, so that an acknowledged
-            # prefix may end within a batch.
+            # Compare the batch's last seq, not its first. An ack that overtook its put covers the
+            # put, so the acknowledged prefix may end in the middle of a batch.
             if last > follower.sent:
                 if last - follower.match > IN_FLIGHT_MAX:
                     return
@@ -243,7 +254,10 @@ class Leadership:
                 self._step.send(peer, append)
 
     def send_seal(self, peer: int) -> None:
-        """The whole state but the bodies. Records after it are sent when it is installed."""
+        """Send a follower the whole state without bodies.
+
+        Later records follow once it is installed.
+        """
         step, state = self._step, self._state
         follower = self.followers[peer]
         follower.asked_ms = step.now_ms
@@ -252,7 +266,7 @@ class Leadership:
         step.send(peer, Seal(state.partition, self.epoch, ring, state.summary()))
 
     def tick(self) -> None:
-        """Sends again what stayed unanswered, to peers that are there."""
+        """Resend unacknowledged records to reachable followers after a timeout."""
         step = self._step
         for peer, follower in self.followers.items():
             if (
@@ -263,18 +277,21 @@ class Leadership:
                 self._resend(peer)
 
     def connected(self, peer: int) -> None:
-        """What was in flight to it is lost."""
+        """Resend whatever may have been lost with the previous connection to a peer."""
         if peer in self.followers and not self.up_to_date(peer):
             self._resend(peer)
 
     def _resend(self, peer: int) -> None:
-        """What was sent and not acknowledged is taken for lost."""
+        """Treat all unacknowledged records as lost and send them again."""
         follower = self.followers[peer]
         follower.sent = max(follower.match, 0)
         self.send_missing(peer)
 
     def on_append_reply(self, peer: int, reply: AppendReply) -> None:
-        """Claims beyond what was sent are ignored."""
+        """Update a follower's progress.
+
+        Ignore replies that claim records that were never appended.
+        """
         follower = self.followers.get(peer)
         if follower is None or reply.upto > self.last:
             return
@@ -291,7 +308,7 @@ class Leadership:
             self.send_missing(peer)
 
     def refused(self, peer: int, current_epoch: int) -> None:
-        """A follower has a higher epoch, or lacks the seal of this one (its disk is lost)."""
+        """Handle a rejection by a follower that has a higher epoch or has lost this epoch's seal."""
         follower = self.followers.get(peer)
         if current_epoch > self.epoch:
             self.higher_epoch = max(self.higher_epoch, current_epoch)
@@ -300,13 +317,16 @@ class Leadership:
             self.send_seal(peer)
 
     def own_stored(self, upto: int) -> None:
+        """Record that the local log is durable up to `upto`."""
         if upto > self.own:
             self.own = upto
         self._commit(upto)
 
     def _commit(self, upto: int) -> None:
-        """Commits what a majority has; begins to serve when a majority has the seal. `upto`: how
-        far somebody has just come."""
+        """Advance the commit position after some node has reached `upto`.
+
+        The leader starts serving when a majority has the seal.
+        """
         if self.serving and upto <= self.committed:
             return
         marks = {self._step.me: self.own}
@@ -330,9 +350,10 @@ class Leadership:
 
     @property
     def idle(self) -> bool:
-        """Nothing is in flight."""
+        """Whether every appended record is committed."""
         return self.committed == self.last
 
     def up_to_date(self, peer: int) -> bool:
+        """Return whether a follower has stored every appended record."""
         follower = self.followers.get(peer)
         return follower is not None and follower.match == self.last

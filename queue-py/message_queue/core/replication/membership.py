@@ -1,20 +1,20 @@
-"""Membership: who decides about a partition, where the ring wants it, and how it gets there.
+"""Membership changes: moving partitions between nodes, and nodes that join or leave the ring.
 
-Two questions are kept apart. *Where shall a partition be?* says the ring, a versioned configuration
-(`ReplicaPlacement`). *Who may decide about it?* says the partition's own latest seal, which names
-its replicas (`Quorum`). So safety never depends on who knows which ring.
+The ring determines where a partition should be (`ReplicaPlacement`). The partition's latest seal
+determines which nodes decide for it (`Quorum`). Because the two are separate, safety never depends
+on which ring version a node knows.
 
-```
- leader: learners copy ──▶ they are up to date ──▶ transfer (a planned one: nothing in flight,
-          in the background                       leases passed on) to the best of the new replicas
-                                                            │
- successor: pre-vote, vote, seal with (new, before) ◀───────┘
-            a majority of the old ones sealed, of the new ones too ──▶ serve, ``LeaveJoint``
-            asked by one that is no replica any more ──▶ ``Release``: it drops what it holds
-```
+A partition moves in these steps:
 
-The leader of a partition is the only one who begins this. If it dies, or the successor does, the
-next leader is elected by whomever the latest seal names, and begins again.
+1. The leader adds the new replicas as learners, which copy the partition in the background.
+2. When they are up to date, the leader stops serving, waits until nothing is in flight, and
+   transfers leadership and the consumer leases to the preferred new replica.
+3. The successor is elected with a seal that names both the new and the old replicas.
+4. When a majority of each set has the seal, the successor starts serving and appends `LeaveJoint`.
+5. A former replica sends a `ReleaseRequest` and drops its copy when it receives a `Release`.
+
+Only the partition's leader starts a move. If the leader or the successor fails, the replicas named
+by the latest seal elect a new leader, which starts again.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ from message_queue.core.replication.replica import Replica
 from message_queue.core.replication.step import Effects, NotLeader, Peer, SetDraft, Step
 
 LEARNING_AT_ONCE = 4
-"""Partitions of one leader that are copied at the same time."""
+"""The number of one leader's partitions that learners may copy at the same time."""
 NEARLY = 512
-"""A learner that lacks no more records than this is as good as there: the seal brings the rest."""
+"""A learner that lacks at most this many records is ready. The next seal supplies the rest."""
 RELEASE_MS = 1_000
 TRANSFERS_AT_ONCE = 8
 RING_KEY = "ring"
@@ -61,8 +61,11 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class Rebalancing:
-    """Takes what this node leads to where the ring wants it: leadership to the best replica that is
-    back, and partitions to other replicas, a few at a time."""
+    """The task of bringing the partitions that this node leads in line with the ring.
+
+    It returns leadership to preferred replicas that have come back, and moves partitions to their
+    assigned replicas, a few at a time.
+    """
 
     def __init__(self, step: Step, replicas: dict[int, Replica]) -> None:
         self._step = step
@@ -71,7 +74,10 @@ class Rebalancing:
         self._release_due_ms = 0
 
     def tick(self, routes: dict[int, tuple[int, int]]) -> None:
-        """``routes``: who leads what, as heard in heartbeats (partition -> epoch, when)."""
+        """Start any transfers, moves and release requests that are due.
+
+        `routes` is `Heartbeats.routes`.
+        """
         step = self._step
         due = step.now_ms >= self._leaders_due_ms
         if due:
@@ -86,7 +92,7 @@ class Rebalancing:
             self._ask_for_release(routes)
 
     def _give_back(self) -> None:
-        """Hands partitions to better placed replicas that are back and up to date."""
+        """Transfer leadership to preferred replicas that are reachable and up to date."""
         step, given = self._step, 0
         for replica in self._replicas.values():
             leadership = replica.leadership
@@ -128,8 +134,10 @@ class Rebalancing:
             self._hand_over(replica, leadership, target)
 
     def _hand_over(self, replica: Replica, leadership: Leadership, target: tuple[int, ...]) -> None:
-        """If a majority of the new replicas, and each new one, has (nearly) everything: to the best
-        of them."""
+        """Transfer leadership to the first caught-up node in `target`, if the move is ready.
+
+        It is ready when all learners, and a majority of `target`, have nearly every record.
+        """
         step, followers = self._step, leadership.followers
         near = max(leadership.committed - NEARLY, 0)
         there = [
@@ -144,7 +152,7 @@ class Rebalancing:
             replica.transfer(there[0], target)
 
     def _ask_for_release(self, routes: dict[int, tuple[int, int]]) -> None:
-        """Asks leaders whether what is held here and wanted elsewhere is still needed."""
+        """Ask the leaders for permission to drop partitions that the ring assigns elsewhere."""
         step = self._step
         for partition, replica in self._replicas.items():
             if (
@@ -159,8 +167,7 @@ class Rebalancing:
                     step.send(leader, ReleaseRequest(partition, replica.state.sealed))
 
     def release(self, replica: Replica, sender: int) -> None:
-        """A node asks whether it is needed. Not if the present replicas decide alone, and the ring
-        does not want it either."""
+        """Release a former replica if neither the current quorum nor the ring needs it."""
         leadership, placement = replica.leadership, self._step.placement
         partition = replica.partition
         if (
@@ -175,20 +182,20 @@ class Rebalancing:
 
 
 class Join(Struct, frozen=True):
-    """Make that address a member. ``id``: if the node itself asks."""
+    """A request to add a node to the ring. `id` is set if the node itself sent the request."""
 
     addr: str
     id: str = ""
 
 
 class Leave(Struct, frozen=True):
-    """Make that member hand over all it has, and be none."""
+    """A request that a member hand over all of its partitions and leave the ring."""
 
     addr: str
 
 
 class Changed(Struct, frozen=True):
-    """The ring is (or, when that version is in force, will be) as asked."""
+    """An accepted ring change, which takes effect when `version` is committed."""
 
     version: int
     effects: Effects
@@ -198,13 +205,14 @@ ChangeOutcome = Changed | Declined | NotLeader
 
 
 class RingChanges:
-    """The ring's own partition: its leader takes changes in, one at a time, and ends them.
+    """The coordinator of ring changes, which is active on the leader of `RING_PARTITION`.
 
-    ``RING_PARTITION`` is replicated on all members like any partition, so a change is committed by
-    a majority of the members before it, and survives what messages survive. Everybody else hears of
-    a committed ring by gossip: heartbeats carry its version, and who knows a later one sends it.
+    That partition is replicated on all members, so a change is committed by a majority of the
+    previous members and is as durable as a message. Other nodes learn the committed ring by gossip:
+    heartbeats carry the version, and a node with a later version sends its ring.
 
-    Invariant: ``placement.ring`` is committed, and its version only grows.
+    Only one change runs at a time. `placement.ring` is always committed, and its version only
+    grows.
     """
 
     def __init__(
@@ -213,19 +221,22 @@ class RingChanges:
         replicas: dict[int, Replica],
         leader: Callable[[int], int | None],
     ) -> None:
-        """``leader``: partition -> the node that leads it, as known here."""
+        """Create the coordinator. `leader` returns the known leader of a partition, or None."""
         self._step = step
         self._replicas = replicas
         self._leader = leader
         self.pending: tuple[int, int, Membership] | None = None
-        """(epoch, seq, ring) proposed and not committed."""
+        """The (epoch, seq, ring) of a change that is proposed but not yet committed."""
 
-    # -- what clients ask ------------------------------------------------------------------------
+    # Requests
 
     def change(self, asked: Join | Leave, heard: Mapping[int, Member]) -> Declined | Membership:
-        """The ring that was asked for; the present one if it is so already. Proposed, not yet
-        committed. The caller checked that this node leads the ring's partition. ``heard``: nodes as
-        they announce themselves."""
+        """Propose a ring change and return the new ring, which is not yet committed.
+
+        If the ring already satisfies the request, return it unchanged. The caller must have checked
+        that this node leads `RING_PARTITION`. `announced` holds the addresses and IDs that the
+        nodes have announced.
+        """
         step, placement = self._step, self._step.placement
         ring = named(placement.ring, heard)
         if isinstance(asked, Join):
@@ -251,10 +262,13 @@ class RingChanges:
             seq = leadership.propose((SetDraft(RING_KEY, _encoder.encode(ring)),))
             self.pending = (leadership.epoch, seq, ring)
 
-    # -- what becomes of it ----------------------------------------------------------------------
+    # Committing and finishing changes
 
     def tick(self) -> None:
-        """This node may act for the ring's partition: ends a change that is done."""
+        """Finish the current change if all partitions are in place.
+
+        Call this only while serving.
+        """
         placement = self._step.placement
         version = placement.ring.version
         if (
@@ -265,7 +279,7 @@ class RingChanges:
             self._propose(finish(placement.ring))
 
     def after(self, fx: Effects) -> None:
-        """Looks at what a step did to the ring's partition."""
+        """React to a step's commits and leadership changes in `RING_PARTITION`."""
         for done in fx.committed:
             if done.partition == RING_PARTITION and self.pending is not None:
                 epoch, seq, ring = self.pending
@@ -276,13 +290,13 @@ class RingChanges:
             self.pending = None
         if any(gained.partition == RING_PARTITION for gained in fx.gained):
             self.pending = None
-            # What a leader begins with is on a majority: it is committed.
+            # A new leader's state is on a majority, so the ring in it is committed.
             stored = self._replicas[RING_PARTITION].state.records.settings.get(RING_KEY)
             if stored is not None and stored.value:
                 self._restore(stored.value)
 
     def _restore(self, stored: bytes) -> None:
-        """A ring that came with somebody's seal: believed if it can be one."""
+        """Adopt the ring stored in the partition's settings, if it is valid."""
         try:
             ring = _decoder.decode(stored)
         except msgspec.MsgspecError as e:
@@ -294,13 +308,13 @@ class RingChanges:
             self._step.note("implausible", RING_PARTITION, ring.version, "stored ring")
 
     def adopt(self, ring: Membership) -> None:
-        """A committed ring, from wherever."""
+        """Switch to a committed ring if it is newer, and update the set of peers."""
         step, placement, peers = self._step, self._step.placement, self._step.peers
         if ring.version <= placement.ring.version:
             return
         everybody = nodes(ring)
         for node in [n for n in peers if n not in everybody]:
-            step.send(node, RingUpdate(ring))  # its last word: it has left
+            step.send(node, RingUpdate(ring))  # This final message tells the node that it has left.
             del peers[node]
         for node in everybody:
             if node != step.me and node not in peers:

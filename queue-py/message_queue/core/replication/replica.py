@@ -1,24 +1,24 @@
-"""One partition on one node: a follower, a candidate or its leader (Raft, figure 4).
+"""One partition on one node, in the role of follower, candidate or leader (Raft, figure 4).
 
 ```
-             election timer                  WON                       a majority has the seal
- (follower) ───────────────▶ Election ──────────────▶ Leadership ──────────────────────────────▶ it
-      ▲                          │ LOST                    │                               serves │
-      ├──────────────────────────┘  a higher epoch, damage, or a transfer when nothing is in flight
-      └────────────────────────────────────────────────────┴──────────────────────────────────────┘
+            election timer            WON               a majority has the seal
+follower ─────────────────▶ Election ─────▶ Leadership ─────────────────────────▶ serving
+   ▲                           │ LOST            │                                   │
+   ├───────────────────────────┘                 │ higher epoch, damage or transfer  │
+   └─────────────────────────────────────────────┴───────────────────────────────────┘
 ```
 
-What it does as a candidate is in `election`, as a leader in `leader`. Here are the ways between the
-roles, and the follower, which accepts
+The `election` and `leader` modules implement the candidate and the leader. This module implements
+the transitions between roles, and the follower. A follower accepts:
 
-* a `RequestVote` if its epoch is not below the current one, no other node's lease runs, and this is
-  a voter (or the election unanimous). It answers when the epoch is durable.
-* a `Seal` of the same origin whose epoch is not below the current one. It answers when every held
-  put of its summary, and the seal, are durable (`CatchUp`).
-* an `Append` if its epoch is the current one and sealed here, and this is a voter. It answers when
-  the batch is durable, and acknowledges only a gapless prefix.
+* A `RequestVote`, if the epoch is not below the current one, no other node holds a lease, and
+  either the replica is a voter or the election is unanimous. It replies when the epoch is durable.
+* A `Seal` with the same origin, if the epoch is not below the current one. It replies when the seal
+  and all of its held puts are durable (see `CatchUp`).
+* An `Append`, if the replica is a voter and the epoch is the current one and sealed. It replies
+  when the batch is durable, and acknowledges only a prefix without gaps.
 
-Nothing is answered before what it says is durable (``Step.later``).
+No reply is sent before the state that it reports is durable (see `Step.defer`).
 """
 
 from __future__ import annotations
@@ -54,22 +54,27 @@ from message_queue.core.replication.step import DeferredReply, Lost, OwnWrite, Q
 from message_queue.core.sequence_sets import Intervals, SequenceSet, Spans, joined
 
 STAGGER_MS = 40
-"""Better leaders stand for election this much earlier than the next."""
+"""The head start that a replica has in an election over the next one in preference order."""
 STARTING_MS = 2_000
-"""After its start a node asks eagerly: the others may be starting as well (a power cut), and each
-gives its vote as soon as it has heard that the last leader leads nothing any more."""
+"""For this long after startup, a node retries pre-votes eagerly.
+
+After a power failure its peers are starting too, and each can vote as soon as it learns that the
+old leader no longer leads.
+"""
 TRANSFER_TIMEOUT_MS = 1_000
 SUCCESSOR_FIRST_MS = 300
-"""After a transfer the others leave the chosen one this much time."""
+"""After a transfer, the other replicas give the successor this much time to be elected."""
 
 
 class Replica:
-    """Invariants: at most one of election and leadership; a leadership's epoch is the current one,
-    or the leadership is about to end.
+    """A node's replica of one partition.
 
-    What a follower knows of leases is volatile. After a restart the lease that was given before is
-    not remembered, so a node that has a past votes for nobody for one lease time, unless the leader
-    itself says that it leads no longer.
+    At most one of `election` and `leadership` is set. A leadership has the current epoch, unless it
+    is about to end.
+
+    Followers do not store the leases that they grant. After a restart, a replica with a stored
+    epoch therefore votes for no other node for one lease period, unless that epoch's leader reports
+    that it no longer leads.
     """
 
     def __init__(self, step: Step, state: PartitionState) -> None:
@@ -79,30 +84,32 @@ class Replica:
         self.election: Election | None = None
         self.leadership: Leadership | None = None
         self.catch_up: CatchUp | None = None
-        """A seal that is being installed."""
+        """The seal that is being installed, if any."""
         self.lease_epoch = 0
         self.lease_until_ms = 0
-        """Nobody but the leader of ``lease_epoch`` gets a vote before this (own monotonic clock).
-        """
+        """Until this local monotonic time, only the leader of `lease_epoch` can get a vote."""
         self.lease_beat = 0
         self.epoch_batch = 0
-        """The batch that the current epoch was persisted in: a lease is given only when that is
-        durable, so that after a restart the node knows whom it may have given one."""
+        """The batch that persisted the current epoch.
+
+        A lease is granted only once that batch is durable, so that a restarted node knows which
+        leader may hold its lease.
+        """
         self.agreed_epoch = 0
-        """The last epoch of a unanimous election that this node took part in, in this life."""
+        """The last epoch of a unanimous election in which this incarnation voted."""
         self.seen_epoch = 0
-        """The highest of anybody, as far as known: the next candidate's must be above it."""
+        """The highest epoch that any node is known to have. A candidate must exceed it."""
         self.leases = b""
         self.leases_epoch = 0
-        """The consumers' leases, as the leader of that epoch told them last."""
+        """`leases` holds the last consumer leases received from the leader of this epoch."""
         self._successor = False
-        """The last leader named this node as its successor,"""
+        """Whether the previous leader chose this node as its successor."""
         self._target: tuple[int, ...] = ()
-        """and for these replicas; (): for the present ones."""
+        """The replicas that the previous leader requested. Empty keeps the current ones."""
         self.election_ms = step.now_ms + 2 * self._stagger()
-        """When this node stands for election, unless it hears of a leader."""
+        """When to start an election, unless a leader is heard from first."""
         if state.current_epoch:
-            # The lease that this node may have given before it went down.
+            # Assume that this node granted a lease just before it stopped.
             self.grant(state.current_epoch, 0)
             if leader_of(state.current_epoch) != step.me:
                 self.election_ms += step.config.lease_ms
@@ -110,50 +117,54 @@ class Replica:
     # -- following -------------------------------------------------------------------------------
 
     def grant(self, epoch: int, beat: int) -> None:
-        """Gives that epoch's leader a lease, or lengthens it."""
+        """Grant or renew a lease for the leader of `epoch`."""
         self.lease_epoch = epoch
         self.lease_beat = beat
         self.lease_until_ms = self.step.now_ms + self.step.config.lease_ms
 
     def leased_to_other(self, node: int) -> bool:
-        """A live lease forbids a vote for ``node``."""
+        """Return whether a node other than `node` holds a valid lease from this replica."""
         return self.step.now_ms < self.lease_until_ms and leader_of(self.lease_epoch) != node
 
     def may_vote_for(self, node: int) -> bool:
+        """Return whether no valid lease, granted or held, forbids a vote for `node`."""
         leadership = self.leadership
         return not self.leased_to_other(node) and (
             leadership is None or self.step.now_ms >= leadership.lease_until_ms
         )
 
     def reset_timer(self) -> None:
-        """There is a leader, or a candidate that may become one."""
+        """Postpone the next election because a leader or a candidate is active."""
         step = self.step
         self.election_ms = step.now_ms + step.config.patience_ms + step.below(100)
 
     def leader_gone(self) -> None:
-        """Its connection broke: an election begins as soon as its lease allows."""
+        """Schedule an election for the end of the lease, because the leader's connection broke."""
         due_ms = max(self.step.now_ms, self.lease_until_ms) + self._stagger()
         self.election_ms = min(self.election_ms, due_ms)
 
     def leader_stepped_back(self, beat: int) -> None:
-        """What a live node no longer names, it does not lead: epochs are never resumed."""
+        """End the lease of a leader whose heartbeat no longer lists this partition.
+
+        This is safe because a leader never resumes an epoch.
+        """
         step = self.step
         if beat <= self.lease_beat:
-            return  # the lease is younger
+            return  # The lease was granted after this heartbeat.
         if step.now_ms < self.lease_until_ms:
-            # It stepped back without a word: whoever stands next need not wait.
+            # The leader stepped down without a transfer, so the election can start early.
             rank = step.placement.rank(self.state, step.me)
             wait_ms = (rank + 1) * STAGGER_MS * step.config.slowdown
             self.election_ms = min(self.election_ms, step.now_ms + wait_ms)
         self.lease_until_ms = 0
 
     def follow(self) -> None:
-        """Ends what this node was doing under an epoch older than the current one."""
+        """Abandon any leadership, election or catch-up of an epoch older than the current one."""
         current_epoch = self.state.current_epoch
         if self.leadership is not None and self.leadership.epoch < current_epoch:
             self._step_down(clean=False)
         election = self.election
-        # A pre-vote has no epoch yet: it is over when somebody else is followed.
+        # A pre-vote has no epoch yet. It ends when the current epoch belongs to another node.
         if (
             election is not None
             and election.epoch < current_epoch
@@ -163,9 +174,10 @@ class Replica:
         if self.catch_up is not None and self.catch_up.epoch < current_epoch:
             self.catch_up = None
 
-    # -- answering candidates ----------------------------------------------------------------------
+    # Requests from candidates
 
     def on_pre_vote(self, sender: int, message: PreVote) -> None:
+        """Report whether this replica would vote for the sender, without changing any state."""
         state = self.state
         self.step.send(
             sender,
@@ -182,7 +194,11 @@ class Replica:
         )
 
     def on_request_vote(self, sender: int, message: RequestVote) -> None:
-        """At most one vote an epoch, for an epoch names its candidate."""
+        """Grant or reject a vote.
+
+        Each epoch belongs to one candidate, so a replica cannot vote for two nodes in the same
+        epoch.
+        """
         step, state = self.step, self.state
         if (
             message.epoch < state.current_epoch
@@ -207,10 +223,10 @@ class Replica:
         current_epoch = self.state.current_epoch
         self.step.send(to, Refusal(self.partition, epoch, current_epoch))
 
-    # -- answering leaders -------------------------------------------------------------------------
+    # Requests from leaders
 
     def on_seal(self, sender: int, message: Seal) -> None:
-        """A new leader's state, or the present one's for a replica that fell behind."""
+        """Start installing the state of a new leader, or of the current one after falling behind."""
         step, state = self.step, self.state
         if message.epoch < state.current_epoch or message.ring < state.ring:
             self._refuse(sender, message.epoch)
@@ -219,7 +235,7 @@ class Replica:
             step.note("origin_conflict", state.partition, message.epoch)
             return
         if message.epoch > state.current_epoch:
-            # Whoever seals was elected by a majority: no earlier leader can have a lease any more.
+            # The sender was elected by a majority, so no earlier leader still has a lease.
             step.persist(EpochRecord(state.partition, message.epoch, message.ring, True), state)
             self.epoch_batch = step.batch
         self.seen_epoch = max(self.seen_epoch, message.epoch)
@@ -235,6 +251,7 @@ class Replica:
         self.follow()
 
     def on_append(self, sender: int, message: Append) -> None:
+        """Store the leader's entries and acknowledge them once they are durable."""
         state = self.state
         if (
             message.epoch != state.sealed
@@ -251,19 +268,20 @@ class Replica:
         self.reply_stored(sender, last)
 
     def on_leases(self, epoch: int, leases: bytes) -> None:
+        """Keep the latest consumer leases in case this node becomes the leader."""
         if self.leases_epoch <= epoch <= self.state.current_epoch:
             self.leases_epoch = epoch
             self.leases = leases
 
     def on_transfer(self, message: TransferLeadership) -> None:
-        """The leader steps back: the lease ends, and the one it names stands first."""
+        """End the leader's lease and give its chosen successor a head start in the election."""
         step = self.step
         if message.epoch != self.state.current_epoch:
             return
         if self.lease_epoch == message.epoch:
             self.lease_until_ms = 0
         elif message.to != step.me:
-            return  # a learner may be the successor, though it gave no lease yet
+            return  # A learner can be the successor although it has not granted a lease.
         self.on_leases(message.epoch, message.leases)
         if message.to == step.me:
             self.called(message.target)
@@ -271,7 +289,7 @@ class Replica:
             self.election_ms = step.now_ms + SUCCESSOR_FIRST_MS * step.config.slowdown
 
     def on_release(self, message: Release) -> None:
-        """Others replicate the partition by now: what is here is not needed."""
+        """Drop the local copy of a partition that other nodes now replicate."""
         step, state = self.step, self.state
         if step.me in message.replicas or message.epoch < state.current_epoch:
             return
@@ -282,14 +300,16 @@ class Replica:
             self.catch_up = None
             step.note("dismissed", state.partition, message.epoch)
 
-    # -- answering replicas that lack something ----------------------------------------------------
+    # Recovery
 
     def on_recovery(self, sender: int, message: RecoveryRequest) -> None:
+        """Report the current epoch to a recovering replica, once that epoch is durable."""
         state = self.state
         reply = RecoveryReply(state.partition, message.nonce, state.current_epoch, state.status)
         self.step.later(DeferredReply(sender, reply))
 
     def on_recovery_reply(self, sender: int, message: RecoveryReply) -> None:
+        """Count a witness for the pending seal, or abandon the seal if it is outdated."""
         if self.catch_up is not None:
             if self.catch_up.overruled(sender, message):
                 self.catch_up = None
@@ -297,7 +317,7 @@ class Replica:
                 self.install_seal()
 
     def on_pull(self, sender: int, message: Pull) -> None:
-        """Bodies that this node has; what it has no more is said at once."""
+        """Read the requested bodies for a peer, and immediately report those that are missing."""
         step, partition = self.step, self.partition
         bodies = self.state.bodies()
         found = joined(part for span in message.wanted for part in bodies.within(span))
@@ -308,19 +328,19 @@ class Replica:
             most = step.config.copy_bytes
             step.fx.reads.append(Read(sender, partition, message.for_epoch, found, most))
 
-    # -- standing for election -------------------------------------------------------------------
+    # Running for election
 
     def _stagger(self) -> int:
         rank = self.step.placement.rank(self.state, self.step.me)
         return rank * STAGGER_MS * self.step.config.slowdown + self.step.below(STAGGER_MS // 2)
 
     def called(self, target: tuple[int, ...]) -> None:
-        """The leader names this node as its successor, with these replicas."""
+        """Schedule an immediate election for the `target` replicas, as the leader requested."""
         self._successor, self._target = True, target
         self.election_ms = self.step.now_ms
 
     def _stand(self) -> None:
-        """Stands for election, unless another node's lease runs."""
+        """Start an election, unless another node holds a lease."""
         step, catch_up = self.step, self.catch_up
         successor, target = self._successor, self._target
         self._successor, self._target = False, ()
@@ -338,7 +358,7 @@ class Replica:
         self._proceed()
 
     def _proceed(self) -> None:
-        """The election may be over."""
+        """Act on the election's outcome, if it has one."""
         step, election = self.step, self.election
         if election is None:
             return
@@ -350,7 +370,10 @@ class Replica:
             self._lead(election)
 
     def _lead(self, election: Election) -> None:
-        """Seals the older epochs and begins to lead; it serves when a majority has the seal."""
+        """Seal the earlier epochs and start leading.
+
+        Serving begins when a majority has the seal.
+        """
         step, state, epoch, quorum = self.step, self.state, election.epoch, election.quorum
         self.election = self.catch_up = None
         summary = election.records.summary(epoch, election.origin, quorum.replicas, quorum.before)
@@ -365,19 +388,22 @@ class Replica:
         for peer in self.leadership.followers:
             self.leadership.send_seal(peer)
 
-    # -- what others reply -----------------------------------------------------------------------
+    # Replies from peers
 
     def on_pre_vote_reply(self, sender: int, message: PreVoteReply) -> None:
+        """Pass a pre-vote reply to the current election."""
         if self.election is not None:
             self.election.on_pre_vote_reply(sender, message)
             self._proceed()
 
     def on_vote(self, sender: int, message: Vote) -> None:
+        """Pass a vote to the current election."""
         if self.election is not None:
             self.election.on_vote(sender, message)
             self._proceed()
 
     def on_refusal(self, sender: int, message: Refusal) -> None:
+        """Pass a rejection to the election or leadership of the rejected epoch."""
         self.seen_epoch = max(self.seen_epoch, message.current_epoch)
         if self.election is not None and self.election.epoch == message.epoch:
             self.election.on_refusal(sender, message.current_epoch)
@@ -386,6 +412,7 @@ class Replica:
             self.leadership.refused(sender, message.current_epoch)
 
     def on_copies(self, sender: int, message: Copies) -> None:
+        """Pass fetched bodies to the election or catch-up that requested them."""
         if self.election is not None and self.election.elected:
             self.election.on_copies(sender, message)
             self._proceed()
@@ -394,7 +421,7 @@ class Replica:
             self.install_seal()
 
     def install_seal(self) -> None:
-        """Installs a seal whose last piece may have come."""
+        """Install the pending seal and acknowledge it, if all of its requirements are met."""
         catch_up = self.catch_up
         if catch_up is not None and catch_up.finish():
             self.catch_up = None
@@ -402,19 +429,24 @@ class Replica:
             self.reply_stored(leader_of(catch_up.epoch))
 
     def reply_stored(self, to: int, last: int = 0) -> None:
-        """``last``: the seq up to which records have just come."""
+        """Acknowledge the stored prefix once it is durable.
+
+        `last` is the sequence number just received. The reply reports a gap if the prefix ends
+        before it.
+        """
         state = self.state
         upto = state.records.context.contiguous(state.sealed)
         gap = upto < last
         self.step.later(DeferredReply(to, AppendReply(state.partition, state.sealed, upto, gap)))
 
     def on_append_reply(self, sender: int, message: AppendReply) -> None:
+        """Pass a follower's acknowledgment to the leadership."""
         if self.leadership is not None and self.leadership.epoch == message.epoch:
             self.leadership.on_append_reply(sender, message)
             self._finish_transfer()
 
     def own_durable(self, epoch: int, upto: int) -> None:
-        """This node's own vote, or records (see `OwnWrite`)."""
+        """Count a local vote, seal or batch that has become durable (see `OwnWrite`)."""
         if self.election is not None:
             self.election.own_vote(epoch)
             self._proceed()
@@ -423,15 +455,16 @@ class Replica:
             self._finish_transfer()
 
     def connected(self, peer: int) -> None:
-        """This node's link to the peer stands: what was lost meanwhile is sent again."""
+        """Resend whatever may have been lost while the connection to a peer was down."""
         if self.leadership is not None:
             self.leadership.connected(peer)
         elif self.election is not None:
             self.election.connected(peer)
 
-    # -- leading, and ceasing to -----------------------------------------------------------------
+    # Leading and stepping down
 
     def tick(self) -> None:
+        """Run the timers of the current role."""
         if self.leadership is not None:
             self._tick_leader(self.leadership)
         elif self.election is not None:
@@ -457,8 +490,8 @@ class Replica:
                 self._step_down(clean=False)
                 self.election_ms = step.now_ms + self._stagger() + 50
             else:
-                # A replica voted for somebody who failed, and can't follow this epoch any more: a
-                # new epoch of the same leader takes it back in, when nothing is in flight.
+                # A follower voted in a failed election and now rejects this epoch. Once nothing is
+                # in flight, this node starts a higher epoch, which the follower can accept.
                 self.transfer(step.me)
 
     def _step_down(self, *, clean: bool) -> None:
@@ -468,7 +501,8 @@ class Replica:
         self.leadership = None
         self.election_ms = max(self.election_ms, step.now_ms + step.config.patience_ms)
         if leadership.serving:
-            # What was gained in this very step was told to nobody: there is nothing to lose.
+            # If the leadership was acquired in this same step, the node has not seen it yet. Cancel
+            # that notice instead of reporting a loss.
             fx, ended = step.fx, (self.partition, leadership.epoch)
             kept = [gained for gained in fx.gained if (gained.partition, gained.epoch) != ended]
             if len(kept) == len(fx.gained):
@@ -477,8 +511,10 @@ class Replica:
         step.note("owner_lost", self.partition, leadership.epoch)
 
     def withdraw(self, lost: Spans) -> None:
-        """Records turned out unreadable: this node can't vouch for the partition until it has
-        copied it again; a leader steps back."""
+        """Withdraw unreadable records and step down if this node leads.
+
+        The replica stops counting toward majorities until it has copied the partition again.
+        """
         self.step.note("damaged", self.partition, self.state.sealed, f"{lost}")
         self.step.persist(WithdrawRecord(self.partition, lost), self.state)
         self.election = None
@@ -487,8 +523,10 @@ class Replica:
     # -- leadership transfer ---------------------------------------------------------------------
 
     def transfer(self, to: int, target: tuple[int, ...] = ()) -> None:
-        """From here on nothing is delivered or taken in; when nothing is in flight any more, ``to``
-        stands for election, for the ``target`` replicas if there are any."""
+        """Stop serving, and hand leadership to node `to` once nothing is in flight.
+
+        If `target` is not empty, the successor moves the partition to those replicas.
+        """
         leadership, step = self.leadership, self.step
         if leadership is None:
             return
@@ -500,7 +538,7 @@ class Replica:
         self._finish_transfer()
 
     def transfer_away(self) -> None:
-        """SIGTERM: to a replica that is up to date, if there is one."""
+        """Hand leadership to another replica before shutdown, preferably one that is up to date."""
         self.election = None
         leadership, step = self.leadership, self.step
         if leadership is None or leadership.transfer_to is not None:
@@ -510,7 +548,11 @@ class Replica:
         self.transfer(next(iter(ready or others), step.me))
 
     def paused(self, leases: bytes | None) -> None:
-        """Deliveries have ended; these are the consumers' leases (None: as they were told last)."""
+        """Record that delivery has stopped for a transfer.
+
+        `leases` holds the final consumer leases, or None if they have not changed since they were
+        last shared.
+        """
         if self.leadership is not None:
             if leases is not None:
                 self.leadership.leases = leases
@@ -519,14 +561,16 @@ class Replica:
                 self._finish_transfer()
 
     def _finish_transfer(self) -> None:
-        """Hands over once nothing is in flight, so that no client is left in doubt."""
+        """Complete the transfer once nothing is in flight, so that no request has an unknown
+        outcome.
+        """
         leadership, step = self.leadership, self.step
         if leadership is None or leadership.transfer_to is None:
             return
         to, epoch = leadership.transfer_to, leadership.epoch
         if not leadership.idle or not leadership.serving:
             return
-        # In a step of its own, so that nobody has to ask which came first.
+        # Wait for a step without a commit, so that the node never sees both at once.
         if any(committed.partition == self.partition for committed in step.fx.committed):
             return
         ready = leadership.paused and (to == step.me or leadership.up_to_date(to))
@@ -548,7 +592,7 @@ class Replica:
 
 
 def _nothing_new(state: PartitionState, message: Seal) -> bool:
-    """A duplicate: this node is sealed under that epoch and knows all that the summary covers."""
+    """Return whether a seal is already installed and covers no record that this node lacks."""
     if message.epoch != state.sealed or state.status is not ReplicaStatus.VOTER:
         return False
     known = state.records.context
@@ -556,15 +600,17 @@ def _nothing_new(state: PartitionState, message: Seal) -> bool:
 
 
 class CatchUp:
-    """Takes over a leader's seal: fetches the bodies that are not here, then installs it.
+    """The installation of a leader's seal, which first fetches the missing bodies.
 
-    A replica that lost its disk (or part of it) has forgotten its votes too. Before it counts
-    again, enough of the *other* replicas must say that they know of no higher epoch: had the lost
-    disk helped to elect a later leader, one of those would know. (If it agreed to this very epoch
-    in this life, it needs no witnesses: its vote is on its new disk.) This is the recovery of
-    Viewstamped Replication (§4.3), for a node that need not have lost everything.
+    A replica that lost all or part of its disk has also forgotten its votes. Before it counts
+    again, enough other replicas must confirm, as witnesses, that they know no higher epoch. If the
+    lost vote helped to elect a later leader, at least one of them would know. No witnesses are
+    needed if the current incarnation voted in this epoch, because that vote is on the new disk.
 
-    Invariant: the record is written only when every held put of the summary is in this log.
+    This is the recovery protocol of Viewstamped Replication (§4.3), extended to a node that may
+    have lost only some of its data.
+
+    The seal is written only after every held put in its summary is in the local log.
     """
 
     def __init__(self, step: Step, state: PartitionState, seal: Seal, *, agreed: bool) -> None:
@@ -580,10 +626,11 @@ class CatchUp:
 
     @property
     def epoch(self) -> int:
+        """The epoch of the seal that is being installed."""
         return self._seal.epoch
 
     def renew(self, seal: Seal) -> None:
-        """A later summary of the same epoch: what was copied stays copied."""
+        """Switch to a later seal of the same epoch, keeping the bodies fetched so far."""
         self._seal = seal
         self._fetch = self._missing()
 
@@ -592,7 +639,7 @@ class CatchUp:
         held = SequenceSet.of(seal.summary.held)
         wanted = held.minus(state.bodies())
         if seal.epoch == state.sealed:
-            # What this node has seen acked under the same seal after the summary was taken.
+            # Skip puts that this node saw acked in the same epoch, after the summary was made.
             for span in wanted.spans():
                 for known in state.records.context.within(span):
                     wanted.remove_range(*known)
@@ -610,8 +657,11 @@ class CatchUp:
                 self._step.send(peer, RecoveryRequest(self._state.partition, self._nonce))
 
     def _deciders(self) -> Quorum:
-        """The replicas that the seal names. An election by others than these needs a majority of
-        them first, so the same witnesses know of it."""
+        """Return the replicas that the seal names, from which the witnesses are drawn.
+
+        An election by any other set first needs a majority of these replicas, so the same witnesses
+        know about it.
+        """
         return self._step.placement.named(self._state.partition, self._seal.summary.replicas)
 
     @property
@@ -623,7 +673,7 @@ class CatchUp:
         return known >= deciders.witnesses
 
     def overruled(self, peer: int, message: RecoveryReply) -> bool:
-        """A witness speaks. True: a higher epoch exists, this seal is not the last word."""
+        """Count a witness's reply. Return True if it shows that the seal's epoch is outdated."""
         if message.nonce != self._nonce:
             return False
         if message.current_epoch > self._seal.epoch:
@@ -632,10 +682,15 @@ class CatchUp:
         return False
 
     def on_copies(self, sender: int, copies: Copies) -> None:
-        """What the leader has no more was acked meanwhile: its next seal says so."""
+        """Store fetched bodies.
+
+        A body that the leader no longer has was acked in the meantime, and its next seal will omit
+        it.
+        """
         self._fetch.take(sender, copies)
 
     def tick(self) -> None:
+        """Resend requests for bodies and witnesses that have timed out."""
         step = self._step
         self._fetch.tick()
         if step.now_ms - self._asked_ms >= step.config.timeout_ms:
@@ -643,12 +698,12 @@ class CatchUp:
             self._ask_witnesses()
 
     def finish(self) -> bool:
-        """Installs the seal if everything is here; true if it did."""
+        """Install the seal if all bodies and witnesses are present. Return True on success."""
         step, state, seal = self._step, self._state, self._seal
         if not self._fetch.done or not self._trusted:
             return False
         if seal.epoch < state.current_epoch:
-            return False  # overtaken while the bodies came
+            return False  # A later epoch started during the fetch.
         if state.status is not ReplicaStatus.VOTER:
             step.note("copied", state.partition, seal.epoch)
         void = self._void()
@@ -658,8 +713,10 @@ class CatchUp:
         return True
 
     def _void(self) -> Spans:
-        """Puts of closed epochs that this node holds and the sealed union does not know: their
-        producers were refused or left in doubt, and may have retried since."""
+        """Return the local puts of closed epochs that the seal does not cover.
+
+        Their producers received an error or an unknown outcome, and may have retried since.
+        """
         if self._seal.epoch == self._state.sealed:
             return ()
         known = Intervals(self._seal.summary.context)

@@ -1,8 +1,8 @@
-"""All partitions of a node: receives what happens, and hands it to whom it concerns.
+"""The entry point of the replication core, which dispatches events to a node's replicas.
 
-Every public method but the questions is a step: it takes what happened and ``now_ms`` (the node's
-*monotonic* clock in ms, never wall time), changes the state, and returns ``Effects``. Nothing here
-blocks, reads a clock or draws a random number.
+Apart from the queries, every public method is a step. It takes an event and `now_ms`, updates the
+state and returns `Effects`. `now_ms` is the node's monotonic clock in milliseconds, never wall
+time. Nothing in this module blocks, reads a clock or uses unseeded randomness.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ NOBODY: Final[Mapping[int, Member]] = MappingProxyType({})
 
 
 class Replicator:
-    """One node's part in all the partitions that it replicates."""
+    """The replication state machine for all partitions of one node."""
 
     def __init__(
         self,
@@ -81,8 +81,14 @@ class Replicator:
         restored_ms: int,
         now_ms: int,
     ) -> None:
-        """``states``: what storage replayed (a partition without records may be left out);
-        ``restored_ms``: the highest ``ClockRecord``, 0 if none."""
+        """Restore the core from what storage replayed.
+
+        Args:
+            config: The node's identity, ring and timing parameters.
+            states: The stored state of each partition. Partitions without records may be omitted.
+            restored_ms: The highest stored cluster time, or 0.
+            now_ms: The current monotonic time.
+        """
         self.config = config
         placement = ReplicaPlacement(config)
         self.peers = {node: Peer() for node in nodes(placement.ring) if node != config.node}
@@ -93,17 +99,15 @@ class Replicator:
             partition: Replica(self._step, states.setdefault(partition, PartitionState(partition)))
             for partition in placement.preference
         }
-        """Of all partitions: a node may be asked to replicate any."""
+        """One replica for every partition, because the ring may assign any of them to this node."""
         self._heartbeats = Heartbeats(self._step, self.replicas)
         self._rebalancing = Rebalancing(self._step, self.replicas)
         self._ring_changes = RingChanges(self._step, self.replicas, self.leader)
 
-    # -- questions -------------------------------------------------------------------------------
+    # Queries
 
     def may_serve(self, partition: int, now_ms: int) -> bool:
-        """This node leads the partition and a majority renewed its lease: it may deliver messages
-        now.
-        """
+        """Return whether this node leads the partition and holds a valid lease from a majority."""
         replica = self.replicas.get(partition)
         leadership = None if replica is None else replica.leadership
         return (
@@ -114,7 +118,7 @@ class Replicator:
         )
 
     def leader(self, partition: int) -> int | None:
-        """The leader's position as known here (possibly this node), or None."""
+        """Return the position of the partition's known leader, which may be this node, or None."""
         replica = self.replicas.get(partition)
         if replica is not None and replica.leadership is not None:
             return self.config.node if replica.leadership.serving else None
@@ -124,25 +128,25 @@ class Replicator:
         return leader_of(epoch)
 
     def epoch(self, partition: int) -> int:
-        """The epoch of the leader as last known here; 0: none yet."""
+        """Return the epoch of the partition's last known leader, or 0."""
         replica = self.replicas.get(partition)
         if replica is not None and replica.leadership is not None:
             return replica.leadership.epoch
         return self._heartbeats.routes.get(partition, (0, 0))[0]
 
     def leading(self) -> tuple[int, ...]:
-        """Partitions that this node leads or stands for."""
+        """Return the partitions that this node leads or is a candidate for."""
         return tuple(p for p, r in self.replicas.items() if r.leadership or r.election)
 
     def state(self, partition: int) -> PartitionState:
-        """What this node holds of a partition (``held``, ``settings``, ``checkpoint()``): read
-        only.
-        """
+        """Return this node's stored state of a partition. The caller must not modify it."""
         return self.replicas[partition].state
 
     def nodes(self, partition: int) -> tuple[int, ...]:
-        """Who replicates a partition, best leader first: what its seal says if it is here, else
-        what the ring wants."""
+        """Return a partition's replicas, with the preferred leader first.
+
+        They come from the local seal if it is relevant, and otherwise from the ring.
+        """
         state, placement = self.replicas[partition].state, self._step.placement
         quorum = placement.quorum(state)
         if state.sealed and (self._step.me in quorum.nodes or not changing(placement.ring)):
@@ -151,16 +155,16 @@ class Replicator:
 
     @property
     def ring(self) -> Membership:
-        """The latest that is known to be committed."""
+        """The latest ring that is known to be committed."""
         return self._step.placement.ring
 
     @property
     def progress(self) -> tuple[int, int]:
-        """Of the ring change under way: partitions moved, and to be moved."""
+        """How many partitions the current ring change has moved, and the total to move."""
         return self._step.placement.progress()
 
     def cluster_ms(self, now_ms: int) -> int:
-        """Cluster time: never goes back, runs on monotonic clocks, bounded over gaps."""
+        """Return the current cluster time (see `clock`)."""
         clock = self._clock
         if now_ms > clock.last_ms:
             clock.advance(now_ms)
@@ -169,7 +173,10 @@ class Replicator:
     # -- steps -----------------------------------------------------------------------------------
 
     def tick(self, now_ms: int) -> Effects:
-        """Time passes. Call every 50 ms or so; cost is independent of what is stored."""
+        """Run all timers.
+
+        Call this about every 50 ms. Its cost does not depend on the stored data.
+        """
         fx = self._begin(now_ms)
         self._heartbeats.tick()
         for replica in self.replicas.values():
@@ -183,8 +190,11 @@ class Replicator:
     def receive_all(
         self, sender: int, incarnation: int, messages: Sequence[PeerMessage], now_ms: int
     ) -> Effects:
-        """A peer's frame in one step: one batch to persist, one reply a partition. Hostile or
-        outdated messages change nothing. The sender is authentic."""
+        """Handle all messages of one frame from an authenticated peer.
+
+        The step persists one batch and sends at most one `AppendReply` per partition. Invalid and
+        outdated messages are ignored.
+        """
         fx = self._begin(now_ms)
         peer = self.peers.get(sender)
         if peer is None:
@@ -199,7 +209,7 @@ class Replicator:
         peer.heard_ms = now_ms
         for message in messages:
             if sender not in self.peers:
-                break  # it has left, as one of these said
+                break  # One of the messages reported that the sender has left the ring.
             if plausible(sender, message):
                 self._dispatch(sender, message)
             else:
@@ -207,7 +217,7 @@ class Replicator:
         return self._end(fx)
 
     def peer_connected(self, peer: int, now_ms: int) -> Effects:
-        """This node's link to the peer stands: what was lost meanwhile is sent again."""
+        """Resend whatever may have been lost while the connection to a peer was down."""
         fx = self._begin(now_ms)
         if peer in self.peers:
             self._heartbeats.send((peer,))
@@ -216,7 +226,9 @@ class Replicator:
         return self._end(fx)
 
     def peer_disconnected(self, peer: int, now_ms: int) -> Effects:
-        """A connection to or from the peer broke: elect as soon as leases allow."""
+        """Handle a broken connection by scheduling elections for the partitions that the peer
+        leads.
+        """
         fx = self._begin(now_ms)
         self._leader_gone(peer)
         return self._end(fx)
@@ -224,9 +236,11 @@ class Replicator:
     def propose(
         self, partition: int, drafts: tuple[Draft, ...], now_ms: int
     ) -> Accepted | NotLeader:
-        """Replicates drafts as one atomic batch. Gather what waits per partition and call once per
-        loop iteration. Held puts of own proposals count as held at once; deliver them at
-        ``Committed``.
+        """Replicate drafts as one atomic batch.
+
+        The caller should collect a partition's drafts and call this once per event loop iteration.
+        The new puts count as held immediately, but must not be delivered before they are
+        `Committed`.
         """
         replica = self.replicas.get(partition)
         leadership = None if replica is None else replica.leadership
@@ -237,7 +251,9 @@ class Replicator:
         return Accepted(leadership.epoch, first, self._end(fx))
 
     def durable(self, batch: int, now_ms: int) -> Effects:
-        """Everything persisted up to this batch number is on disk (fsynced)."""
+        """Record that all batches up to `batch` are synced, and run the actions that waited for
+        them.
+        """
         fx = self._begin(now_ms)
         if batch > self._step.durable:
             self._step.durable = batch
@@ -246,8 +262,10 @@ class Replicator:
     def bodies_read(
         self, read: Read, found: tuple[Copy, ...], unreadable: Spans, now_ms: int
     ) -> Effects:
-        """Storage's answer to a ``Read``: from the start of ``wanted`` as many puts as fit into
-        ``max_bytes`` (at least one), and those on the way that failed their checksum.
+        """Send the result of a `ReadRequest` to the peer that needs it.
+
+        `found` holds as many of the requested puts as fit into `max_bytes`, but at least one.
+        `unreadable` holds those that failed their checksum, which are withdrawn.
         """
         fx = self._begin(now_ms)
         if found or unreadable:
@@ -258,17 +276,16 @@ class Replicator:
         return self._end(fx)
 
     def damaged(self, partition: int, lost: Spans, now_ms: int) -> Effects:
-        """Storage found records of these LSNs unreadable (checksum). They are withdrawn and fetched
-        again.
-        """
+        """Withdraw records that failed their checksum, so that they are fetched from peers again."""
         fx = self._begin(now_ms)
         if partition in self.replicas:
             self.replicas[partition].withdraw(lost)
         return self._end(fx)
 
     def share_leases(self, partition: int, leases: bytes) -> Effects:
-        """The delivery machine's leases, passed to the other replicas. Call at heartbeat pace, when
-        changed.
+        """Send the consumer leases to the followers.
+
+        Call this once per heartbeat interval if the leases have changed.
         """
         fx = self._step.fx = Effects()
         replica = self.replicas.get(partition)
@@ -280,14 +297,20 @@ class Replicator:
         return fx
 
     def paused(self, partition: int, leases: bytes | None, now_ms: int) -> Effects:
-        """The answer to ``Effects.pausing``: the leases, None if unchanged since the last
-        ``share_leases``."""
+        """Respond to `Effects.pausing` with the final consumer leases.
+
+        Pass None if they have not changed since the last `share_leases`.
+        """
         fx = self._begin(now_ms)
         self.replicas[partition].paused(leases)
         return self._end(fx)
 
     def transfer_all(self, now_ms: int) -> Effects:
-        """SIGTERM: hand everything over. Done when ``leading()`` is empty (or 2 s have passed)."""
+        """Start handing over all partitions before shutdown.
+
+        The handover is complete when `leading()` is empty. The caller waits at most 2 seconds for
+        that.
+        """
         fx = self._begin(now_ms)
         self._step.leaving = True
         for replica in self.replicas.values():
@@ -297,9 +320,12 @@ class Replicator:
     def change_ring(
         self, asked: Join | Leave, now_ms: int, heard: Mapping[int, Member] = NOBODY
     ) -> ChangeOutcome:
-        """Take a change of the ring in. It is in force when ``ring.version`` has reached that of
-        ``Changed``, and over when it names nobody who joins or leaves. ``heard``: nodes as they
-        announced themselves."""
+        """Propose a join or a leave.
+
+        The change takes effect when `ring.version` reaches the version in `ChangeAccepted`. It is
+        finished when the ring no longer names a joining or leaving node. `announced` holds the
+        addresses and IDs that the nodes have announced.
+        """
         if not self.may_serve(RING_PARTITION, now_ms):
             return self._not_leader(RING_PARTITION)
         fx = self._begin(now_ms)
@@ -308,7 +334,7 @@ class Replicator:
             return answer
         return Changed(answer.version, self._end(fx))
 
-    # -- inside a step ---------------------------------------------------------------------------
+    # Internals
 
     def _not_leader(self, partition: int) -> NotLeader:
         leader = self.leader(partition)
@@ -332,14 +358,16 @@ class Replicator:
         if fx.gained or fx.lost or (fx.committed and self._ring_changes.pending):
             self._ring_changes.after(fx)
         if fx.gained:
-            self._heartbeats.soon()  # others forward to the new leader
+            self._heartbeats.soon()  # Peers need the new route for forwarding.
         if self._clock.jumped_ms:
             fx.jumped_ms = self._clock.take_jump()
         return fx
 
     def _release(self) -> None:
-        """Does what waited for the disk. Replies about how far a partition is stored are thinned
-        out to the last one each."""
+        """Run the deferred actions whose batches are durable.
+
+        Of several `AppendReply` messages for the same peer and partition, only the last is sent.
+        """
         step = self._step
         waiting, send = step.waiting, step.fx.send
         stored: dict[tuple[int, int], int] = {}
@@ -356,7 +384,7 @@ class Replicator:
             send.append((item.to, item.message))
 
     def _keep_clock(self) -> None:
-        """Cluster time goes to the log once a second while anything depends on it."""
+        """Write cluster time to the log once per second while any message is held."""
         if self._clock.ms - self._clock_kept_ms >= CLOCK_RECORD_MS:
             self._clock_kept_ms = self._clock.ms
             if any(replica.state.held for replica in self.replicas.values()):
@@ -365,8 +393,10 @@ class Replicator:
     # -- peers -----------------------------------------------------------------------------------
 
     def _from_a_stranger(self, sender: int, messages: Sequence[PeerMessage]) -> None:
-        """Only what it says about the ring: all whom this node knew may have been replaced while it
-        was away, or before its disk was lost."""
+        """Accept only ring updates from a node that is not a known peer.
+
+        All known peers may have been replaced while this node was down or before it lost its disk.
+        """
         for message in messages:
             if (
                 isinstance(message, RingUpdate)
@@ -385,7 +415,7 @@ class Replicator:
                 replica.leader_gone()
 
     def _reborn(self, sender: int, peer: Peer, incarnation: int) -> None:
-        """The peer restarted. What its earlier life led is free."""
+        """Handle a new incarnation of a peer by ending the leases that its previous one held."""
         first = peer.incarnation == 0
         peer.reborn(incarnation)
         self._heartbeats.send((sender,))

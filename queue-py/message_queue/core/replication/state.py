@@ -1,13 +1,13 @@
-"""What one node durably knows of one partition: the fold of its log records.
+"""A node's durable state of one partition, computed by applying its log records in order.
 
-Storage replays the log through ``apply`` at start-up; the running core applies each record when it
-hands it to the log. So what is in memory is always what a replay would give, plus what is still
-being written.
+At startup, storage replays the log through `PartitionState.apply`. The running core applies each
+record as it hands the record to the log. The state in memory therefore always equals the result of
+a replay plus the writes in flight.
 
-The records themselves are an observed-remove set without tombstones (Bieniusa et al., "An optimized
+The records form an observed-remove set without tombstones (Bieniusa et al., "An optimized
 conflict-free replicated set", 2012). The context covers every record that this node has verified on
-its own disk. A put that is covered and not held was acked, and nothing needs to be remembered about
-it: neither its arrival nor its merge from a node that missed the ack brings it back.
+its own disk. A put that is covered but not held has been acked. No tombstone is needed: receiving
+the put again, or merging with a node that missed the ack, does not restore it.
 """
 
 from __future__ import annotations
@@ -40,8 +40,10 @@ from message_queue.core.sequence_sets import Intervals, SequenceSet, Span, Spans
 
 
 class RecordSet:
-    """Puts held, settings in force, and the context. Invariant: every held LSN and every setting's
-    LSN is covered by the context."""
+    """The held puts, the current settings and the context of a partition.
+
+    The context always covers every held LSN and the LSN of every setting.
+    """
 
     __slots__ = ("context", "held", "settings")
 
@@ -52,6 +54,7 @@ class RecordSet:
 
     @classmethod
     def of(cls, summary: Summary) -> RecordSet:
+        """Build the record set that a summary describes."""
         records = cls()
         records.context = Intervals(summary.context)
         records.held = SequenceSet.of(summary.held)
@@ -65,6 +68,7 @@ class RecordSet:
         replicas: tuple[int, ...] = (),
         before: tuple[int, ...] = (),
     ) -> Summary:
+        """Return a `Summary` of these records with the given seal information."""
         return Summary(
             sealed=sealed,
             origin=origin,
@@ -76,11 +80,14 @@ class RecordSet:
         )
 
     def apply(self, epoch: int, entry: LogEntry) -> Spans:
-        """One entry of ``epoch``; idempotent and in any order. Returns the LSNs no longer held."""
+        """Apply an entry of `epoch` and return the LSNs that are no longer held.
+
+        Entries are idempotent and may be applied in any order.
+        """
         seq = entry.seq
         if type(entry) is Puts:
             last = last_seq(entry)
-            # All of them, or those that no ack has overtaken.
+            # Skip any put that is already covered, because its ack may have arrived first.
             for _, first, end in self.context.without((epoch, seq, last)):
                 self.held.add_range(epoch, first, end)
             self.context.add(epoch, seq, last)
@@ -97,15 +104,16 @@ class RecordSet:
                 for target in entry.targets:
                     found = self.held.remove_range(*target)
                     if found != (target,):
-                        # An ack that overtook its put covers it: the put is void when it comes.
+                        # The ack may have overtaken its put. Covering the LSN makes the late put a
+                        # no-op.
                         self.context.add(*target)
                     gone.extend(found)
                 return joined(gone)
             case Set(_, key, value):
                 old = self.settings.get(key)
                 if old is None or (old.epoch, old.seq) < (epoch, seq):
-                    # An empty value stays until the next election, so that an earlier setting that
-                    # comes later does not bring the key back.
+                    # Keep an empty value until the next election, so that an older setting that
+                    # arrives late cannot restore the key.
                     self.settings[key] = Setting(epoch, seq, key, value)
                 return ()
             case LeaveJoint():
@@ -114,11 +122,11 @@ class RecordSet:
                 assert_never(entry)
 
     def tidy(self) -> None:
-        """Forgets removed settings: all replicas are about to start from this very state."""
+        """Drop removed settings. This is safe only when all replicas will start from this state."""
         self.settings = {key: setting for key, setting in self.settings.items() if setting.value}
 
     def withdraw(self, lost: Spans) -> None:
-        """These records can't be read: they are neither known nor acked any more."""
+        """Forget unreadable records, so that they count as neither stored nor acked."""
         for span in lost:
             self.context.remove(*span)
             self.held.remove_range(*span)
@@ -128,7 +136,7 @@ class RecordSet:
 
 
 def merged(parts: Sequence[RecordSet]) -> RecordSet:
-    """The union: covered by any is covered; held by any and acked by none is held."""
+    """Return the union of record sets. A put is held if any set holds it and none has acked it."""
     out = RecordSet()
     for part in parts:
         out.context.update(part.context)
@@ -146,9 +154,9 @@ def merged(parts: Sequence[RecordSet]) -> RecordSet:
 
 
 class PartitionState:
-    """Read it freely; only ``apply`` changes it.
+    """A node's durable state of one partition.
 
-    Invariant: sealed <= current_epoch.
+    Only `apply` may modify it. `sealed` never exceeds `current_epoch`.
     """
 
     __slots__ = (
@@ -167,40 +175,44 @@ class PartitionState:
     def __init__(self, partition: int) -> None:
         self.partition = partition
         self.current_epoch = 0
-        """No record, seal or candidate of an epoch below this one is accepted. Never falls."""
+        """Records, seals and candidates of lower epochs are rejected. It never decreases."""
         self.ring = 0
         self.status = ReplicaStatus.EMPTY
         self.sealed = 0
-        """The epoch of the last seal installed here: older epochs are closed."""
+        """The epoch of the last installed seal. All earlier epochs are closed."""
         self.origin = 0
         self.replicas: tuple[int, ...] = ()
-        """Who decides, as that seal says (``Quorum``); (): whom the founding ring names."""
+        """The replicas named by that seal. Empty means those that the initial ring assigns."""
         self.before: tuple[int, ...] = ()
         self.records = RecordSet()
         self.copied = SequenceSet()
-        """Bodies fetched for a seal that is still to come. A copy is the same whoever asked for it:
-        what was fetched for a failed election serves the next one."""
+        """Puts fetched for a pending seal.
+
+        A put is the same in every epoch, so those fetched for a failed election are reused by the
+        next one.
+        """
 
     @property
     def held(self) -> SequenceSet:
-        """The messages (and other puts) that are stored and not acked."""
+        """The messages and other puts that are stored and not acked."""
         return self.records.held
 
     def summary(self) -> Summary:
+        """Return the complete state without the message bodies."""
         return self.records.summary(self.sealed, self.origin, self.replicas, self.before)
 
     def has_body(self, epoch: int, seq: int) -> bool:
-        """The put is somewhere in this node's log, in force or copied: its body must be kept."""
+        """Return whether a put is held or copied, in which case the log must keep its body."""
         return self.records.held.has(epoch, seq) or self.copied.has(epoch, seq)
 
     def bodies(self) -> SequenceSet:
-        """All LSNs for which ``has_body`` is true."""
+        """Return all LSNs for which `has_body` is true."""
         bodies = self.records.held.copy()
         bodies.update(self.copied)
         return bodies
 
     def apply(self, record: LogRecord) -> Spans:
-        """Takes a record of this partition. Returns the LSNs whose bodies are needed no more."""
+        """Apply a record of this partition and return the LSNs whose bodies are no longer needed."""
         match record:
             case AppendRecord():
                 epoch = record.epoch
@@ -240,11 +252,12 @@ class PartitionState:
         self.ring = max(self.ring, ring)
 
     def _replace(self, record: SealRecord | CheckpointRecord | ReleaseRecord) -> None:
-        """What is held now is what the record says."""
+        """Replace the whole state with the one that a record describes."""
         match record:
             case SealRecord(_, epoch, ring, summary):
                 again = epoch == self.sealed
-                # A seal that comes again may be older than what ended its joint quorum.
+                # A repeated seal may predate the LeaveJoint entry and must not restore the joint
+                # quorum.
                 settled = again and self.replicas and not self.before
                 records = RecordSet.of(summary)
                 self.records = merged([records, self.records]) if again else records
@@ -269,8 +282,11 @@ class PartitionState:
                 self.status = ReplicaStatus.RECOVERING
 
     def checkpoint(self) -> CheckpointRecord:
-        """The whole state as one record. Handed to the log after all records so far, it makes those
-        before it redundant, except the puts whose bodies are still needed."""
+        """Return the whole state as one record.
+
+        Once it is written after all current records, those records are redundant, except for the
+        puts whose bodies are still needed.
+        """
         return CheckpointRecord(
             partition=self.partition,
             current_epoch=self.current_epoch,

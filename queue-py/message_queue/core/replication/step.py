@@ -1,23 +1,27 @@
-"""The boundary of the replication core: what a step is given, and what it asks of the node. The
-order of the fields of `Effects` is the contract.
+"""The interface between the replication core and the node: configuration, proposals and effects.
 
-    1. ``persist`` is handed to the log, in order. The log is one sequence: what was handed over
-       earlier is durable earlier. When everything up to a ``batch`` is durable,
-       ``Replicator.durable(batch)`` is called; one call may cover many batches (group commit).
-    2. ``send`` may leave at once, in parallel with 1: no message in it speaks of anything that this
-       step persists. Replies that do (a vote, "stored") are kept by the core and come out of
-       ``durable``. What goes to a ``spare`` peer may be held back for some milliseconds.
-    3. ``reads``: bodies to fetch from storage; they come back by ``Replicator.bodies_read``.
-    4. ``committed`` before ``lost`` before ``gained``: first answer, then stop, then start.
-    5. ``pausing``: these partitions are about to be handed over, and nothing is delivered any more:
-       tell the leases as they stand (``Replicator.paused``), however many they are.
-    6. ``ring``: another ring is in force; keep it, and dial whom it names.
-    7. ``forget``: these LSNs are dead. The log may drop them from its index at once; they are safe
-       to reclaim from disk only after a checkpoint is durable (see ``PartitionState.checkpoint``).
+Each call into the core is a step that returns `Effects`. The node must carry them out in this
+order:
 
-A failed write or fsync ends the node: the core is never told that something was not durable.
+1. Append `persist` to the log. The log is sequential, so earlier records become durable first. When
+   everything up to `batch` is durable, call `Replicator.durable(batch)`. One call may cover many
+   batches (group commit).
+2. Send the messages in `send`. They need not wait for step 1, because none of them depends on a
+   record that this step persists. The core holds back replies that do, such as votes, and returns
+   them from `durable`. Messages to a `spare` peer may be delayed by a few milliseconds.
+3. Fetch the bodies in `reads` from storage and pass them to `Replicator.bodies_read`.
+4. Handle `committed`, then `lost`, then `acquired`: respond to clients, stop delivery, start
+   delivery.
+5. For each partition in `pausing`, which is about to be handed over and no longer delivers, pass
+   the current consumer leases to `Replicator.paused`, however many there are.
+6. If `ring` is set, store the new ring and connect to its members.
+7. Remove the LSNs in `forget` from the index. Their disk space may be reclaimed only after a
+   checkpoint is durable (see `PartitionState.checkpoint`).
 
-Below the boundary is what every role works with: quorums, the ring in force, the peers, and `Step`.
+The core is never notified of a failed write or fsync. Storage either retries until the data is
+durable or halts the node.
+
+The rest of the module holds what all roles share: `Quorum`, `ReplicaPlacement`, `Peer` and `Step`.
 """
 
 from __future__ import annotations
@@ -53,37 +57,39 @@ BEATS_KEPT = 64
 
 
 class ReplicationConfig(Struct, frozen=True):
-    """Where this node stands. ``membership``: the ring as last known here, and ``place`` what it
-    means. (With ``preference``, p's replicas, best leader first, there is no ring to change: for
-    tests of what does not depend on it.)
+    """A node's identity, ring and timing parameters.
+
+    `membership` is the last ring that the node knew, and `place` maps a ring to the replicas of
+    each partition. Tests that need no ring changes can pass fixed replicas in `preference` instead,
+    with the preferred leader first.
     """
 
     node: int
     nodes: int
-    incarnation: int  # strictly greater at every boot, durable before the core starts; never 0
+    incarnation: int  # Nonzero, greater at every start, and durable before the core starts.
     preference: tuple[tuple[int, ...], ...] = ()
     membership: Membership | None = None
     place: Callable[[Membership], dict[int, tuple[int, ...]]] = placement
-    fresh: bool = False  # the store was empty at this start: a new node, or one that lost its disk
-    seed: int = 0  # chance: jitter of elections, origins
-    wall_ms: int = 0  # the wall clock at start: where cluster time begins in a new cluster
-    stopped_ms: int = 0  # for how long this node was stopped, as far as it knows
+    fresh: bool = False  # The store was empty at startup: a new node or a lost disk.
+    seed: int = 0  # Seeds the election jitter and the partition origins.
+    wall_ms: int = 0  # Wall clock at startup, which is the initial time of a new cluster.
+    stopped_ms: int = 0  # How long this node was stopped, as far as it can tell.
     heartbeat_ms: int = 200
-    lease_ms: int = 600  # a replica that renewed a leader votes for nobody else for this long
-    patience_ms: int = 900  # a silent leader without a broken connection is replaced after this
-    timeout_ms: int = 300  # what is unanswered for so long is sent again
-    slowdown: int = 1  # times the head starts in elections, which must outlast a round trip
-    prefer_ms: int = 1_500  # a better leader must be back for this long before it is given its own
-    # a new cluster forms when all nodes are there; after this long a majority does, which is safe
-    # only if no disk is lost before the others have come
+    lease_ms: int = 600  # After renewing a lease, a follower votes for no other node for this long.
+    patience_ms: int = 900  # A silent but connected leader is replaced after this.
+    timeout_ms: int = 300  # Unanswered requests are resent after this.
+    slowdown: int = 1  # Scales the head starts in elections, which must exceed a round trip.
+    prefer_ms: int = 1_500  # A preferred leader must be up this long before it takes over.
+    # A new cluster bootstraps when all nodes are up. After this time a majority suffices, which is
+    # safe only if no disk is lost before the remaining nodes start.
     founding_ms: int = NEVER_MS
-    window_bytes: int = 1 << 20  # per partition, kept for replicas that missed something
-    pauses: bool = False  # the node answers ``Effects.pausing`` with the leases
-    copy_bytes: int = 1 << 20  # one message of copies at most
+    window_bytes: int = 1 << 20  # Recent entries kept per partition for resending.
+    pauses: bool = False  # Whether the node responds to `Effects.pausing` with its leases.
+    copy_bytes: int = 1 << 20  # The size limit of one `Copies` message.
 
     @property
     def drift_ms(self) -> int:
-        """A leader ends its lease this much before its replicas do: clocks may differ by 10 %."""
+        """How much earlier a leader's lease ends than its followers', to allow 10% clock drift."""
         return self.lease_ms // 10
 
 
@@ -92,7 +98,7 @@ class ReplicationConfig(Struct, frozen=True):
 
 @final
 class PutDraft(Struct, frozen=True):
-    """A put without its seq."""
+    """A proposed put that has no sequence number yet."""
 
     meta: bytes
     body: bytes
@@ -100,7 +106,7 @@ class PutDraft(Struct, frozen=True):
 
 @final
 class RunDraft(Struct, frozen=True):
-    """Puts that share a meta, one after the other."""
+    """Proposed consecutive puts that share a meta."""
 
     meta: bytes
     bodies: tuple[bytes, ...]
@@ -108,13 +114,13 @@ class RunDraft(Struct, frozen=True):
 
 @final
 class AckDraft(Struct, frozen=True):
-    """LSNs to be forgotten for ever. LSNs that are not held are passed over."""
+    """A proposal to remove puts permanently. LSNs that are not held are ignored."""
 
     targets: Spans
 
 
 class SetDraft(Struct, frozen=True):
-    """A setting; an empty value removes the key."""
+    """A proposed setting. An empty value removes the key."""
 
     key: str
     value: bytes
@@ -124,8 +130,10 @@ Draft = PutDraft | RunDraft | AckDraft | SetDraft
 
 
 class Accepted(Struct, frozen=True):
-    """The drafts got the seqs from ``first`` on (a run as many as it has bodies) of ``epoch``; they
-    are done when ``Committed.upto`` reaches the last.
+    """The result of a successful proposal.
+
+    The drafts have consecutive sequence numbers from `first` in `epoch`, and a run has one for each
+    body. They are committed when `Committed.upto` reaches the last of them.
     """
 
     epoch: int
@@ -134,7 +142,10 @@ class Accepted(Struct, frozen=True):
 
 
 class NotLeader(Struct, frozen=True):
-    """Nothing was proposed (definite). ``leader``: where to forward to; None: nobody known now."""
+    """The result of a proposal that certainly had no effect, because this node is not serving.
+
+    `leader` is the node to forward to, or None if no leader is known.
+    """
 
     leader: int | None
 
@@ -143,7 +154,7 @@ class NotLeader(Struct, frozen=True):
 
 
 class Read(Struct, frozen=True):
-    """Fetch these puts for a peer that copies a partition; answer with what is readable."""
+    """A request to read puts from storage for a peer that is copying a partition."""
 
     to: int
     partition: int
@@ -153,8 +164,9 @@ class Read(Struct, frozen=True):
 
 
 class Committed(Struct, frozen=True):
-    """Records 1..upto of this epoch are durable on a majority: answer their clients, deliver their
-    puts.
+    """A notice that records 1 to `upto` of an epoch are durable on a majority.
+
+    The node can now respond to their clients and deliver their messages.
     """
 
     partition: int
@@ -163,10 +175,10 @@ class Committed(Struct, frozen=True):
 
 
 class Gained(Struct, frozen=True):
-    """This node leads the partition from now on. Everything held by it is durable on a majority.
+    """A notice that this node now leads a partition. All that it holds is durable on a majority.
 
-    Rebuild the delivery machine from ``held`` and ``settings`` (``PartitionState``); ``leases`` are
-    the last ``ConsumerLeases`` of the previous leader that got here, or empty.
+    The node must rebuild the delivery machine from the held puts and settings in `PartitionState`.
+    `leases` is the last `ConsumerLeases` payload received from the previous leader, or empty.
     """
 
     partition: int
@@ -175,8 +187,11 @@ class Gained(Struct, frozen=True):
 
 
 class Lost(Struct, frozen=True):
-    """This node no longer leads the epoch. Proposals not yet committed are of unknown outcome
-    (``"definite": false``), except with ``clean``: then none was in flight."""
+    """A notice that this node no longer leads an epoch.
+
+    Uncommitted proposals have an unknown outcome (`"definite": false`). If `clean` is set, no
+    proposal was in flight.
+    """
 
     partition: int
     epoch: int
@@ -184,22 +199,22 @@ class Lost(Struct, frozen=True):
 
 
 class Note(Struct, frozen=True):
-    """Something an operator may want to read: a line in the log, an event on /events, a counter."""
+    """An event for operators, which the node turns into a log line, an /events entry or a counter."""
 
-    name: str  # e.g. "takeover_started", "owner_elected", "owner_lost", "sealed", "copied"
+    name: str  # For example "takeover_started", "owner_elected" or "sealed".
     partition: int
     epoch: int
     detail: str
 
 
 class Effects(Struct):
-    """One step's consequences. See the module's docstring for what must precede what."""
+    """The actions that one step requires. The module docstring specifies their order."""
 
-    jumped_ms: int = 0  # cluster time jumped ahead: leases granted here go on for as long as ever
-    batch: int = 0  # > 0 when ``persist`` is not empty: the number to report to ``durable``
+    jumped_ms: int = 0  # Cluster time jumped by this much, so consumer leases must be postponed.
+    batch: int = 0  # The number to pass to `Replicator.durable`, or 0 if `persist` is empty.
     persist: list[LogRecord] = []
     send: list[tuple[int, PeerMessage]] = []
-    spare: Collection[int] = ()  # a majority is there without these
+    spare: Collection[int] = ()  # Peers that the last commit did not need.
     reads: list[Read] = []
     committed: list[Committed] = []
     lost: list[Lost] = []
@@ -210,19 +225,20 @@ class Effects(Struct):
     notes: list[Note] = []
 
 
-# --- inside a step --------------------------------------------------------------------------------
+# State that all roles share
 
 
 class Quorum(Struct, frozen=True):
-    """``replicas`` decide; together with ``before``, while those hand over.
+    """The replicas whose majority decides for a partition.
 
-    A seal names the replicas. One that hands over from others names those too: then a majority of
-    *both* is needed, to elect, to renew and to commit, until the seal itself is known to be on both
-    majorities (``LeaveJoint``). Why two leaders can't be: whoever knows only the old set needs a
-    majority of it, meets one that has the new seal, and learns that the new set must agree (joint
-    consensus, Ongaro and Ousterhout 2014, §6, with seals for log entries; the sealing of the old
-    set is that of Stoppable Paxos, Lamport et al. 2008). The new set therefore decides alone from
-    then on.
+    A seal names the replicas. When a partition moves, the seal also names `old_replicas`.
+    Elections, lease renewals and commits then need a majority of both sets, until the seal is known
+    to be on both majorities (`LeaveJoint`). After that, the new set decides alone.
+
+    This rules out two leaders. A candidate that knows only the old set needs a majority of it, so
+    it reaches a node that has the new seal and learns that the new set must agree too. This is
+    joint consensus (Ongaro and Ousterhout 2014, §6) with seals in place of log entries. The old set
+    is sealed as in Stoppable Paxos (Lamport et al. 2008).
     """
 
     replicas: tuple[int, ...]
@@ -230,54 +246,55 @@ class Quorum(Struct, frozen=True):
 
     @property
     def groups(self) -> tuple[tuple[int, ...], ...]:
-        """Each must agree by majority."""
+        """The replica sets that each need a majority."""
         return (self.replicas, self.before) if self.before else (self.replicas,)
 
     @property
     def nodes(self) -> tuple[int, ...]:
-        """All of them, the replicas first."""
+        """All nodes of both sets, with the current replicas first."""
         return self.replicas + tuple(node for node in self.before if node not in self.replicas)
 
     def others(self, me: int) -> tuple[int, ...]:
-        """All but one."""
+        """Return all nodes except `me`."""
         return tuple(node for node in self.nodes if node != me)
 
     def enough(self, agreed: Collection[int]) -> bool:
-        """A majority of each group is among them."""
+        """Return whether `agreed` contains a majority of each group."""
         return all(sum(n in agreed for n in g) > len(g) // 2 for g in self.groups)
 
     def everybody(self, agreed: Collection[int]) -> bool:
+        """Return whether `agreed` contains every node."""
         return all(node in agreed for node in self.nodes)
 
     def hopeless(self, refused: Collection[int]) -> bool:
-        """Some group can't reach a majority without these."""
+        """Return whether some group cannot reach a majority without the nodes in `refused`."""
         return any(len(g) - sum(n in refused for n in g) <= len(g) // 2 for g in self.groups)
 
     def reached(self, marks: Mapping[int, int]) -> int:
-        """The highest mark that a majority of each group has reached."""
+        """Return the highest position that a majority of each group has reached."""
         if not self.before:
             return sorted(map(marks.__getitem__, self.replicas))[(len(self.replicas) - 1) // 2]
         return min(sorted((marks[n] for n in g), reverse=True)[len(g) // 2] for g in self.groups)
 
     @property
     def witnesses(self) -> int:
-        """So many of the replicas that one of them took part in every election so far."""
+        """The smallest number of replicas that must include a voter of every past election."""
         return len(self.replicas) - len(self.replicas) // 2
 
 
 class ReplicaPlacement:
-    """The ring in force, and where it wants each partition."""
+    """The current ring and the replicas that it assigns to each partition."""
 
     def __init__(self, config: ReplicationConfig) -> None:
         self._config = config
         self.ring: Membership
-        """The latest that is known to be committed."""
+        """The latest ring that is known to be committed."""
         self.preference: dict[int, tuple[int, ...]]
-        """Its replicas for each partition, best leader first."""
+        """The assigned replicas of each partition, with the preferred leader first."""
         self.moved: frozenset[int]
-        """Partitions that the change under way takes to other replicas."""
+        """The partitions that the current ring change assigns to different replicas."""
         self.in_place: dict[int, int] = {}
-        """Partition -> the version of the ring for which its leader said that it is in place."""
+        """Maps a partition to the ring version for which its leader reported it as in place."""
         first = config.membership or Membership(
             1,
             config.nodes,
@@ -299,7 +316,7 @@ class ReplicaPlacement:
         return dict(enumerate(config.preference)) if config.preference else config.place(ring)
 
     def adopt(self, ring: Membership) -> None:
-        """Another ring is in force: it says where partitions shall go."""
+        """Switch to a new ring and compute which partitions must move."""
         self.ring = ring
         self.preference = self._placed(ring)
         self.moved = frozenset()
@@ -308,19 +325,22 @@ class ReplicaPlacement:
             self.moved = frozenset(p for p, n in self.preference.items() if set(n) != set(old[p]))
 
     def viable(self, ring: Membership, up: Collection[int]) -> bool:
-        """With that ring, each partition would have a majority that is up."""
+        """Return whether every partition would have a majority of nodes in `up` under `ring`."""
         placed = self._placed(ring).values()
         return all(sum(node in up for node in r) > len(r) // 2 for r in placed)
 
     def version(self, state: PartitionState) -> int:
-        """The version under which this node stands for a partition and seals it: the latest that it
-        knows, or has voted under. Who told it of that one may have lost it with its disk before
-        telling anybody what is in it; only a leader of the ring's partition can find it again, and
-        replicas accept no version below their own."""
+        """Return the ring version to use when running for a partition or sealing it.
+
+        This is the latest version that the node knows or has voted under. The node that reported
+        that version may have lost its disk before it shared the ring itself. Only a leader of the
+        ring's partition can then recover the ring, and replicas reject any version below their own,
+        so elections must be able to use the bare number.
+        """
         return max(self.ring.version, state.ring)
 
     def quorum(self, state: PartitionState) -> Quorum:
-        """Who decides about a partition, as this node knows from its seal."""
+        """Return the quorum of a partition according to this node's latest seal."""
         if not state.sealed:
             return Quorum(self.preference[state.partition])
         return self.named(state.partition, state.replicas, state.before)
@@ -328,13 +348,15 @@ class ReplicaPlacement:
     def named(
         self, partition: int, replicas: tuple[int, ...], before: tuple[int, ...] = ()
     ) -> Quorum:
-        """Who decides if a seal names these. If it names nobody, it is the founders' own."""
+        """Return the quorum of a seal that names these replicas, or the initial one if it names
+        none.
+        """
         if not replicas:
             return Quorum(self._founders[partition])
         return Quorum(self.ranked(partition, replicas), before)
 
     def ranked(self, partition: int, replicas: tuple[int, ...]) -> tuple[int, ...]:
-        """Replicas in the ring's order: best leader first, those that it does not want last."""
+        """Sort replicas by the ring's preference, with nodes that the ring does not assign last."""
         wanted = self.preference[partition]
         if replicas == wanted:
             return replicas
@@ -342,42 +364,46 @@ class ReplicaPlacement:
         return tuple(sorted(replicas, key=lambda node: (rank.get(node, len(rank)), node)))
 
     def rank(self, state: PartitionState, node: int) -> int:
-        """A node's place among the replicas; beyond the last if it is none."""
+        """Return a node's index among the replicas, or the number of replicas if it is not one."""
         replicas = self.quorum(state).replicas
         return replicas.index(node) if node in replicas else len(replicas)
 
     def progress(self) -> tuple[int, int]:
-        """How many partitions the change under way has moved, and how many it has to."""
+        """Return how many partitions the current ring change has moved, and the total to move."""
         version = self.ring.version
         return sum(self.in_place.get(p) == version for p in self.moved), len(self.moved)
 
 
 class Peer:
-    """Another node, as this one sees it."""
+    """This node's knowledge of another node."""
 
     def __init__(self) -> None:
         self.incarnation = 0
-        """Its present life; messages of an earlier one are void."""
+        """The peer's current incarnation. Messages from earlier ones are ignored."""
         self.beat = 0
-        """Its latest heartbeat."""
+        """The round number of the peer's latest heartbeat."""
         self.full_ms = 0
-        """Its cluster time, had it never stood still; as it said last."""
+        """The last `ClusterClock.uncapped_ms` that the peer reported."""
         self.heard_ms: int | None = None
         self.alive_since_ms = 0
         self.hears_me = False
-        """Its last heartbeat named this life of this node: it was sent after this node's start."""
+        """Whether the peer's last heartbeat named this node's incarnation, which proves that it was
+        sent after this node started.
+        """
         self.ring = 0
-        """The version of its ring, as its last heartbeat said."""
+        """The ring version in the peer's last heartbeat."""
         self.outlived = False
-        """It knows a later life of this node, and does not listen to this one."""
+        """Whether the peer knows a later incarnation of this node and therefore ignores this one.
+        """
         self.beats: dict[int, tuple[int, tuple[tuple[int, int], ...]]] = {}
-        """Own heartbeats on their way to it: when sent, and for which (partition, epoch)."""
+        """Unanswered heartbeats by round: the send time and the (partition, epoch) pairs."""
 
     def alive(self, now_ms: int, within_ms: int) -> bool:
+        """Return whether the peer sent a message within the last `within_ms`."""
         return self.heard_ms is not None and now_ms - self.heard_ms <= within_ms
 
     def reborn(self, incarnation: int) -> None:
-        """It restarted: what it said before says nothing about now."""
+        """Forget what the peer reported before it restarted."""
         self.incarnation = incarnation
         self.beat = 0
         self.hears_me = False
@@ -385,14 +411,14 @@ class Peer:
         self.heard_ms = None
 
     def sent(self, beat: int, named: tuple[tuple[int, int], ...], now_ms: int) -> None:
-        """A heartbeat that names these (partition, epoch) was sent."""
+        """Remember a heartbeat that asks the peer to renew these (partition, epoch) leases."""
         self.beats[beat] = (now_ms, named)
         if len(self.beats) > BEATS_KEPT:
             del self.beats[next(iter(self.beats))]
 
 
 class DeferredReply(Struct, frozen=True):
-    """A message that speaks of something that may not be durable yet."""
+    """A reply that must wait until the records it refers to are durable."""
 
     to: int
     message: PeerMessage
@@ -400,8 +426,11 @@ class DeferredReply(Struct, frozen=True):
 
 @final
 class OwnWrite(Struct, frozen=True):
-    """This node's own vote (``upto`` -1), seal (0) or records up to ``upto`` count when they are
-    durable."""
+    """A local write that counts toward a majority once it is durable.
+
+    `upto` is -1 for this node's own vote, 0 for its seal, and otherwise the last sequence number
+    written.
+    """
 
     partition: int
     epoch: int
@@ -409,11 +438,11 @@ class OwnWrite(Struct, frozen=True):
 
 
 class Step:
-    """The step under way: its time, its effects so far, and what every part of the core looks at.
+    """The context of the current step: its time, its effects so far, and the shared state.
 
-    Here alone is decided what is "durable before told". Everything handed to ``persist`` in a step
-    belongs to that step's batch; ``later`` keeps something back until the newest batch, and with it
-    all that it may speak of, is durable.
+    This class enforces the rule that a record is durable before any message refers to it. All
+    records passed to `persist` in one step form one batch. `defer` holds an action back until the
+    newest batch, and therefore every earlier one, is durable.
     """
 
     def __init__(
@@ -435,15 +464,15 @@ class Step:
         self.batch = 0
         self.durable = 0
         self.beat = 0
-        """Rounds of heartbeats sent."""
+        """The number of heartbeat rounds sent."""
         self.leaving = False
-        """This node hands over all that it leads, and stands for nothing."""
+        """Whether the node is handing over its partitions and must not run in elections."""
         self.waiting: deque[tuple[int, DeferredReply | OwnWrite]] = deque()
-        """Each with the batch that it waits for."""
+        """Deferred actions, each with the batch number that it waits for."""
         self._chance = config.seed & WORD
 
     def persist(self, record: LogRecord, state: PartitionState | None = None) -> None:
-        """Hands a record to the log, and applies it to the state that replaying it would change."""
+        """Add a record to this step's batch, and apply it to `state` if one is given."""
         fx = self.fx
         if not fx.batch:
             self.batch += 1
@@ -455,25 +484,28 @@ class Step:
                 fx.forget.append((state.partition, gone))
 
     def send(self, to: int, message: PeerMessage) -> None:
+        """Queue a message that does not need to wait for the disk."""
         self.fx.send.append((to, message))
 
     def later(self, item: DeferredReply | OwnWrite) -> None:
-        """To be done when all that was persisted so far is durable."""
+        """Hold back an action until everything persisted so far is durable."""
         self.waiting.append((self.batch, item))
 
     def note(self, name: str, partition: int, epoch: int, detail: str = "") -> None:
+        """Report an event for operators."""
         self.fx.notes.append(Note(name, partition, epoch, detail))
 
     def heard(self, node: int, within_ms: int) -> bool:
-        """Whether anything came from that peer lately."""
+        """Return whether `node` is a peer that sent a message within the last `within_ms`."""
         peer = self.peers.get(node)
         return peer is not None and peer.alive(self.now_ms, within_ms)
 
     def is_up(self, node: int) -> bool:
+        """Return whether a peer sent a message within the last lease period."""
         return self.heard(node, self.config.lease_ms)
 
     def word(self) -> int:
-        """64 bits of chance: splitmix64 (Steele, Lea, Flood 2014), seeded by the configuration."""
+        """Return 64 random bits from the seeded splitmix64 generator (Steele, Lea, Flood 2014)."""
         self._chance = (self._chance + 0x9E3779B97F4A7C15) & WORD
         z = self._chance
         z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & WORD
@@ -481,5 +513,5 @@ class Step:
         return z ^ (z >> 31)
 
     def below(self, limit: int) -> int:
-        """By chance, 0..limit-1, evenly enough."""
+        """Return an approximately uniform random integer from 0 to `limit` - 1."""
         return self.word() % limit
