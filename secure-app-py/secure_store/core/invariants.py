@@ -39,7 +39,7 @@ def check_node(state: PairState) -> None:
 
 
 def check_early_sends(state: PairState) -> None:
-    """Check that records are sent before the primary's fsync only if the in-step flag is durable."""
+    """Check that records are sent before their fsync only if the in-step flag is durable."""
     session = state.session
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return

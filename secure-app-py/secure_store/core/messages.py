@@ -86,7 +86,7 @@ class Ack(msgspec.Struct, frozen=True, tag="ack"):
 
 
 class InStep(msgspec.Struct, frozen=True, tag="in_step"):
-    """Primary to replica: from now on, the primary acknowledges only writes that the replica has."""
+    """Primary to replica: from now on, only writes that the replica has are acknowledged."""
 
     pass
 

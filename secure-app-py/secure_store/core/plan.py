@@ -116,7 +116,7 @@ Op = KeyOp | RevokeOp | SpendOp | AddOp
 
 @dataclass(frozen=True, slots=True)
 class Idempotency:
-    """Identifies retries: a hash of the principal and idempotency key, and a hash of the request."""
+    """The hashes that identify a retry: one of the principal and key, and one of the request."""
 
     scope_hash: bytes
     request_hash: bytes

@@ -228,7 +228,7 @@ def on_snapshot_end(state: PairState, fx: Effects, row_count: int) -> None:
 def send_tail(
     state: PairState, fx: Effects, records: tuple[Record, ...] | None, now_ms: int
 ) -> None:
-    """Send records that the restarted primary is missing, or close the link if they were trimmed."""
+    """Send the records that a restarted primary lacks, or close the link if they were trimmed."""
     if not records:
         end_session(state, fx, "The tail that was asked for is not kept")
         return

@@ -60,7 +60,7 @@ class TokenSet:
         return accessor in self.by_accessor or bool(self._children.get(accessor))
 
     def expired(self, now_ms: int, limit: int) -> list[str]:
-        """Return the accessors of up to `limit` tokens that expired before `now_ms`, oldest first."""
+        """Return up to `limit` accessors of tokens that expired before `now_ms`, oldest first."""
         found: list[tuple[int, str]] = []
         while self._expiring and self._expiring[0][0] < now_ms and len(found) < limit:
             entry = heapq.heappop(self._expiring)
