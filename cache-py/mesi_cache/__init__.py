@@ -9,6 +9,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from mesi_cache import _compat  # noqa: F401 - registers the earlier module names
+
 if TYPE_CHECKING:
     from mesi_cache.client import CacheClient
     from mesi_cache.config import ConfigError

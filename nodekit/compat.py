@@ -1,0 +1,48 @@
+"""Keep the import paths of moved modules working."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+
+def alias_modules(package: str, moved: Mapping[str, Sequence[str]]) -> None:
+    """Make the earlier names of a package's modules importable.
+
+    Nothing is imported until a program uses an earlier name.
+
+    Args:
+        package: Name of the top-level package.
+        moved: For each earlier module name, the modules that now hold its contents. All names are
+            relative to `package`.
+    """
+    aliases = {
+        f"{package}.{old_name}": [f"{package}.{name}" for name in new_names]
+        for old_name, new_names in moved.items()
+    }
+    # The hook goes first, because a leftover __pycache__ directory would count as a package.
+    sys.meta_path.insert(0, _AliasImporter(aliases))
+
+
+class _AliasImporter(MetaPathFinder, Loader):
+    """An import hook that builds an earlier module from the modules that replaced it."""
+
+    def __init__(self, aliases: Mapping[str, Sequence[str]]) -> None:
+        self._aliases = aliases
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if fullname not in self._aliases:
+            return None
+        is_package = any(name.startswith(f"{fullname}.") for name in self._aliases)
+        return ModuleSpec(fullname, self, is_package=is_package)
+
+    def exec_module(self, module: ModuleType) -> None:
+        for name in self._aliases[module.__name__]:
+            contents = vars(import_module(name))
+            vars(module).update({k: v for k, v in contents.items() if not k.startswith("_")})
