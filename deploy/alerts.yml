@@ -1,4 +1,4 @@
-# Prometheus: rule_files: [alerts.yml]. The jobs have the names of the commands (prometheus.yml).
+# Prometheus alerting rules. They rely on the job names in prometheus.yml, which also loads this file.
 groups:
   - name: all
     rules:
@@ -6,72 +6,72 @@ groups:
         expr: up{job=~"lock-manager|message-queue|mesi-cache|secure-store"} == 0
         for: 1m
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} does not answer."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is not responding."
   - name: lock-manager
     rules:
       - alert: LockManagerWithoutLeader
         expr: sum by (job) (lock_is_leader) < 1
         for: 30s
         annotations:
-          summary: "No node leads: no lock can be had or given back."
+          summary: "The lock manager has no leader, so locks cannot be acquired or released."
       - alert: LockManagerLeaderChanges
         expr: sum by (job) (increase(lock_elections_won_total[15m])) > 3
         for: 0s
         annotations:
-          summary: "The leader has changed more than three times in 15 minutes: look at the network and the disks."
+          summary: "The leader has changed more than three times in 15 minutes. Check the network and the disks."
       - alert: LockManagerSlowCommits
         expr: max by (job) (lock_latency_ms{of="commit",quantile="p99"}) > 250
         for: 5m
         annotations:
-          summary: "A grant takes more than 250 ms to be durable on a majority."
+          summary: "The 99th percentile of commit latency is above 250 ms."
   - name: message-queue
     rules:
       - alert: MessageQueueDeadLetters
         expr: sum by (job) (increase(queue_messages_dead_lettered_total[15m])) > 0
         for: 0s
         annotations:
-          summary: "Messages failed as often as they may: see the queues that end in .dead."
+          summary: "Messages have reached their delivery limit. Check the queues whose names end in .dead."
       - alert: MessageQueueDamage
         expr: increase(queue_damaged_records_total[1h]) > 0
         for: 0s
         annotations:
-          summary: "{{ $labels.instance }} read damaged records from its disk; they were fetched again from other nodes."
+          summary: "{{ $labels.instance }} read damaged records from its disk. They were fetched again from other nodes."
       - alert: MessageQueueErrors
         expr: rate(queue_errors_total[5m]) > 0.05 * rate(queue_requests_total[5m])
         for: 5m
         annotations:
-          summary: "More than 5 % of the requests to {{ $labels.instance }} fail."
+          summary: "More than 5% of the requests to {{ $labels.instance }} are failing."
   - name: mesi-cache
     rules:
       - alert: CacheStoreFails
         expr: increase(mesi_cache_store_failures_total[5m]) > 0
         for: 5m
         annotations:
-          summary: "The store behind {{ $labels.instance }} does not answer: what is not cached is 503."
+          summary: "The backing store of {{ $labels.instance }} is not responding, so requests for uncached keys fail with 503."
       - alert: CachePeersAway
         expr: mesi_cache_peers_connected < on (job) group_left () max by (job) (max_over_time(mesi_cache_peers_connected[1h]))
         for: 2m
         annotations:
-          summary: "{{ $labels.instance }} does not reach all other nodes: their keys are 503 there."
+          summary: "{{ $labels.instance }} cannot reach all its peers, so it returns 503 for the keys whose home they are."
   - name: secure-store
     rules:
       - alert: SecureStoreDegraded
         expr: max by (job) (secure_store_degraded) > 0
         for: 1m
         annotations:
-          summary: "The replica is away: new writes are on one disk only."
+          summary: "The replica is unavailable, so new writes are stored on only one node."
       - alert: SecureStoreAuditRefusals
         expr: increase(secure_store_audit_refusals_total[5m]) > 0
         for: 0s
         annotations:
-          summary: "No audit file can be written, so {{ $labels.instance }} refuses requests."
+          summary: "{{ $labels.instance }} is rejecting requests because it cannot write its audit log."
       - alert: SecureStoreDamage
         expr: increase(secure_store_damaged_reads_total[1h]) > 0
         for: 0s
         annotations:
-          summary: "{{ $labels.instance }} found a stored value that was changed or is damaged."
+          summary: "{{ $labels.instance }} found a stored value that is corrupt or has been tampered with."
       - alert: SecureStoreGuessing
         expr: rate(secure_store_unauthenticated_total[5m]) > 1
         for: 5m
         annotations:
-          summary: "Somebody tries tokens that are not valid at {{ $labels.instance }}."
+          summary: "{{ $labels.instance }} is receiving more than one request per second without a valid token."

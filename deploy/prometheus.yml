@@ -1,5 +1,5 @@
-# What to scrape, and the rules. Replace the addresses by those of your nodes.
-# Each token file holds a token that may read; leave `authorization` out where nodes want none.
+# Example Prometheus configuration. Replace the addresses with those of your nodes.
+# Each token file must contain a token with read permission. Omit `authorization` if the nodes need no token.
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: lock-manager
