@@ -56,7 +56,7 @@ BUGS: dict[str, tuple[type, str, Callable[..., Any], Case]] = {
     "a copy lives on after its lease": (
         Line,
         "alive",
-        lambda line, now_ms: now_ms < line.stop_ms,
+        lambda line, now_ms: now_ms < line.ttl_deadline_ms,
         Case(two_nodes([READ, MORE], [MORE, READ]), Budget(drop=1, time=(OVER,)), most_letters=3),
     ),
     "what an invalidation killed is installed": (
