@@ -55,7 +55,7 @@ class Lru(OrderedDict[str, Line]):
         by_use: dict[int, Line] = {}
         runs: list[list[int]] = []
         while lines:
-            chunk = {line.used: line for line in lines[-SORT_CHUNK_SIZE:]}
+            chunk = {line.last_used: line for line in lines[-SORT_CHUNK_SIZE:]}
             del lines[-SORT_CHUNK_SIZE:]
             by_use |= chunk
             runs.append(sorted(chunk))
