@@ -564,7 +564,7 @@ class MembersHarness(CacheHarness):
             lists = [world.disks[name].get("members", initial_members(NODES)) for name in NODES]
             newest = max(lists, key=lambda members: members.version)
             absent = [name for name in self.names if name not in newest.participants]
-            if newest.before:
+            if newest.previous:
                 self._wish("leave", "a", newest.names)  # one change at a time
             elif absent and rng.random() < 0.7:
                 newcomer = rng.choice(absent)
