@@ -295,7 +295,7 @@ class Machine:
             self.directory.load_failed(step, key, f"{source} has not handed over the key")
 
     def leave(self, step: Step, limit: int) -> None:
-        """Evict up to `limit` lines before a shutdown, so their homes need not wait for the lease."""
+        """Evict up to `limit` lines at shutdown, so their homes need not wait for a lease."""
         self.cache.evict_lines(step, limit)
 
     def next_tick_ms(self) -> float:

@@ -1,4 +1,8 @@
-"""Whose data directory it is. (Who its members are, and where it is, may change: see members_file.py.)"""
+"""Locking and ownership of the data directory.
+
+The identity stored here never changes. The member list and the addresses can change, and are stored
+by `members_file.py`.
+"""
 
 from __future__ import annotations
 
@@ -11,22 +15,24 @@ from mesi_cache.vendor.nodekit.system import data_dir
 
 
 class DirectoryInUse(ConfigError):
-    """Another process has it."""
+    """Another process has locked the data directory."""
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Written once, at the first start; a start of another service or node is refused."""
+    """The owner of a data directory, recorded at the first start."""
 
     service: str
-    node_id: str  # `ID at URL`, as it was at the first start
-    cluster: str  # fingerprint of the member list that the store was made with
+    node_id: str  # "ID at URL", as of the first start.
+    cluster: str  # Fingerprint of the initial member list.
 
     @property
     def id(self) -> str:
+        """The node's `--id`."""
         return self.node_id.partition(" at ")[0]
 
     @property
     def url(self) -> str:
+        """The node's URL at its first start."""
         return self.node_id.partition(" at ")[2]
 
 
@@ -34,8 +40,12 @@ DataDir = data_dir.DataDir[Identity]
 
 
 def open_directory(path: Path, identity: Identity) -> DataDir:
-    """Lock `path` for `identity`, creating it if absent. Raises ConfigError, with nothing written,
-    if it is another node's, in use, or cannot be read or made."""
+    """Lock the data directory for `identity`, and create it if necessary.
+
+    Raises:
+        ConfigError: The directory belongs to another node, is in use, or is not accessible. Nothing
+            has been written in that case.
+    """
 
     def refuse(stored: Identity) -> str | None:
         if (stored.service, stored.id) == (identity.service, identity.id):

@@ -1,6 +1,8 @@
-"""Room on the disk: files in reserve, so that what was begun can be ended on a full one.
+"""Placeholder files that reserve disk space.
 
-While the first cannot be had, nobody may begin a change that needs room. The second is for a start.
+When the disk fills up, the node deletes one reserve so that the writes in progress can complete. It
+rejects new writes until that reserve has been recreated. A second reserve lets the node restart on
+a full disk.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 class Reserve:
-    """`size` bytes. `take` is quick, `make` may wait for the disk."""
+    """A file of `size` bytes. `release` is fast, whereas `allocate` may wait for the disk."""
 
     def __init__(self, path: Path, size: int) -> None:
         self._path = path
@@ -25,14 +27,16 @@ class Reserve:
 
     @classmethod
     def to_go_on(cls, directory: Path) -> Reserve:
+        """Return the reserve that lets writes in progress complete."""
         return cls(directory / "reserve.bin", 1 << 20)
 
     @classmethod
     def to_start(cls, directory: Path) -> Reserve:
+        """Return the reserve that lets the node start."""
         return cls(directory / "reserve-start.bin", 1 << 18)
 
     def make(self, free: int = 0) -> bool:
-        """Have it, if as many bytes are `free` then."""
+        """Create the file if that leaves `min_free` bytes free. Return whether it exists."""
         if self.is_there or shutil.disk_usage(self._path.parent).free < self._size + free:
             return self.is_there
         try:
@@ -46,7 +50,7 @@ class Reserve:
         return self.is_there
 
     def take(self) -> bool:
-        """Use it up. False: it has been."""
+        """Delete the file to free its space. Return False if it was not allocated."""
         if not self.is_there:
             return False
         unlink(self._path, missing_ok=True)

@@ -1,10 +1,11 @@
-"""What the home keeps, and when it may tell: log first, store later.
+"""The home's durable state, which combines the write log and the backing store.
 
-    append -> (durable as the flags say) -> the node may send and answer
-    ... every now and then: checkpoint = everything logged goes to the store, old segments go
+A write is first appended to the log. Once the log is as durable as the flags require, the node may
+send the messages and responses that reveal the write. A periodic checkpoint saves all logged
+records to the store and deletes the old log segments.
 
-Reads look at what is not in the store yet, then at what was stored or read lately (read_cache.py), then
-at the store, in a thread. The event loop never waits for a disk, except for the plain write of
+A read checks the records that have not been saved yet, then the read cache, and then the store,
+which is accessed in a thread. The only disk I/O on the event loop is the unsynced write in
 `append`.
 """
 
@@ -59,14 +60,17 @@ YEAR_2020_S = 1_577_836_800
 
 
 class Started(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Durable before anything is granted: which life this is, and how long a lease may be out."""
+    """The contents of `started.json`, which must be durable before any copy is granted."""
 
     epoch: int
     longest_lease_ms: int
 
 
 class MainMemory:
-    """The home's durable state. Made before the event loop runs; used on it."""
+    """The write log and the backing store of one home.
+
+    It is opened before the event loop starts, and used on the event loop afterward.
+    """
 
     def __init__(
         self,
@@ -82,14 +86,14 @@ class MainMemory:
     ) -> None:
         self.epoch = started.epoch
         self.roster = roster
-        self.lease_wait_ms = lease_wait_ms  # how long leases of an earlier life may still run
-        self._trouble = ""  # why it does not take what was logged
-        self.has_asked = not store.due  # whether a store elsewhere answers is known
+        self.lease_wait_ms = lease_wait_ms  # How long leases from before the restart may last.
+        self._trouble = ""  # Why the last save failed.
+        self.has_asked = not store.due  # Whether the origin has been probed.
         self._said = ""
         self._sparing = RateLimitedLogger()
         self._store = store
         self._log = write_log
-        # Under back_unsafe the log is only read, for what an earlier life has left in it.
+        # With back_unsafe, the log is only read, to recover entries from an earlier run.
         self._logs = write_log is not None and config.write_policy != "back_unsafe"
         self._through = config.write_policy == "through"
         self._immediate = self._through or (self._logs and config.fsync == "always")
@@ -113,9 +117,9 @@ class MainMemory:
             ],
             [*stored.retries, *self._new_retries],
         )
-        self._appended = 0  # calls of append so far
-        self.settled = 0  # of these, how many may be told about
-        self._synced = 0  # of these, how many a power cut cannot take back
+        self._appended = 0  # Number of calls to `append`.
+        self.settled = 0  # Position up to which writes may be revealed.
+        self._synced = 0  # Position up to which writes survive a power failure.
         self._wanted: list[str] = []
         self._loads: set[asyncio.Task[None]] = set()
         self._load_slots = asyncio.Semaphore(LOADS_AT_ONCE)
@@ -134,9 +138,10 @@ class MainMemory:
 
     @classmethod
     def open(cls, config: Config) -> MainMemory:
-        """Recover from the data directory, which is locked and this node's own.
+        """Recover the state from the data directory, which the caller has locked.
 
-        Raises ConfigError (damaged files, a store of somebody else).
+        Raises:
+            ConfigError: A file is corrupt, or the store belongs to another node.
         """
         directory = config.data_dir
         before = _read_started(directory / "started.json")
@@ -154,7 +159,8 @@ class MainMemory:
             store = _open_store(config, me, reader, writer, logged)
             sources = {row[0] for row in store.restored().applied} | {x.source for x in logged}
             roster = Roster.open(config, me, sources - {""})
-            # Before the first grant. A lease longer than ours may still be out: see forget_lease.
+            # This must be durable before the first grant. It keeps the longest earlier lease until
+            # `reset_longest_lease` is called, because such a lease may still be valid.
             write_durably(directory / "started.json", msgspec.json.encode(started))
             reserve.make()
             if write_log is not None:
@@ -165,31 +171,35 @@ class MainMemory:
         return cls(config, store, write_log, logged, started, wait_ms, roster, reader, writer)
 
     async def forget_lease(self, lease_ms: int | None = None) -> None:
-        """Leases of earlier lives are over: the next start has to wait only for those of this, or
-        for `lease_ms`."""
+        """Record that all leases from before the restart have expired.
+
+        The next start then waits only for `lease_ms`, which defaults to this run's lease.
+        """
         longest_ms = self._lease_ms if lease_ms is None else lease_ms
         if self._started.longest_lease_ms != longest_ms:
             try:
                 await self._start_anew(lambda started: Started(started.epoch, longest_ms))
-            except OSError as e:  # a full disk: the next start waits longer than it needs to
+            except OSError as e:  # Harmless: the next start only waits longer.
                 log.warning("%s: %s", self._started_path, e.strerror or e)
 
     async def next_epoch(self) -> int:
-        """A new durable epoch, for a node that begins again without a restart."""
+        """Store and return a new epoch, for a membership change."""
         await self._start_anew(lambda old: Started(old.epoch + 1, old.longest_lease_ms))
         await self.outlive_epoch()
         return self.epoch
 
     async def outlive_epoch(self) -> None:
-        """Wait until the clock has passed the epoch, before a peer hears of it: a life on an
-        emptied disk then begins above it, however soon. A clock that was set back is not waited
-        for."""
+        """Wait until the wall clock has passed the epoch, before any peer learns the epoch.
+
+        This ensures that a restart on an empty disk gets a higher epoch, however soon it happens.
+        The method does not wait for a clock that has been set back.
+        """
         ahead_s = YEAR_2020_S + (self.epoch + 1) / 10 - time.time()
         if 0 < ahead_s < 1:
             await asyncio.sleep(ahead_s)
 
     async def _start_anew(self, change: Callable[[Started], Started]) -> None:
-        async with self._starting:  # or a shorter lease would bring an older epoch back
+        async with self._starting:  # A concurrent update could otherwise restore an old epoch.
             started = change(self._started)
             await self._in_writer(write_durably, self._started_path, msgspec.json.encode(started))
             self._started, self.epoch = started, started.epoch
@@ -206,8 +216,15 @@ class MainMemory:
         applied_rows: Callable[[], list[AppliedRow]],
         failed: Callable[[BaseException], None],
     ) -> None:
-        """Begin the background work. `on_settled` is called when `settled` has grown, `failed` when
-        a write or sync went wrong: the node must stop, what it told may not be there."""
+        """Start the background tasks.
+
+        Args:
+            on_committed: Called when `committed` has advanced.
+            on_loaded: Called with the records that were read in the background.
+            applied_rows: Returns the operation outcomes to include in each save.
+            on_failure: Called when a write or sync fails. The node must then stop, because
+                acknowledged writes may not be durable.
+        """
         self._on_settled, self._on_loaded = on_settled, on_loaded
         self._applied_rows, self._failed = applied_rows, failed
         self._tasks = [
@@ -216,11 +233,17 @@ class MainMemory:
             asyncio.create_task(self._guarded(self._keep_loading), name="store reads"),
         ]
 
-    # --- writing ------------------------------------------------------------------------------
+    # --- Writing ---
 
     def append(self, lines: Sequence[LogEntry]) -> int:
-        """Log `lines`. Returns a position: once `settled` has reached it, they may be told about.
-        Raises OSError; then nothing may be told any more. (On a full disk they wait.)"""
+        """Append `entries` to the log. If the disk is full, they are buffered.
+
+        Returns:
+            A position. The entries may be revealed once `committed` has reached it.
+
+        Raises:
+            OSError: The log cannot be written. The node must not send anything further.
+        """
         if self._log is not None and self._logs:
             self._log.append(lines)
         for line in lines:
@@ -238,7 +261,7 @@ class MainMemory:
         return self._appended
 
     async def _keep_syncing(self) -> None:
-        """What is in the log becomes durable: every `flush_ms`, or at once if somebody waits."""
+        """Sync the log every `flush_ms`, or immediately if a write is waiting for it."""
         write_log = self._log
         if write_log is None or not self._logs:
             return
@@ -251,7 +274,7 @@ class MainMemory:
                 if not self._immediate:
                     self._reached(self._appended)
             if self._appended > self._synced:
-                # Group commit: what gathers meanwhile shares the next sync.
+                # Group commit: entries appended during this sync share the next one.
                 position = self._appended
                 await loop.run_in_executor(self._writer, write_log.sync)
                 self._synced = position
@@ -259,9 +282,9 @@ class MainMemory:
                     self._reached(position)
 
     async def _keep_storing(self) -> None:
-        """What is in the log goes to the store, every second, or at once if somebody waits."""
+        """Save logged records every second, or immediately if a write is waiting for it."""
         loop = asyncio.get_running_loop()
-        checkpoint_at = loop.time()  # the first look at a store elsewhere shows whether it answers
+        checkpoint_at = loop.time()  # Start immediately, to probe the origin.
         while True:
             if loop.time() >= checkpoint_at:
                 if self._unsaved or self._store.due:
@@ -277,9 +300,9 @@ class MainMemory:
             await _set_within(self._store_now, min(self._flush_s, CHECKPOINT_S))
 
     async def _checkpoint(self) -> None:
-        """Everything logged so far goes to the store, durably; then its log segments go."""
+        """Save all logged records to the store, and then delete their log segments."""
         write_log = self._log
-        # No new segment while the old ones cannot go.
+        # Do not rotate while saves fail, because old segments cannot be deleted.
         if write_log is None or self._trouble:
             await self._save()
             return
@@ -287,12 +310,12 @@ class MainMemory:
         if write_log.size:
             try:
                 await loop.run_in_executor(self._writer, write_log.prepare)
-            except OSError as e:  # a full disk, or no descriptor left: this segment will do
-                if text := self._sparing.filter(f"no new segment of the log: {e}", loop.time()):
+            except OSError as e:  # No space or file descriptors. Keep using this segment.
+                if text := self._sparing.filter(f"cannot create a log segment: {e}", loop.time()):
                     log.warning("%s", text)
                 await self._save()
                 return
-            if write_log.is_behind:  # a record has only its beginning in this segment
+            if write_log.is_behind:  # Rotating now would split a frame across two segments.
                 await self._save()
                 return
             write_log.rotate()
@@ -302,7 +325,7 @@ class MainMemory:
             await loop.run_in_executor(self._writer, write_log.drop, upto)
 
     async def _save(self) -> bool:
-        """Write back; False if the store does not take it now."""
+        """Save the pending records. Return False if the store is unavailable."""
         async with self._saving:
             return await self._save_now()
 
@@ -320,7 +343,7 @@ class MainMemory:
         self._trouble = ""
         self._tell_trouble()
         for key, record in records:
-            self._recent.put(key, record)  # what is newer than that stands in _pending
+            self._recent.put(key, record)  # A newer record in `_pending` takes precedence.
             if self._pending.get(key) is record:
                 del self._pending[key]
         del self._new_retries[: len(retries)]
@@ -330,19 +353,20 @@ class MainMemory:
 
     @property
     def trouble(self) -> str:
-        """Why the store does not answer; empty: it does."""
-        mine = "" if self._trouble == FULL or self._is_full else self._trouble  # see `warnings`
+        """The reason why the store is unavailable, or "" if it is available."""
+        # A full disk is reported by `warnings`.
+        mine = "" if self._trouble == FULL or self._is_full else self._trouble
         return mine or self._store.trouble
 
     @property
     def warnings(self) -> Sequence[str]:
-        """In what the store promises less than it should, for people."""
-        full = [f"{FULL}: this home takes no changes"] if self._is_full else []
+        """Descriptions of conditions that reduce durability or block writes."""
+        full = [f"{FULL}: this home is rejecting writes"] if self._is_full else []
         return [*full, *self._store.warnings]
 
     @property
     def is_stalled(self) -> bool:
-        """The disk is full, and even the reserve has not been enough for what was begun."""
+        """Whether the disk is full and the reserve was not enough for the writes in progress."""
         return self._log is not None and self._log.is_behind
 
     @property
@@ -352,24 +376,24 @@ class MainMemory:
     def _tell_trouble(self) -> None:
         trouble = self.trouble
         if trouble and trouble != self._said:
-            log.warning("the store does not answer, what is written waits here: %s", trouble)
+            log.warning("the store is unavailable, keeping writes locally: %s", trouble)
         elif self._said and not trouble:
-            log.info("the store answers again")
+            log.info("the store is available again")
         self._said = trouble
 
     @property
     def no_room(self) -> str:
-        """Why no more changes can be kept; empty: they can."""
+        """The reason why new writes must be rejected, or "" if they can be accepted."""
         if self._is_full:
             return f"{FULL} at the key's home"
         if self._unsaved + self._store.owed < MOST_PENDING:
             return ""
-        trouble = self.trouble or (self._store.owed and "it does not take everything")
-        return f"The store has been away for too long: {trouble}" if trouble else ""
+        trouble = self.trouble or (self._store.owed and "it is rejecting some writes")
+        return f"The store has been unavailable for too long: {trouble}" if trouble else ""
 
     @property
     def _unsaved(self) -> int:
-        """How much there is that the store has not got yet."""
+        """The number of records and idempotency keys that have not been saved yet."""
         return len(self._pending) + len(self._new_retries)
 
     def _reached(self, position: int) -> None:
@@ -377,10 +401,10 @@ class MainMemory:
             self.settled = position
             self._on_settled()
 
-    # --- reading ------------------------------------------------------------------------------
+    # --- Reading ---
 
     def load(self, keys: Sequence[str]) -> list[tuple[str, Loaded]]:
-        """What can be said at once; the other keys come through `on_loaded`."""
+        """Return the records that are in memory, and load the others in the background."""
         known: list[tuple[str, Loaded]] = []
         for key in keys:
             record = self._pending.get(key) or self._recent.get(key)
@@ -394,7 +418,7 @@ class MainMemory:
         return known
 
     async def peek(self, key: str) -> Loaded:
-        """The record of `key`, for people."""
+        """Return the record of `key` without going through `on_loaded`."""
         return self._pending.get(key) or (await self._store.load((key,)))[0]
 
     async def _keep_loading(self) -> None:
@@ -403,73 +427,73 @@ class MainMemory:
             self._loading.clear()
             keys, self._wanted = self._wanted, []
             for start in range(0, len(keys), LOAD_CHUNK):
-                # A store far away answers several at a time; a few are enough to keep it busy.
+                # A few concurrent loads are enough to hide a remote store's latency.
                 await self._load_slots.acquire()
                 part = keys[start : start + LOAD_CHUNK]
                 task = asyncio.ensure_future(self._guarded(partial(self._load, part)))
                 self._loads.add(task)
                 task.add_done_callback(self._loads.discard)
-                # Not in the task: one that is cancelled before it begins runs no `finally`.
+                # Use a callback, because a task that is canceled before it starts does not run its
+                # `finally` block.
                 task.add_done_callback(lambda _: self._load_slots.release())
 
     async def _load(self, keys: Sequence[str]) -> None:
         records: Sequence[Loaded]
         try:
             records = await self._store.load(keys)
-        except StoreUnavailable as e:  # what was found there could not be noted
+        except StoreUnavailable as e:  # The versions of the loaded values could not be recorded.
             records = [e] * len(keys)
         self._tell_trouble()
         for key, record in zip(keys, records, strict=True):
-            if isinstance(record, Record):  # a key is not changed while it is being loaded
+            if isinstance(record, Record):  # A key cannot change while it is being loaded.
                 self._recent.put(key, record)
-        # What was logged meanwhile is newer than what was read.
+        # A record that was logged in the meantime is newer than the one that was read.
         self._on_loaded(
             [(key, self._pending.get(key) or r) for key, r in zip(keys, records, strict=True)]
         )
 
-    # --- members that change ------------------------------------------------------------------
+    # --- Membership changes ---
 
     async def remember(self, change: Callable[[Kept], Kept]) -> None:
-        """Make the next list of members, or what is known of them, durable."""
+        """Apply `update` to the contents of `members.json`, and store the result durably."""
         await self._in_writer(lambda: self.roster.save(change(self.roster.kept)))
 
     async def keep_only(self, mine: Callable[[str], bool]) -> None:
-        """Forget the keys that others have been home of since: they would be old if they came
-        back."""
+        """Delete keys that have moved to another home, which would be stale if they returned."""
         await self._save()
         await self._store.keep_only(mine)
         self._recent = Recent(self._recent.most_bytes)
 
     def forget_loads(self) -> None:
-        """What is being read may be old by the time that it is asked for again."""
+        """Cancel all loads, because their results may be stale after a membership change."""
         for task in self._loads:
             task.cancel()
         self._wanted.clear()
 
     async def has(self, key: str) -> bool:
-        """Is there a record of `key` here, be it of a deleted one?"""
+        """Return whether there is a record or a tombstone for `key`."""
         return key in self._pending or await self._store.has(key)
 
     async def page(self, after: str, theirs: Callable[[str], bool]) -> tuple[bytes, str | None]:
-        """Some rows of keys that are `theirs` now, for `take_in` there, and where to go on."""
+        """Export a page of rows for a handover. See `Store.page`."""
         if self._unsaved:
             await self._save()
         return await self._store.page(after, theirs)
 
     async def take_in(self, rows: bytes) -> None:
-        """Store a page of another home. What has been written here since is newer, and stays."""
+        """Import a page from another home. Local records are newer and take precedence."""
         await self._save()
         await self._store.take_in(rows)
 
     async def begin_versions_at(self, version: int) -> None:
-        """Keys without a record begin above `version`: what was here before is lost."""
+        """Make keys without a record start above `version`, after data has been lost."""
         await self._store.begin_versions_at(version)
         self._recent = Recent(self._recent.most_bytes)
 
-    # --- the end ------------------------------------------------------------------------------
+    # --- Shutdown ---
 
     async def stop(self) -> None:
-        """Store what was logged, if the store takes it."""
+        """Stop the background tasks, and save the pending records if the store is available."""
         await self.end_tasks()
         try:
             if self._unsaved:
@@ -478,13 +502,13 @@ class MainMemory:
             await self._store.stop()
 
     async def end_tasks(self) -> None:
-        """No more loads, syncs or checkpoints."""
+        """Cancel all loads, syncs and checkpoints."""
         for task in (*self._tasks, *self._loads):
             task.cancel()
         await asyncio.gather(*self._tasks, *self._loads, return_exceptions=True)
 
     def close(self) -> None:
-        """Wait for running work (it is short) and close the files."""
+        """Wait for the worker threads, whose jobs are short, and close the files."""
         self._writer.shutdown()
         self._reader.shutdown()
         self._store.close()
@@ -496,14 +520,17 @@ class MainMemory:
             await work()
         except asyncio.CancelledError:
             raise
-        except Exception as e:  # a disk that failed: whoever is told stops the node
+        except Exception as e:  # The callback stops the node.
             log.exception("main memory failed")
             self._failed(e)
 
 
 def _next_epoch(before: int) -> int:
-    """Above `before`, and above what this member has had on a disk that is lost (sequence.py)."""
-    if before < 1 << 24:  # of the first release, which counted starts and shifted by 11 bits more
+    """Return an epoch above `previous` and above any epoch used on a lost disk.
+
+    See `core/sequence.py` for why epochs follow the clock.
+    """
+    if before < 1 << 24:  # The first release counted starts and shifted them 11 bits further.
         before = (before + 1) << 11
     return max(before + 1, int((time.time() - YEAR_2020_S) * 10))
 
@@ -534,7 +561,7 @@ def _open_store(
     else:
         path = Path(config.store.removeprefix("sqlite:") or path)
         return SqliteStore(SqliteFile(path, me, "sqlite"), reader, writer)
-    name = config.store.rpartition("@")[2]  # without a password
+    name = config.store.rpartition("@")[2]  # Strip any password.
     return OriginStore(
         origin,
         SqliteFile(path, me, name),
@@ -547,7 +574,7 @@ def _open_store(
 
 
 async def _set_within(event: asyncio.Event, timeout_s: float) -> None:
-    """Wait until somebody has set `event`, or `timeout_s` is over."""
+    """Wait until `event` is set or `timeout_s` has passed, and then clear the event."""
     try:
         async with asyncio.timeout(timeout_s):
             await event.wait()

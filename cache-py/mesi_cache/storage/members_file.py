@@ -1,8 +1,8 @@
-"""Whom this node belongs with, as its data directory remembers it: `members.json`.
+"""The member list as stored in `members.json` in the data directory.
 
-The flags name the members at the first start only. From then on the list in the directory counts,
-since it can have changed, and so can every address: members are known by names that never change
-(the URL at which a founder began).
+The flags define the members only at the first start. After that the stored list is authoritative,
+because members and addresses can change. Members are identified by names that never change. An
+initial member's name is the URL at which it first started.
 """
 
 from __future__ import annotations
@@ -27,20 +27,21 @@ FILE = "members.json"
 
 
 class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The file."""
+    """The contents of `members.json`."""
 
     me: str
-    cluster: str  # which founders it all began with; two clusters never mix. "": not a member yet
+    cluster: str  # Fingerprint of the initial members. Empty until the node has joined.
     version: int
-    places: dict[str, str]  # of the list's members: where each was reached last
-    joined_at: dict[str, str]  # the same as agreed in the list
+    places: dict[str, str]  # Member name -> most recent URL.
+    joined_at: dict[str, str]  # Member name -> URL in the agreed list.
     before: list[str] = []
     lost: list[str] = []
-    taken: list[str] = []  # who has handed over everything under this list
-    met: dict[str, int] = {}  # with whom there was ever a link, and in which life of his first
+    taken: list[str] = []  # Old homes that have finished their handover under this list.
+    # Every peer that has connected -> its incarnation at the first connection.
+    met: dict[str, int] = {}
 
     def adopted(self, members: Members, cluster: str) -> Kept:
-        """The same under the next list."""
+        """Return a copy that contains the next member list."""
         joined_at = dict(members.addresses)
         places = {name: self.places.get(name, url) for name, url in joined_at.items()}
         return Kept(
@@ -57,7 +58,7 @@ class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Roster:
-    """What `members.json` says. `save` blocks for as long as the disk does."""
+    """Access to `members.json`. `save` blocks on disk I/O."""
 
     def __init__(self, path: Path, kept: Kept) -> None:
         self._path = path
@@ -65,8 +66,17 @@ class Roster:
 
     @classmethod
     def open(cls, config: Config, me: str, known_members: Iterable[str]) -> Roster:
-        """Read the directory of `config`, or begin with what the flags say. `known_members` are
-        those that main memory remembers (the first release kept no list). Raises ConfigError."""
+        """Read the file, or create it from the flags.
+
+        Args:
+            config: The node's configuration.
+            me: This member's name.
+            known_members: Members that appear in main memory. They are used to migrate a data
+                directory from the first release, which stored no member list.
+
+        Raises:
+            ConfigError: The file is unreadable, or this node has left the cluster.
+        """
         path = config.data_dir / FILE
         try:
             kept = msgspec.json.decode(path.read_bytes(), type=Kept)
@@ -79,8 +89,8 @@ class Roster:
             raise ConfigError(f"{path} is not readable: {e}") from e
         if kept.cluster and me not in (*kept.joined_at, *kept.before):
             raise ConfigError(
-                f"{config.data_dir} is of a node that has left the cluster: empty it, and start "
-                "with --join"
+                f"{config.data_dir} belongs to a node that has left the cluster: empty it and "
+                "start with --join"
             )
         roster = cls(path, kept)
         roster._correct(config, written_to=any(known_members))
@@ -88,6 +98,7 @@ class Roster:
 
     @property
     def members(self) -> Members:
+        """The stored member list."""
         kept = self.kept
         return Members(
             kept.version,
@@ -97,27 +108,37 @@ class Roster:
         )
 
     def save(self, kept: Kept) -> None:
-        """Durable when this returns."""
+        """Write `state` durably."""
         write_durably(self._path, msgspec.json.encode(kept))
         self.kept = kept
 
     def _correct(self, config: Config, *, written_to: bool) -> None:
-        """The flags differ from what the first start was given. Nobody else has ever agreed with
-        that, so it can be corrected; the keys that are others' now are handed over to them."""
+        """Replace the stored list if `--peers` has changed and no peer has ever connected.
+
+        No other node has agreed to the stored list, so it is safe to replace. Keys that now belong
+        to other members are handed over to them.
+        """
         kept = self.kept
         names = {kept.me, *config.peers}
         if kept.met or not config.peers or names == {*kept.joined_at} or not kept.cluster:
             return
-        log.warning("nobody has been met under the first list of members: --peers replaces it")
+        log.warning("no peer has connected under the stored member list: replacing it with --peers")
         joined_at = {name: name for name in sorted(names)}
-        # With nothing to hand over it is a founder like the others, who may have been wrong too.
+        # Without data to hand over, start as an initial member. The other nodes may have been
+        # misconfigured too.
         version, before = (2, [kept.me]) if written_to else (1, [])
         self.save(Kept(kept.me, fingerprint(names), version, joined_at, joined_at, before))
 
 
 def own_name(config: Config) -> str:
-    """The name of this member, whatever its address is today. Founders are called by the URL at
-    which they began; who joins later gets a name that nobody can have had. Raises ConfigError."""
+    """Return this member's name, which does not change when its address does.
+
+    An initial member is named after its first URL. A member that joins later gets a timestamp
+    suffix, which makes its name unique.
+
+    Raises:
+        ConfigError: `members.json` is unreadable.
+    """
     try:
         return msgspec.json.decode((config.data_dir / FILE).read_bytes(), type=Kept).me
     except FileNotFoundError:
@@ -130,12 +151,12 @@ def own_name(config: Config) -> str:
 
 
 def is_founder(name: str) -> bool:
-    """See `own_name`."""
+    """Return whether `name` belongs to one of the cluster's initial members."""
     return "#" not in name
 
 
 def fingerprint(names: Iterable[str]) -> str:
-    """Names a cluster by its founders."""
+    """Return the cluster ID that is derived from the names of the initial members."""
     return hashlib.blake2b("\n".join(sorted(names)).encode(), digest_size=8).hexdigest()
 
 
@@ -147,12 +168,13 @@ def _begin(config: Config, me: str, known_members: set[str]) -> Kept:
         alone = {me: config.url}
         return Kept(me, "", 0, alone, alone)
     if not new and identity is not None and identity.cluster != fingerprint(names):
-        # The first release kept only the fingerprint of its list. All may have moved since.
+        # The first release stored only a fingerprint of the list, and the members may have moved
+        # since. Try the names that appear in main memory.
         names = {me, *known_members}
         if identity.cluster != fingerprint(names):
             raise ConfigError(
-                f"{config.data_dir} belongs to another list of members, of which the first release "
-                "kept no names: start it once with the --peers that it was made with"
+                f"{config.data_dir} was created by the first release with a different list of "
+                "members: start it once with its original --peers"
             )
     places = {name: name for name in sorted(names)} | {me: config.url}
     members = initial_members(tuple(names))

@@ -1,23 +1,23 @@
-"""Main memory elsewhere (origins.py), with what it cannot keep in this node's own file.
+"""A backing store that combines an external origin with a local SQLite file.
 
-In the file: each key's version, and a digest by which its value is recognised. A value that is not
-the one we know (somebody else wrote to the origin) gets a new version, so that a version never
-means two values; the digests are bounded in number, and what is forgotten of them is in the floors
-(store.py). Deadlines are in the file too, since an origin need not know any.
+The origin holds only values. The local file holds each key's version, expiry time and value digest.
+If the origin returns a value with an unknown digest, another application has written it, and it
+gets a new version. A version therefore never refers to two values. The number of digests is
+bounded, and removed ones raise the version floors (see `store.py`).
 
-What the origin has not taken is *owed*: it is kept in the file, durably, read there, and asked for
-again later, each key by itself, so neither an outage nor one bad key holds anything else up. It
-stays there after the origin has said yes for as long as that may not be the end of it:
+A write that the origin has not accepted is *pending*. It is stored durably in the file, served from
+there, and retried independently of other keys, so neither an outage nor one failing key blocks the
+rest. In two cases, a write stays in the file even after the origin has accepted it:
 
-* a change whose answer never came (a time-out, a broken connection) may still take effect, and undo
-  what was written since. For LATE_MS the origin is looked at again; what turns up there and was
-  sent by us before is overwritten, what is somebody else's stays.
-* with `--fsync=always`, what the origin may lose with its process, or forget when it is full.
-  An origin that comes back with older data shows old values, which look like somebody else's. So
-  each write-back ends with a growing *mark*: what came after the one it remembers is owed again.
+* An earlier write of the key timed out or lost its connection, so it may still arrive and overwrite
+  the newer value. The store checks the key periodically for `LATE_WRITE_WINDOW_MS`. If it finds one
+  of its own earlier values, it writes the newer one again. It leaves other values alone.
+* With `--fsync=always`, the origin may lose the write in a crash or evict it. Old values that
+  reappear after a rollback would look like another application's writes. Each write-back therefore
+  ends with an increasing *marker*, and all writes after the origin's last marker are sent again.
 
-A change that the origin refuses (a read-only one answers 405) is kept in the file for good, and
-from then on that key is read there.
+A write that the origin rejects permanently, for example with HTTP 405, stays in the file, and the
+key is read from the file from then on.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ log = logging.getLogger(__name__)
 PUT_CHUNK = 500
 LATE_MS = 300_000
 AGAIN_MS = (1_000, 60_000)
-LAG_S = 5.0  # who waits for the store is told by then that nobody knows
+LAG_S = 5.0  # By then, a write-through request has already timed out.
 HANGS_S = 1.0
 FOREVER = float("inf")
-NOTHING = b""  # the digest of an absent value, where something has to stand
+NOTHING = b""  # Stands for an absent value in sets of digests.
 
 Values = Mapping[str, Held | StoreUnavailable | None]
 
 
 class OriginStore(FileStore):
-    """Main memory at `origin`, with `file` beside it."""
+    """A `Store` whose values are held by an `Origin`."""
 
     def __init__(
         self,
@@ -62,8 +62,17 @@ class OriginStore(FileStore):
         careful: bool = False,
         logged: Iterable[tuple[str, Record]] = (),
     ) -> None:
-        """`owner`: whose slice it is. `careful`: nothing is forgotten here that the origin may yet
-        lose. `logged`: what the log had at the start: some of it may be on its way."""
+        """Initialize the store.
+
+        Args:
+            origin: The external store.
+            file: The local file for versions and pending writes.
+            reader: The executor that reads the file.
+            writer: The executor that writes the file.
+            owner: This member's name.
+            keep_until_durable: Keep each write locally for as long as the origin could lose it.
+            logged: Records recovered from the write log. The previous run may have sent them.
+        """
         self.trouble = ""
         super().__init__(file, reader, writer)
         self._origin = origin
@@ -71,14 +80,14 @@ class OriginStore(FileStore):
         self._careful = careful
         self._met = False
         self._meeting = asyncio.Lock()
-        self._hangs_until_s = 0.0  # it let us wait: who comes next is told so at once
+        self._hangs_until_s = 0.0  # Set after a slow failure.
         self._checked = False
-        self._losses = 0  # how often it has come back with older data
-        self._refused = ""  # why it takes some keys not at all
-        self._said = ""  # why single keys were not taken
-        self._waiting: dict[str, float] = {}  # what `save` was given lately and is owed: since when
-        # What may have been sent without the file knowing: by an earlier life, or by a `save` that
-        # did not come to its end.
+        self._losses = 0  # Times that the origin has reverted to older data.
+        self._refused = ""
+        self._said = ""
+        self._waiting: dict[str, float] = {}  # Key -> when it became pending.
+        # Writes that may have been sent but are not recorded in the file, because the previous run
+        # crashed or a `save` did not complete.
         self._on_their_way: dict[str, dict[bytes, int]] = {}
         for key, record in logged:
             self._note_sent(key, record, int(time.time() * 1000))
@@ -92,28 +101,35 @@ class OriginStore(FileStore):
 
     @property
     def warnings(self) -> Sequence[str]:
-        waits = f"changes wait for the store: {self._said}" if self.owed and self._said else ""
+        """The origin's durability warnings, and any failures of individual writes."""
+        waits = (
+            f"writes are waiting for the store: {self._said}" if self.owed and self._said else ""
+        )
         return [*self._origin.warnings, *filter(None, (self._refused, waits))]
 
     @property
     def owed(self) -> int:
+        """The number of writes that the origin has not accepted yet."""
         return self._file.owed_count
 
     @property
     def due(self) -> bool:
+        """Whether the origin must be probed or a pending write is due."""
         return (
             bool(self.trouble) or not self._checked or self._file.owed_next_ms <= time.time() * 1000
         )
 
     @property
     def lags(self) -> bool:
+        """Whether a write from the last `MAX_LAG_S` seconds has not been accepted yet."""
         now_s = time.monotonic()
         self._waiting = {key: at for key, at in self._waiting.items() if now_s - at < LAG_S}
         return bool(self._waiting)
 
-    # --- reading ------------------------------------------------------------------------------
+    # --- Reading ---
 
     async def load(self, keys: Sequence[str]) -> Sequence[Loaded]:
+        """Return the records of `keys`, from the local file or else from the origin."""
         losses = self._losses
         here, owed = await self._read(self._look_here, keys)
         certain = {key for key in here if key not in owed or not owed[key].taken}
@@ -121,7 +137,7 @@ class OriginStore(FileStore):
         values = await self._ask(elsewhere, owed)
         if self._losses != losses:
             return await self.load(keys)
-        # After the origin, since meeting it may tell above which versions keys begin.
+        # Read the floors after the origin, because registering with it can raise them.
         known, floors = await self._read(self._look_beside, keys)
         found: dict[str, Loaded] = {key: Record(None, floor) for key, floor in floors.items()}
         found |= {key: record for key, record in here.items() if key in certain}
@@ -148,7 +164,7 @@ class OriginStore(FileStore):
         return here, self._file.owed(list(here)) if here else {}
 
     def _look_beside(self, keys: Sequence[str]) -> tuple[dict[str, Known], dict[str, int]]:
-        # In this order: what is gone from the first by now stands in the second already.
+        # Read the floors last. A version that was removed in between is already in its floor.
         return self._file.known(keys), self._file.floors(keys)
 
     async def _ask(self, keys: Sequence[str], owed: Mapping[str, Owed]) -> Values:
@@ -168,31 +184,32 @@ class OriginStore(FileStore):
             values = [e] * len(keys)
         if self.trouble and time.monotonic() - began_s > HANGS_S:
             self._hangs_until_s = time.monotonic() + HANGS_S
-        if self._file.of_first_release:  # no deadline there does not mean that there is none
+        if self._file.of_first_release:  # A missing TTL at the origin does not rule out an expiry.
             values = [
                 Held(v.value, v.left_ms or None) if isinstance(v, Held) else v for v in values
             ]
         return dict(zip(keys, values, strict=True))
 
     async def _check_mark(self) -> None:
-        """Has the origin gone back to older data? Raises StoreUnavailable."""
+        """Schedule lost writes again if the origin has reverted to older data."""
         given = self._file.mark
         if self._keep_ms and given and (mark := await self._origin.mark(self._owner)) < given:
-            log.warning("the store has lost its latest changes: they are written again")
+            log.warning("the store has lost its latest writes: writing them again")
             await self._write(self._file.owe_again, mark)
             self._losses += 1
 
     def _is_ours(self, owed: Owed, held: Held | None) -> bool:
-        """Is what the origin has of a key what we have put there, now or before, or a loss?"""
+        """Return whether the origin has one of this node's writes, or has lost the value."""
         there = digest(held.value) if held is not None else None
         if there is None and owed.record.value is not None and self._careful:
             return True
         sent = {each for each, _ in owed.sent}
         return there == digest(owed.record.value) or (there or NOTHING) in sent
 
-    # --- writing ------------------------------------------------------------------------------
+    # --- Writing ---
 
     async def save(self, saving: Saving) -> None:
+        """Send `batch` and any due retries to the origin, and record the result locally."""
         now_ms = int(saving.wall_ms)
         mine = [(key, r) for key, r in saving.records if key.startswith(RESERVED)]
         theirs = {key: r for key, r in saving.records if not key.startswith(RESERVED)}
@@ -202,7 +219,7 @@ class OriginStore(FileStore):
         for key, record in theirs.items():
             before = due.get(key)
             sent = before.sent if before is not None else ()
-            if before is not None and before.taken:  # it is there until this one is
+            if before is not None and before.taken:  # The origin has the previous value until then.
                 sent += ((digest(before.record.value) or NOTHING, 0),)
             tasks[key] = Owed(record, False, 0, now_ms, sent)
         for key in tasks.keys() & self._on_their_way.keys():
@@ -240,8 +257,12 @@ class OriginStore(FileStore):
     def _look_due(
         self, wall_ms: float, changing: Mapping[str, Record]
     ) -> tuple[dict[str, Owed], dict[str, Known], dict[str, Known]]:
-        """What is owed of the keys that change and of those whose time has come; what is known of
-        the keys that have run out; and values elsewhere that ran out long ago."""
+        """Read the local state that a save needs.
+
+        Returns:
+            The pending writes of keys that are due or in `changed`, the origin versions of keys
+            that are being deleted because they expired, and origin values that expired long ago.
+        """
         file = self._file
         due = file.owed_now(wall_ms, PUT_CHUNK) | file.owed(list(changing))
         records = {key: each.record for key, each in due.items()} | dict(changing)
@@ -252,18 +273,18 @@ class OriginStore(FileStore):
     async def _look_again(
         self, tasks: Mapping[str, Owed], settled: _Settled, now_ms: int
     ) -> dict[str, Owed]:
-        """The origin has said yes to some of `tasks`. Those that it has not, or no longer."""
+        """Check the accepted writes against the origin. Return the writes that must be sent."""
         put = {key: task for key, task in tasks.items() if not task.taken}
         values = await self._ask([key for key in tasks if key not in put], {})
         for key, held in values.items():
             owed = tasks[key]
             if isinstance(held, StoreUnavailable):
                 settled.owed.append((key, _later(owed, now_ms)))
-            elif not self._is_ours(owed, held):  # somebody else has written there: that stays
+            elif not self._is_ours(owed, held):  # Keep another application's write.
                 before = Known(owed.record.version, digest(owed.record.value), 0)
                 settled.known.append((key, _seen(before, held)[1] or before))
             elif digest(held.value if held else None) != digest(owed.record.value):
-                log.warning("the store has lost the newest value of %s: it is written again", key)
+                log.warning("the store has lost the newest value of %s: writing it again", key)
                 put[key] = owed
             else:
                 self._taken(key, owed, settled, now_ms)
@@ -276,11 +297,11 @@ class OriginStore(FileStore):
         for key, task in tasks.items():
             self._note_sent(key, task.record, now_ms)
         answers: list[Taken] = []
-        for start in range(0, len(changes), PUT_CHUNK):  # each has its own deadline
+        for start in range(0, len(changes), PUT_CHUNK):  # Each chunk has its own timeout.
             answers += await self._origin.put(changes[start : start + PUT_CHUNK])
         if self._keep_ms and None in answers:
             settled.mark = max(now_ms, self._file.mark + 1)
-            with suppress(StoreUnavailable):  # then these changes count as lost
+            with suppress(StoreUnavailable):  # Without the marker, these writes will be sent again.
                 await self._origin.set_mark(self._owner, settled.mark)
         for (key, task), answer in zip(tasks.items(), answers, strict=True):
             if isinstance(answer, Refused):
@@ -296,12 +317,12 @@ class OriginStore(FileStore):
         await self._note(answers)
 
     def _taken(self, key: str, task: Owed, settled: _Settled, now_ms: int) -> None:
-        """The origin has this value now. Is that the end of it?"""
+        """Complete a write that the origin has accepted, or schedule a later check."""
         record = task.record
         sent = tuple(each for each in task.sent if each[1] > now_ms)
         keep_ms = 0.0 if _ran_out(record) else self._keep_ms
         if task.taken and keep_ms < FOREVER:
-            keep_ms = 0.0  # it has been looked at after that time
+            keep_ms = 0.0  # The value was just verified after the loss window.
         if not sent and not keep_ms:
             found = digest(record.value)
             known = Known(record.version, found, record.expires_ms if found else 0)
@@ -321,8 +342,10 @@ class OriginStore(FileStore):
         return Change(key, record.value, left_ms)
 
     def _removal(self, key: str, known: Known | None, sent: Sequence[Sent], now_ms: int) -> Change:
-        """Of a value whose time is up. What others have written there since is theirs: another
-        value, or the same one for longer."""
+        """Build the delete for an expired value, sparing any write by another application.
+
+        Such a write has a different value, or the same value with a later expiry time.
+        """
         ours, left_ms = {each for each, _ in sent}, 0
         if known is not None and known.digest is not None:
             ours.add(known.digest)
@@ -331,7 +354,7 @@ class OriginStore(FileStore):
         return Change(key, None, left_ms, frozenset(ours - {NOTHING}))
 
     async def _remove(self, overdue: Mapping[str, Known], now_ms: int) -> list[str]:
-        """Remove values whose time is up, unless somebody else has written there since."""
+        """Delete expired values from the origin. Return the keys that need no further work."""
         changes = [
             self._removal(key, known, (), now_ms)
             for key, known in overdue.items()
@@ -348,10 +371,10 @@ class OriginStore(FileStore):
         self._waiting = {key: at for key, at in self._waiting.items() if key not in taken}
         self._waiting |= dict.fromkeys(untaken.intersection(asked), now_s)
 
-    # --- what people are told -----------------------------------------------------------------
+    # --- Registration and error reporting ---
 
     async def _meet(self) -> None:
-        """Once in a life, before anything else is asked of the origin."""
+        """Register with the origin once per run, before any other request."""
         async with self._meeting:
             if self._met:
                 return
@@ -361,15 +384,15 @@ class OriginStore(FileStore):
             if not self._file.met:
                 if before:
                     log.warning(
-                        "the store knows this node, whose data directory is new: "
-                        "versions begin higher, so that none comes again"
+                        "the store knows this node, but its data directory is new: starting at "
+                        "higher versions so that none is reused"
                     )
                 versions_from = int(time.time() * 1000) if before else 0
                 await self._write(self._file.meet, versions_from)
             self._met = True
 
     async def _note(self, answers: Sequence[object]) -> None:
-        """If nothing of what was asked for could be had: is it the store, or just these keys?"""
+        """If every request failed, probe the origin to tell an outage from per-key errors."""
         failed = [answer for answer in answers if isinstance(answer, StoreUnavailable)]
         if len(failed) < len(answers):
             self.trouble = ""
@@ -382,30 +405,31 @@ class OriginStore(FileStore):
 
     def _note_refusal(self, key: str, answer: Refused) -> None:
         if not self._refused:
-            self._refused = f"the store does not take {key} ({answer}): kept in the data directory"
+            self._refused = f"the store rejected {key} ({answer}): keeping it in the data directory"
             log.warning("%s", self._refused)
 
     def _note_failure(self, key: str, answer: StoreUnavailable) -> None:
-        if str(answer) != self._said:  # once a reason
+        if str(answer) != self._said:  # Log each reason only once in a row.
             self._said = str(answer)
-            log.warning("the store has not taken %s yet, it waits here: %s", key, answer)
+            log.warning("cannot write %s to the store, will retry: %s", key, answer)
 
     async def stop(self) -> None:
+        """Close the connections to the origin."""
         await self._origin.stop()
 
 
 @dataclass(slots=True)
 class _Settled:
-    """What one save has made of each key: kept in the file for good, owed, or known to be there."""
+    """The keys of one save, grouped into local only, pending, and stored at the origin."""
 
     here: list[tuple[str, Record]]
     owed: list[tuple[str, Owed]] = field(default_factory=list)
     known: list[tuple[str, Known]] = field(default_factory=list)
-    mark: int = 0  # given to the origin after these changes
+    mark: int = 0  # The marker that was sent after these writes.
 
 
 def _seen(before: Known, held: Held | None) -> tuple[Record, Known | None]:
-    """What the origin has of a key, and what is new about it if it is not what we know."""
+    """Return the record for an origin value, and its new version if the value changed."""
     if held is None:
         news = None if before.digest is None else Known(before.version + 1, None, 0)
         return Record(None, (news or before).version), news
@@ -419,7 +443,7 @@ def _seen(before: Known, held: Held | None) -> tuple[Record, Known | None]:
 
 
 def _ran_out(record: Record) -> bool:
-    """Was it deleted because its time was up, and not by anybody?"""
+    """Return whether `record` is the tombstone of an expired value."""
     return record.value is None and record.expires_ms > 0
 
 

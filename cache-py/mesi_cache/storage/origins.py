@@ -1,7 +1,8 @@
-"""Main memory elsewhere: whatever answers GET, PUT and DELETE by HTTP. (Redis: redis_origin.py.)
+"""The interface of an origin, and its HTTP implementation.
 
-An `Origin` keeps plain JSON values and knows nothing of versions. What is not JSON there is text,
-and becomes a JSON string here. It is somebody else's too: what others put there is never undone.
+An origin is an external store that holds plain JSON values and has no notion of versions. Content
+that is not JSON is read as a JSON string. Other applications may write to the origin too, and the
+cache never undoes their writes. See `redis_origin.py` for Redis.
 """
 
 from __future__ import annotations
@@ -22,22 +23,26 @@ from mesi_cache.storage.store import StoreUnavailable
 
 TIMEOUT_S = 2.0
 AT_ONCE = 64
-PROBE = "mesi_cache-probe"  # a key that nobody needs to have: any answer shows that the store works
+PROBE = "mesi_cache-probe"  # Need not exist. A 404 also shows that the origin works.
 
-# Percent-encoded or not, servers take these for the folder above: it is not ours to touch.
+# Servers treat these as relative path segments even when they are percent-encoded, so a request for
+# them would reach a resource outside of the store.
 _DOTS = frozenset({".", ".."})
 
 T = TypeVar("T")
 
 
 class Refused(Exception):
-    """The origin will not take this change, now or later."""
+    """The origin has rejected a write permanently."""
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """What an origin has of a key. `left_ms`: until it forgets that by itself; 0: never; None: it
-    knows no deadlines."""
+    """A value read from an origin.
+
+    `ttl_ms` is the time until the origin expires it. It is 0 if the value does not expire, and None
+    if the origin does not support expiry.
+    """
 
     value: bytes
     left_ms: int | None = None
@@ -45,11 +50,13 @@ class Held:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What an origin is asked to have from now on; `value` None: nothing.
+    """A write to an origin, or a delete if `value` is None.
 
-    `left_ms`: for how long (0: for ever), where it knows deadlines. `only`: the digests of what may
-    be removed; anything else there is somebody else's, and so is, if `left_ms` is given as well,
-    what would stay there longer.
+    For a write, `ttl_ms` is the time to live on origins that support expiry (0 for none).
+
+    A delete with `only_digests` is conditional: it removes the value only if its digest is in that
+    set and, if `ttl_ms` is not 0, only if it expires within `ttl_ms`. Any other value was written
+    by another application.
     """
 
     key: str
@@ -62,37 +69,46 @@ Taken = Refused | StoreUnavailable | None
 
 
 class Origin(Protocol):
-    """Values by key. Each call answers for each key on its own, in the order asked for."""
+    """An external key-value store. Batch methods return one result per key, in order."""
 
-    warnings: Sequence[str]  # in what it promises less than a store should; known after `meet`
-    keep_ms: float  # how long what it has taken may still be lost with its process; inf: always
+    warnings: Sequence[str]  # Durability warnings, available after `register`.
+    keep_ms: float  # How long an accepted write can still be lost. May be infinite.
 
     async def meet(self, home: str) -> bool:
-        """Comes first, once. Has `home` been here before, as far as the store can tell? From now on
-        it has. Raises StoreUnavailable."""
+        """Register `home` with the origin. This is called once, before any other method.
+
+        Returns:
+            Whether the origin knows that `home` has registered before.
+
+        Raises:
+            StoreUnavailableError: The origin is unavailable.
+        """
 
     async def mark(self, home: str) -> int:
-        """The last `set_mark` that it remembers. Raises StoreUnavailable."""
+        """Return the last marker of `home` that the origin has, or 0."""
 
     async def set_mark(self, home: str, mark: int) -> None:
-        """While it remembers this, it has lost no earlier change. Raises StoreUnavailable."""
+        """Store a marker. As long as the origin has it, no earlier write has been lost."""
 
     async def get(self, keys: Sequence[str]) -> list[Held | StoreUnavailable | None]:
-        """The values as JSON text; None where there is none."""
+        """Return the values of `keys` as JSON text, with None for absent keys."""
 
     async def put(self, changes: Sequence[Change]) -> list[Taken]:
-        """Make each change."""
+        """Apply `changes`. Return None for each success and an exception for each failure."""
 
     async def check(self) -> None:
-        """Raises StoreUnavailable, with the reason, if nothing at all can be had there now."""
+        """Raise `StoreUnavailableError` if the origin as a whole is unavailable."""
 
     async def stop(self) -> None:
-        """Close connections."""
+        """Close network connections."""
 
 
 class HttpOrigin:
-    """`GET url/key` (404 and 410: absent), `PUT url/key`, `DELETE url/key`, keys percent-encoded.
-    An origin that answers a change with another 4xx, or 501, does not take it."""
+    """An `Origin` that uses `GET`, `PUT` and `DELETE` on `url/key`.
+
+    Keys are percent-encoded. 404 and 410 mean that a key is absent. A write is rejected permanently
+    if the response is 501 or a 4xx status other than 408, 425 and 429.
+    """
 
     warnings: Sequence[str] = ()
     keep_ms = 0.0
@@ -105,26 +121,33 @@ class HttpOrigin:
         self._at_once = asyncio.Semaphore(AT_ONCE)
 
     async def get(self, keys: Sequence[str]) -> list[Held | StoreUnavailable | None]:
+        """Fetch `keys` concurrently."""
         return await asyncio.gather(*(self._guarded(self._get, key) for key in keys))
 
     async def put(self, changes: Sequence[Change]) -> list[Taken]:
+        """Apply `changes` concurrently."""
         return await asyncio.gather(*(self._guarded(self._put, each) for each in changes))
 
     async def meet(self, home: str) -> bool:
-        return False  # there is no place for such a note
+        """Return False, because an HTTP origin has nowhere to record registrations."""
+        return False
 
     async def mark(self, home: str) -> int:
+        """Return 0, because an HTTP origin does not store markers."""
         return 0
 
     async def set_mark(self, home: str, mark: int) -> None:
+        """Do nothing, because an HTTP origin does not store markers."""
         pass
 
     async def check(self) -> None:
+        """Raise `StoreUnavailableError` if a probe request fails."""
         answer = await self._guarded(self._probe)
         if answer is not None:
             raise answer
 
     async def stop(self) -> None:
+        """Close the HTTP session."""
         if self._session is not None:
             await self._session.close()
 
@@ -137,19 +160,19 @@ class HttpOrigin:
         except aiohttp.ClientConnectorError as e:
             return StoreUnavailable(f"{self._url}: {e}", late=False)
         except TimeoutError:
-            return StoreUnavailable(f"{self._url}: no answer within {TIMEOUT_S:g} s")
+            return StoreUnavailable(f"{self._url}: no response within {TIMEOUT_S:g} s")
         except (aiohttp.ClientError, OSError, StoreUnavailable) as e:
             return StoreUnavailable(f"{self._url}: {str(e) or type(e).__name__}")
 
     async def _probe(self) -> None:
-        if not self._probed:  # the look at the start costs a sound origin no fetch
+        if not self._probed:  # Try HEAD first, so that a startup costs a healthy origin no GET.
             self._probed = True
             async with self._request("HEAD", PROBE) as answer:
                 if answer.status < 300 or answer.status in (404, 410):
                     return
         async with self._request("GET", PROBE) as answer:
             if answer.status >= 500 or answer.status in (401, 403, 407, 429):
-                raise StoreUnavailable(f"GET answered {answer.status}")
+                raise StoreUnavailable(f"GET returned {answer.status}")
             _check_redirect("GET", answer)
 
     async def _get(self, key: str) -> Held | None:
@@ -157,17 +180,17 @@ class HttpOrigin:
             return None
         value, _ = await self._found(key)
         if value is not None and len(value) > self._max_bytes:
-            raise StoreUnavailable(f"a value of more than {self._max_bytes} bytes")
+            raise StoreUnavailable(f"the value is larger than {self._max_bytes} bytes")
         return None if value is None else Held(as_json(value))
 
     async def _found(self, key: str) -> tuple[bytes | None, str]:
-        """The body, cut off just above the limit, and the origin's name for it (ETag)."""
+        """Return the body and the ETag. The body is truncated one byte above the size limit."""
         async with self._request("GET", key) as answer:
             if answer.status in (404, 410):
                 return None, ""
             _check_redirect("GET", answer)
             if answer.status != 200:
-                raise StoreUnavailable(f"GET answered {answer.status}")
+                raise StoreUnavailable(f"GET returned {answer.status}")
             body = await answer.content.read(self._max_bytes + 1)
             while len(body) <= self._max_bytes and not answer.content.at_eof():
                 body += await answer.content.read(self._max_bytes + 1 - len(body))
@@ -175,7 +198,7 @@ class HttpOrigin:
 
     async def _put(self, change: Change) -> Refused | None:
         if change.key in _DOTS:
-            return Refused("no path can end in this key")
+            return Refused("the key is not a valid URL path segment")
         headers = {}
         if change.only is not None:
             there, etag = await self._found(change.key)
@@ -190,8 +213,8 @@ class HttpOrigin:
         if status < 300 or (change.value is None and status in (404, 410, 412)):
             return None
         if status in (408, 425, 429) or (status >= 500 and status != 501):
-            raise StoreUnavailable(f"{method} answered {status}")
-        return Refused(f"{method} answered {status}")
+            raise StoreUnavailable(f"{method} returned {status}")
+        return Refused(f"{method} returned {status}")
 
     def _request(
         self, method: str, key: str, body: bytes | None = None, more: dict[str, str] | None = None
@@ -202,9 +225,9 @@ class HttpOrigin:
                 auto_decompress=False,
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
-        # `encoded`: aiohttp would turn %2F and the like back into what they stand for.
+        # Without `encoded=True`, aiohttp would decode escapes such as %2F.
         url = URL(f"{self._url}/{quote(key, safe='')}", encoded=True)
-        # A little that unpacks into a lot is no value.
+        # Disable compression, which could expand a small response beyond the size limit.
         headers = {"Accept-Encoding": "identity", **(more or {})}
         if body is not None:
             headers["Content-Type"] = "application/json"
@@ -215,27 +238,31 @@ def _check_redirect(method: str, answer: aiohttp.ClientResponse) -> None:
     if 300 <= answer.status < 400:
         where = answer.headers.get("Location", "")[:256]
         raise StoreUnavailable(
-            f"{method} answered {answer.status}, a redirect{where and f' to {where}'}: "
-            "--store has to name the place itself",
+            f"{method} returned {answer.status}, a redirect{where and f' to {where}'}: set "
+            "--store to the final URL",
             late=False,
         )
 
 
 def digest(value: bytes | None) -> bytes | None:
-    """By what a value is recognised that is stored elsewhere; None: absent."""
+    """Return the hash that identifies a value stored at an origin, or None if it is absent."""
     return None if value is None else blake2b(value, digest_size=16).digest()
 
 
 def is_among(body: bytes | None, digests: frozenset[bytes]) -> bool:
-    """Whether what an origin has is one of these values."""
+    """Return whether the digest of `body` is one of `digests`."""
     try:
         return body is not None and digest(as_json(body)) in digests
-    except StoreUnavailable:  # no value at all
+    except StoreUnavailable:  # The body is neither JSON nor text.
         return False
 
 
 def as_json(body: bytes) -> bytes:
-    """`body` compact if it is JSON, else as a JSON string; StoreUnavailable if it is no text."""
+    """Return `body` as compact JSON, or as a JSON string if it is plain text.
+
+    Raises:
+        StoreUnavailableError: The body is not valid UTF-8.
+    """
     try:
         return compact(body)
     except (msgspec.MsgspecError, UnicodeError, RecursionError, OverflowError):
@@ -243,4 +270,4 @@ def as_json(body: bytes) -> bytes:
     try:
         return msgspec.json.encode(body.decode())
     except (UnicodeError, msgspec.MsgspecError):
-        raise StoreUnavailable("a value that is neither JSON nor text") from None
+        raise StoreUnavailable("the value is neither JSON nor text") from None

@@ -1,8 +1,8 @@
-"""Records that the store has and that were looked at lately, in bounded memory.
+"""A bounded in-memory cache of records that were recently read from or saved to the store.
 
-A look into the store's file takes a thread, and so two changes of context, which is most of what a
-miss costs. This is the home's own main memory: it must be used only where nobody else writes the
-store. (Not for Redis and HTTP origins, where a look is also how others' changes are seen.)
+Reading SQLite requires a worker thread, and the two context switches account for most of the cost
+of a miss. This cache is correct only if nothing else writes to the store. It is therefore disabled
+for Redis and HTTP origins, which other applications may modify.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from collections import OrderedDict
 
 from mesi_cache.core.records import Record
 
-OVERHEAD_BYTES = 300  # of a key and a record besides their text, as CPython keeps them
+OVERHEAD_BYTES = 300  # Approximate CPython overhead of one key and record.
 
 
 class Recent:
-    """At most `most_bytes` of records; the least recently used go first. 0: keeps nothing."""
+    """An LRU cache of up to `max_bytes` of records. A limit of 0 disables it."""
 
     def __init__(self, most_bytes: int) -> None:
         self.most_bytes = most_bytes
@@ -26,20 +26,20 @@ class Recent:
         return len(self._records)
 
     def get(self, key: str) -> Record | None:
-        """What the store has of `key`; None: it must be asked."""
+        """Return the cached record of `key`, or None if the store must be read."""
         record = self._records.get(key)
         if record is not None:
             self._records.move_to_end(key)
         return record
 
     def put(self, key: str, record: Record) -> None:
-        """The store has this now, and no longer what it had before."""
+        """Replace the cached record of `key` with the one that the store has now."""
         before = self._records.pop(key, None)
         if before is not None:
             self.size_bytes -= _size(key, before)
         size = _size(key, record)
         if size > self.most_bytes // 16:
-            return  # it would push out too many others
+            return  # Caching it would evict too many other records.
         self._records[key] = record
         self.size_bytes += size
         while self.size_bytes > self.most_bytes:

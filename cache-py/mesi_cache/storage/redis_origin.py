@@ -1,8 +1,8 @@
-"""Main memory in a Redis: plain string values, with the deadlines that Redis itself keeps.
+"""Redis as an origin. Values are stored as plain strings and use Redis's own expiry.
 
-A Redis promises what it was set to promise. With its defaults it forgets the last seconds when it
-is killed, and with `maxmemory` it may drop any key at any time. So it is asked for its settings,
-and what they mean for acknowledged changes is said (`warnings`, `keep_ms`).
+The durability of Redis depends on its configuration. By default it loses recent writes when it is
+killed, and with `maxmemory` it may evict any key at any time. This module reads the server's
+settings and reports their consequences in `warnings` and `loss_window_ms`.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from mesi_cache.storage.store import RESERVED, StoreUnavailable
 
 TIMEOUT_S = 2.0
 DEFAULT_PREFIX = "mesi_cache:"
-HOMES = RESERVED + "homes"  # a hash of the homes that keep their keys here, with their marks
-SYNCED_MS = 5_000.0  # with `appendfsync everysec`, what is older than this is on its disk
+HOMES = RESERVED + "homes"  # A hash that maps each registered home to its marker.
+SYNCED_MS = 5_000.0  # With `appendfsync everysec`, older writes are on disk.
 FOREVER = float("inf")
 _SETTINGS = ("appendonly", "appendfsync", "save", "maxmemory", "maxmemory-policy")
 
 
 class RedisOrigin:
-    """Plain string values under `prefix` + key; `redis://host:port/db?prefix=…`."""
+    """An `Origin` for `redis://host:port/db?prefix=...`. Keys are stored under the prefix."""
 
     def __init__(self, url: str, max_bytes: int) -> None:
-        """Raises ConfigError if redis-py is not installed or the URL is none."""
+        """Create the client. Raise `ConfigError` if redis-py is missing or `url` is invalid."""
         try:
             self._redis = import_module("redis.asyncio")
             self._errors = import_module("redis.exceptions")
         except ImportError:
-            raise ConfigError("--store: redis needs redis-py: pip install redis") from None
+            raise ConfigError("--store: Redis requires redis-py: pip install redis") from None
         self.warnings: Sequence[str] = ()
         self.keep_ms = FOREVER
         self._max_bytes = max_bytes
@@ -45,22 +45,23 @@ class RedisOrigin:
         self._prefix = query.pop("prefix", DEFAULT_PREFIX)
         self._where = f"redis at {parts.hostname}:{parts.port or 6379}"
         if query:
-            raise ConfigError(f"--store: redis URLs take ?prefix=, not {', '.join(query)}")
+            raise ConfigError(f"--store: a Redis URL accepts only ?prefix=, not {', '.join(query)}")
         plain = urlunsplit(parts._replace(query=urlencode(query)))
         try:
             self._client = self._redis.Redis.from_url(
                 plain,
                 socket_timeout=TIMEOUT_S,
                 socket_connect_timeout=TIMEOUT_S,
-                protocol=2,  # which every Redis speaks
+                protocol=2,  # Supported by every Redis version.
             )
         except (ValueError, TypeError) as e:
             raise ConfigError(f"--store: {e}") from None
 
     async def get(self, keys: Sequence[str]) -> list[Held | StoreUnavailable | None]:
+        """Read the values and TTLs of `keys` in one pipeline."""
         try:
             async with asyncio.timeout(TIMEOUT_S), self._client.pipeline(transaction=False) as p:
-                for key in keys:  # not MGET: for a key of another type that says "absent"
+                for key in keys:  # MGET would report a key of another type as absent.
                     p.get(self._prefix + key)
                     p.pttl(self._prefix + key)
                 answers = await p.execute(raise_on_error=False)
@@ -69,20 +70,23 @@ class RedisOrigin:
         return [self._held(*pair) for pair in zip(answers[::2], answers[1::2], strict=True)]
 
     def _held(self, value: Any, left_ms: Any) -> Held | StoreUnavailable | None:
-        if value is None or left_ms == -2:  # its time ran out between the two questions
+        if value is None or left_ms == -2:  # -2: the key expired between GET and PTTL.
             return None
         if isinstance(value, Exception):
             if "WRONGTYPE" in str(value):
-                return StoreUnavailable(f"{self._where}: the key holds something else than text")
+                return StoreUnavailable(f"{self._where}: the key does not hold a string")
             return self._unavailable(value)
         if len(value) > self._max_bytes:
-            return StoreUnavailable(f"{self._where}: a value of more than {self._max_bytes} bytes")
+            return StoreUnavailable(
+                f"{self._where}: the value is larger than {self._max_bytes} bytes"
+            )
         try:
             return Held(as_json(value), max(0, left_ms) if isinstance(left_ms, int) else 0)
         except StoreUnavailable as e:
             return e
 
     async def put(self, changes: Sequence[Change]) -> list[Taken]:
+        """Apply `changes`, without overwriting keys that hold another Redis type."""
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 return await self._put(changes)
@@ -95,7 +99,9 @@ class RedisOrigin:
                 p.type(self._prefix + change.key)
             types = await p.execute()
         taken: list[Taken] = [
-            None if kind in (b"string", b"none") else Refused(f"it is a {kind.decode()} there")
+            None
+            if kind in (b"string", b"none")
+            else Refused(f"the key holds a Redis {kind.decode()}")
             for kind in types
         ]
         ours = [at for at, refused in enumerate(taken) if refused is None]
@@ -109,7 +115,7 @@ class RedisOrigin:
                     p.set(name, change.value, px=change.left_ms or None)
             answers = await p.execute(raise_on_error=False) if plain else []
         for at, answer in zip(plain, answers, strict=True):
-            if isinstance(answer, Exception):  # no memory left, a replica, not allowed …
+            if isinstance(answer, Exception):  # For example out of memory, read-only or forbidden.
                 taken[at] = self._unavailable(answer)
         for at in ours:
             only = changes[at].only
@@ -118,7 +124,7 @@ class RedisOrigin:
         return taken
 
     async def _remove(self, name: str, only: frozenset[bytes], left_ms: int) -> None:
-        """Remove the value if it is one of `only`, and has at most `left_ms` (0: any)."""
+        """Delete `name` if its digest matches and it expires within `ttl_ms` (0: any TTL)."""
         async with self._client.pipeline() as p:
             await p.watch(name)
             if not is_among(await p.get(name), only):
@@ -127,38 +133,42 @@ class RedisOrigin:
                 return
             p.multi()
             p.delete(name)
-            with suppress(self._errors.WatchError):  # somebody writes there now: that is his
+            with suppress(self._errors.WatchError):  # Keep another client's concurrent write.
                 await p.execute()
 
     async def meet(self, home: str) -> bool:
+        """Read the server's settings, register `home`, and return whether it was known."""
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 self.warnings, self.keep_ms = _promises(self._where, await self._settings())
                 try:
                     return not await self._client.hsetnx(self._prefix + HOMES, home, 1)
-                except self._errors.ResponseError:  # this user may only read
+                except self._errors.ResponseError:  # The Redis user is read-only.
                     return False
         except self._failures as e:
             raise self._unavailable(e) from None
 
     async def mark(self, home: str) -> int:
+        """Return the last marker of `home`, or 0."""
         return int(await self._ask(self._client.hget(self._prefix + HOMES, home)) or 0)
 
     async def set_mark(self, home: str, mark: int) -> None:
+        """Store the marker of `home`."""
         await self._ask(self._client.hset(self._prefix + HOMES, home, mark))
 
     async def _settings(self) -> Mapping[str, str]:
-        """Those that matter; empty if this user may not ask (managed services often forbid it)."""
+        """Return the durability settings, or {} if CONFIG is forbidden, as is common in clouds."""
         await self._client.ping()
         found: dict[str, str] = {}
         try:
-            for name in _SETTINGS:  # one by one: a Redis before 7 takes no list
+            for name in _SETTINGS:  # Redis before version 7 accepts only one name.
                 found.update(await self._client.config_get(name))
         except self._errors.ResponseError:
             return {}
         return found
 
     async def check(self) -> None:
+        """Raise `StoreUnavailableError` if Redis does not respond to PING."""
         await self._ask(self._client.ping())
 
     async def _ask(self, command: Awaitable[Any]) -> Any:
@@ -169,35 +179,33 @@ class RedisOrigin:
             raise self._unavailable(e) from None
 
     async def stop(self) -> None:
+        """Close the connections."""
         await self._client.aclose()
 
     def _unavailable(self, e: Exception) -> StoreUnavailable:
         late = not isinstance(e, self._errors.ResponseError | self._errors.AuthenticationError)
         if isinstance(e, TimeoutError | self._errors.TimeoutError):
-            return StoreUnavailable(f"{self._where}: no answer within {TIMEOUT_S:g} s")
+            return StoreUnavailable(f"{self._where}: no response within {TIMEOUT_S:g} s")
         return StoreUnavailable(f"{self._where}: {str(e) or type(e).__name__}", late=late)
 
 
 def _promises(where: str, settings: Mapping[str, str]) -> tuple[list[str], float]:
-    """What these settings mean for a change that Redis has acknowledged: sentences for people, and
-    how long it may still be lost."""
+    """Return warnings about `settings`, and how long an accepted write can still be lost."""
     if not settings:
-        return [f"{where} does not tell its settings: whether it keeps what it takes is unknown"], (
-            FOREVER
-        )
+        return [f"{where} does not reveal its settings, so its durability is unknown"], (FOREVER)
     warnings, keep_ms = [], 0.0
     policy = settings.get("maxmemory-policy", "noeviction")
     if settings.get("maxmemory", "0") != "0" and policy != "noeviction":
         warnings.append(
-            f"{where} forgets acknowledged values when it is full (maxmemory-policy {policy})"
+            f"{where} evicts acknowledged values when it is full (maxmemory-policy {policy})"
         )
         keep_ms = FOREVER
     if settings.get("appendonly") != "yes":
-        often = "since its last snapshot" if settings.get("save") else "ever"
-        warnings.append(f"{where} forgets what was written {often} when it stops (appendonly no)")
+        often = "writes since its last snapshot" if settings.get("save") else "all writes"
+        warnings.append(f"{where} loses {often} when it stops (appendonly no)")
         keep_ms = FOREVER
     elif settings.get("appendfsync") != "always":
         keep_ms = max(keep_ms, SYNCED_MS if settings.get("appendfsync") == "everysec" else FOREVER)
         if settings.get("appendfsync") == "no":
-            warnings.append(f"{where} leaves it open when it is durable (appendfsync no)")
+            warnings.append(f"{where} does not sync its append-only file (appendfsync no)")
     return warnings, keep_ms

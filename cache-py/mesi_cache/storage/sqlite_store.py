@@ -1,7 +1,18 @@
-"""Main memory in an embedded SQLite file; also what a home keeps beside a store elsewhere.
+"""The SQLite file of a home.
 
-`SqliteFile` is called from threads only: one connection writes, another reads (WAL lets them work
-side by side). `SqliteStore` is main memory on top of it.
+The file is either the backing store itself (`SqliteStore`) or holds the metadata and pending writes
+for an external origin (see `origin_store.py`). Its tables are:
+
+    main_memory   Values and tombstones.
+    floors        Version floors of removed keys (see `store.py`).
+    known         Version and digest of each value that is stored at the origin.
+    owed          Writes that the origin may not have yet. Their values are in main_memory.
+    applied       Outcomes by operation ID.
+    retries       Outcomes by idempotency key.
+    about         Metadata of the file.
+
+`SqliteFile` is called only from worker threads. It uses one connection for writing and another for
+reading, which WAL mode allows to run concurrently.
 """
 
 from __future__ import annotations
@@ -63,9 +74,10 @@ CREATE TABLE IF NOT EXISTS owed (
 CREATE INDEX IF NOT EXISTS owed_again ON owed (again_ms);
 CREATE INDEX IF NOT EXISTS owed_untaken ON owed (key) WHERE taken = 0;
 """
-_TABLES = ("main_memory", "known", "owed")  # those with keys
+_TABLES = ("main_memory", "known", "owed")  # The tables that are indexed by cache key.
 _HAS = "SELECT 1 FROM main_memory WHERE key = ?1 UNION SELECT 1 FROM known WHERE key = ?1"
-# When a row of another home is not needed. What is owed has come with `main_memory` before.
+# Queries that return a row if an imported row should be skipped. An `owed` row is imported only if
+# its value has already arrived in `main_memory`.
 _HERE = {
     "main_memory": _HAS,
     "known": _HAS,
@@ -87,23 +99,28 @@ _OWED = (
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """Of a value that is stored elsewhere: its version, and by what to recognise it."""
+    """The version and digest of a value that is stored at the origin."""
 
     version: int
-    digest: bytes | None  # None: absent
+    digest: bytes | None  # None if the key is absent.
     expires_ms: int
 
 
-Sent = tuple[bytes, int]  # the digest of a value (b"": of none), and until when it may still arrive
+Sent = tuple[bytes, int]  # A value's digest (b"" for a delete), and until when it may still arrive.
 
 
 @dataclass(frozen=True, slots=True)
 class Owed:
-    """A value that is kept here until the store elsewhere has it for certain.
+    """A record that is kept locally until the origin is certain to have it.
 
-    `taken`: the store has said yes, but something sent before, whose answer never came, may still
-    arrive and overwrite it, or the store may yet forget it. `again_ms`: when to look next (wall
-    clock); NEVER_MS plus the mark that it was written under: only when somebody reads it.
+    Attributes:
+        record: The record to write.
+        accepted: The origin has accepted the write. The record is still kept because an earlier
+            write that timed out may overwrite it, or because the origin may lose it.
+        tries: The number of attempts so far, for exponential backoff.
+        retry_at_ms: Wall-clock time of the next attempt or check. A value of `NEVER_MS` plus the
+            write's marker means that the key is checked only when it is read.
+        sent: Earlier writes that may still reach the origin.
     """
 
     record: Record
@@ -122,18 +139,26 @@ _sent = msgspec.msgpack.Decoder(tuple[Sent, ...])
 
 
 class SqliteFile:
-    """One node's file."""
+    """The database of one node."""
 
     def __init__(self, path: Path, owner: str, store: str) -> None:
-        """`owner` says whose slice it is, `store` where the values are. Raises ConfigError for a
-        file of another owner or store, or an unusable one."""
+        """Open or create the database.
+
+        Args:
+            path: The database file.
+            owner: The name of the member that owns the file.
+            store: "sqlite", or the URL of the origin that holds the values.
+
+        Raises:
+            ConfigError: The file is unusable, or was created for another owner or store.
+        """
         try:
             self._writer = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
-            self._reader = self._writer  # so that `close` always can
+            self._reader = self._writer  # Keeps `close` safe if the setup fails.
             self._writer.execute("PRAGMA journal_mode=WAL")
-            # The log's segment goes after the commit, so the commit itself must be durable.
+            # Log segments are deleted after a commit, so each commit must be durable.
             self._writer.execute("PRAGMA synchronous=FULL")
-            self._writer.execute("PRAGMA fullfsync=ON")  # on a Mac, fsync alone is not durable
+            self._writer.execute("PRAGMA fullfsync=ON")  # On macOS, fsync alone is not durable.
             self._writer.executescript(_SCHEMA)
             about = dict(self._writer.execute("SELECT name, value FROM about"))
             if not about:
@@ -141,12 +166,12 @@ class SqliteFile:
                 self._writer.executemany("INSERT INTO about VALUES (?, ?)", about.items())
             self._tombstones = self._count(_COUNT_TOMBSTONES)
             self._known = self._count(_COUNT_KNOWN)
-            self.owed_count = self._count(_COUNT_OWED)  # not taken
+            self.owed_count = self._count(_COUNT_OWED)  # Not accepted yet.
             self.owed_next_ms = self._owed_next_ms()
             self._base = int(about.get("versions_from", "0"))
             self.met = about.get("met") != "no"
-            self.of_first_release = "met" not in about  # which told Redis no deadlines
-            self.mark = int(about.get("mark", "0"))  # the last one given to the store elsewhere
+            self.of_first_release = "met" not in about  # That release set no TTLs in Redis.
+            self.mark = int(about.get("mark", "0"))  # The last marker sent to the origin.
             self._reader = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
         except sqlite3.Error as e:
             raise ConfigError(f"--store: {path}: {e}") from e
@@ -155,12 +180,12 @@ class SqliteFile:
             raise ConfigError(f"--store: {path} belongs to {about['owner']}, not to {owner}")
         if about["store"] != store:
             self.close()
-            raise ConfigError(f"--store: {path} was made for {about['store']}, not for {store}")
+            raise ConfigError(f"--store: {path} was created for {about['store']}, not for {store}")
 
-    # --- reading ------------------------------------------------------------------------------
+    # --- Reading ---
 
     def rows(self, keys: Sequence[str]) -> dict[str, Record]:
-        """What this file has of `keys`, tombstones included."""
+        """Return the stored records of `keys`, including tombstones."""
         return {
             key: Record(value, version, expires_ms)
             for key, value, version, expires_ms in self._select(
@@ -169,16 +194,17 @@ class SqliteFile:
         }
 
     def load(self, keys: Sequence[str]) -> list[Record | None]:
-        """The records of `keys`: None where there never was one."""
+        """Return the records of `keys`, with None for keys that never existed."""
         found = self.rows(keys)
-        # After the rows: a row that is gone by now has left its floor in the same transaction.
+        # Read the floors after the rows. A row that was removed in between has raised its floor in
+        # the same transaction.
         floors = self.floors([key for key in keys if key not in found])
         for key, floor in floors.items():
             found[key] = Record(None, floor)
         return [found.get(key) for key in keys]
 
     def floors(self, keys: Sequence[str]) -> dict[str, int]:
-        """Above which version each of `keys` begins, where that is not 0."""
+        """Return the version floor of each key whose floor is not 0."""
         buckets = {key: bucket(key) for key in keys}
         rows = self._select("SELECT * FROM floors WHERE bucket IN", list(buckets.values()))
         floors: dict[int, int] = dict(rows)
@@ -186,20 +212,21 @@ class SqliteFile:
         return {key: floor for key, floor in found.items() if floor}
 
     def known(self, keys: Sequence[str]) -> dict[str, Known]:
+        """Return the recorded origin version of each key that has one."""
         rows = self._select("SELECT key, version, digest, expires_ms FROM known WHERE key IN", keys)
         return {key: Known(version, digest, expires) for key, version, digest, expires in rows}
 
     def owed(self, keys: Sequence[str]) -> dict[str, Owed]:
-        """Those of `keys` that the store elsewhere has not got for certain."""
+        """Return the pending write-back of each key that has one."""
         return dict(map(_owed, self._select(f"{_OWED} WHERE key IN", keys)))
 
     def owed_now(self, wall_ms: float, most: int) -> dict[str, Owed]:
-        """Those that it is time to look after."""
+        """Return up to `limit` pending write-backs that are due for a retry or check."""
         query = f"{_OWED} WHERE again_ms <= ? ORDER BY again_ms LIMIT ?"
         return dict(map(_owed, self._reader.execute(query, (int(wall_ms), most))))
 
     def known_overdue(self, wall_ms: float) -> dict[str, Known]:
-        """Values stored elsewhere whose time was up long ago."""
+        """Return values at the origin that expired more than `EXPIRY_GRACE_MS` ago."""
         rows = self._reader.execute(
             "SELECT key, version, digest, expires_ms FROM known "
             "WHERE expires_ms > 0 AND expires_ms < ? LIMIT ?",
@@ -208,6 +235,7 @@ class SqliteFile:
         return {key: Known(version, digest, expires) for key, version, digest, expires in rows}
 
     def restored(self) -> Restored:
+        """Return the saved deduplication state."""
         rows = self._writer.execute("SELECT source, floor, operation_id, outcome FROM applied")
         maybe = msgspec.msgpack.Decoder(Outcome | None)
         applied = [(source, floor, number, maybe.decode(o)) for source, floor, number, o in rows]
@@ -219,11 +247,14 @@ class SqliteFile:
             applied, [(name, p, until, outcome.decode(o)) for name, p, until, o in rows]
         )
 
-    # --- writing ------------------------------------------------------------------------------
+    # --- Writing ---
 
     def save(self, saving: Saving, *, tidy_all: bool) -> None:
-        """One durable transaction. `tidy_all`: this file is all that there is, so tombstones may be
-        collected; else only those of reserved keys, and those that the store has taken."""
+        """Store `batch` in one durable transaction, and collect garbage.
+
+        If `collect_all` is false, the file belongs to an origin. Tombstones and expired values are
+        then collected only for reserved keys and for writes that the origin has accepted.
+        """
         with self._transaction():
             self._save_rows(saving)
             self._tidy(saving.wall_ms, tidy_all=tidy_all)
@@ -236,8 +267,15 @@ class SqliteFile:
         forgotten: Sequence[str],
         mark: int,
     ) -> None:
-        """The same for a store elsewhere: `known` is stored there now (and no longer here), `owed`
-        is kept here until it is, `forgotten` are overdue values that were removed there."""
+        """Record the result of a write-back to the origin in one durable transaction.
+
+        Args:
+            batch: Records that stay in this file permanently, and the deduplication state.
+            known: Keys that are now safely stored at the origin. Their local values are deleted.
+            pending: Writes that must be retried or checked later.
+            removed: Expired keys that were deleted from the origin.
+            marker: The marker that was sent to the origin, or 0.
+        """
         with self._transaction():
             self._save_rows(saving)
             self._writer.executemany(
@@ -251,9 +289,9 @@ class SqliteFile:
             for start in range(0, len(forgotten), _BATCH):
                 part = forgotten[start : start + _BATCH]
                 self._to_floors("known", f"key IN ({_marks(part)})", part)
-            if self._known > MOST_KNOWN:  # counts those that were written over as well
+            if self._known > MOST_KNOWN:  # The estimate also counts overwritten rows.
                 self._known = self._count(_COUNT_KNOWN)
-            if self._known > MOST_KNOWN:  # the least recently written first
+            if self._known > MOST_KNOWN:  # Remove the least recently written rows.
                 oldest = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
                 self._known -= self._to_floors("known", f"key IN ({oldest})", (SWEEP,))
             self._tidy(saving.wall_ms, tidy_all=False)
@@ -262,7 +300,7 @@ class SqliteFile:
         self.mark = mark or self.mark
 
     def owe_again(self, mark: int) -> None:
-        """The store elsewhere has lost what it took after `mark`."""
+        """Schedule all writes accepted after `marker` again, because the origin has lost them."""
         with self._transaction():
             self._writer.execute(
                 "UPDATE owed SET taken = 0, again_ms = 0 WHERE again_ms < ?1 OR again_ms > ?1 + ?2",
@@ -276,8 +314,11 @@ class SqliteFile:
         self._writer.execute("REPLACE INTO about VALUES ('mark', ?)", (str(mark),))
 
     def learn(self, known: Sequence[tuple[str, Known]]) -> None:
-        """Values that were found elsewhere. Durable before their versions are told. (What a save
-        has put here since is newer, and stays.)"""
+        """Durably record the versions of values that were found at the origin.
+
+        This must complete before a client sees those versions. Newer records from a concurrent save
+        take precedence.
+        """
         rows = [(key, k.version, k.digest, k.expires_ms) for key, k in known]
         with self._transaction():
             self._writer.executemany(
@@ -286,7 +327,8 @@ class SqliteFile:
                 "expires_ms = excluded.expires_ms WHERE excluded.version > version",
                 rows,
             )
-            for table in ("owed", "main_memory"):  # the first looks at the second
+            # Both statements read `main_memory`, so it goes last.
+            for table in ("owed", "main_memory"):
                 self._writer.executemany(
                     f"DELETE FROM {table} WHERE key = ?1 AND "  # noqa: S608 - constants
                     "(SELECT version FROM main_memory WHERE key = ?1) < ?2",
@@ -295,22 +337,24 @@ class SqliteFile:
         self._known += len(rows)
 
     def meet(self, versions_from: int) -> None:
-        """The store elsewhere knows this home by now. If it did before this file was made, another
-        file has been lost: keys without a record begin above `versions_from`."""
+        """Record that this home has registered with the origin.
+
+        If the origin already knew the home, an earlier file has been lost, and `versions_from` is
+        the new version floor.
+        """
         with self._transaction():
             self._writer.execute("REPLACE INTO about VALUES ('met', 'yes')")
             self._begin_versions_at(versions_from)
         self.met = True
 
-    # --- members that change ------------------------------------------------------------------
+    # --- Membership changes ---
 
     def has(self, key: str) -> bool:
-        """Is there a record of `key`, be it of a deleted one?"""
+        """Return whether there is a record or a tombstone for `key`."""
         return self._reader.execute(_HAS, (key,)).fetchone() is not None
 
     def page(self, after: str, theirs: Callable[[str], bool]) -> tuple[bytes, str | None]:
-        """Rows of keys that are `theirs`, from all tables that have keys, one table after another;
-        the floors, which belong to no key, come first."""
+        """Export a page of rows. The floors come first, followed by each table in `_TABLES`."""
         table, _, last = after.partition(":")
         if not table:
             floors = self._reader.execute("SELECT bucket, version FROM floors").fetchall()
@@ -325,14 +369,14 @@ class SqliteFile:
         return rows, f"{following[0]}:" if following else None
 
     def take_in(self, content: bytes) -> None:
-        """Store such rows. What this file has of a key, in whichever table, is newer."""
+        """Import an exported page, skipping keys that exist in any local table."""
         table, rows = msgspec.msgpack.decode(content)
         with self._transaction():
             if table == "floors":
                 self._take_floors(rows)
                 return
             if table not in _TABLES:
-                raise ValueError(f"a page of {table!r}")
+                raise ValueError(f"cannot import a page of unknown table {table!r}")
             for row in rows:
                 if not self._writer.execute(_HERE[table], row[:1]).fetchone():
                     self._writer.execute(f"REPLACE INTO {table} VALUES ({_marks(row)})", row)  # noqa: S608 - checked
@@ -346,7 +390,7 @@ class SqliteFile:
             self._writer.execute(_RAISE_FLOOR, (each, version))
 
     def keep_only(self, mine: Callable[[str], bool]) -> None:
-        """Forget all keys but `mine`, a few at a time."""
+        """Delete every key for which `should_keep` returns False, in small transactions."""
         for table in _TABLES:
             last = ""
             while True:
@@ -364,7 +408,7 @@ class SqliteFile:
         self._recount()
 
     def begin_versions_at(self, version: int) -> None:
-        """Keys without a record begin above `version`."""
+        """Make keys without a record start above `version`."""
         with self._transaction():
             self._begin_versions_at(version)
 
@@ -422,16 +466,16 @@ class SqliteFile:
         overdue = f"SELECT key FROM main_memory WHERE {mine} expires_ms > 0 AND expires_ms < ?"  # noqa: S608 - constants
         before_ms = int(wall_ms - OVERDUE_MS)
         self._to_floors("main_memory", f"key IN ({overdue} LIMIT ?)", (before_ms, SWEEP))
-        if self._tombstones > MOST_TOMBSTONES:  # counts those that were written over as well
+        if self._tombstones > MOST_TOMBSTONES:  # The estimate also counts overwritten rows.
             self._tombstones = self._count(_COUNT_TOMBSTONES)
-        if self._tombstones > MOST_TOMBSTONES:  # the lowest versions first: they forbid least
+        if self._tombstones > MOST_TOMBSTONES:  # The lowest versions raise the floors least.
             dead = (
                 f"SELECT key FROM main_memory WHERE {mine} value IS NULL ORDER BY version LIMIT ?"  # noqa: S608 - constants
             )
             self._tombstones -= self._to_floors("main_memory", f"key IN ({dead})", (SWEEP,))
 
     def _to_floors(self, table: str, which: str, values: Sequence[object]) -> int:
-        """Remove rows, but not what their versions forbid. Returns how many they were."""
+        """Delete matching rows, raise their floors, and return how many were deleted."""
         rows = self._writer.execute(
             f"SELECT key, version FROM {table} WHERE {which}",  # noqa: S608 - constants
             values,
@@ -440,7 +484,7 @@ class SqliteFile:
             _RAISE_FLOOR,
             [(bucket(key), version) for key, version in rows],
         )
-        # Beside a row of main_memory, what the other tables have of its key is no newer.
+        # A key's rows in the other tables are never newer than its row in `main_memory`.
         for each in _TABLES if table == "main_memory" else (table,):
             self._writer.executemany(
                 f"DELETE FROM {each} WHERE key = ?",  # noqa: S608 - constants
@@ -455,13 +499,15 @@ class SqliteFile:
             yield
             self._writer.execute("COMMIT")
         except BaseException as e:
-            if self._writer.in_transaction:  # a full disk has ended it
+            if self._writer.in_transaction:  # SQLite rolls back by itself on a full disk.
                 self._writer.execute("ROLLBACK")
             code = getattr(e, "sqlite_errorcode", None)
             if code == sqlite3.SQLITE_FULL:
                 raise StoreUnavailable("the disk is full", late=False) from e
-            if code == sqlite3.SQLITE_IOERR_WRITE:  # unlike a failed sync, it leaves no doubt
-                raise StoreUnavailable("the disk refuses writes (a quota?)", late=False) from e
+            if code == sqlite3.SQLITE_IOERR_WRITE:  # Unlike a failed sync, this is definite.
+                raise StoreUnavailable(
+                    "cannot write to the disk, possibly because of a quota", late=False
+                ) from e
             raise
 
     def _select(self, query: str, values: Sequence[object]) -> Iterator[Any]:
@@ -477,6 +523,7 @@ class SqliteFile:
         return count
 
     def close(self) -> None:
+        """Close both connections."""
         self._writer.close()
         self._reader.close()
 
@@ -492,7 +539,7 @@ def _marks(values: Sequence[object]) -> str:
 
 
 class FileStore:
-    """What main memory has in this node's own file, whether or not that is all of it."""
+    """Base class of the stores that use a `SqliteFile`. It runs all calls in worker threads."""
 
     def __init__(
         self, file: SqliteFile, reader: ThreadPoolExecutor, writer: ThreadPoolExecutor
@@ -510,38 +557,47 @@ class FileStore:
         return await loop.run_in_executor(self._writer, partial(work, *arguments))
 
     async def has(self, key: str) -> bool:
+        """Return whether there is a record or a tombstone for `key`."""
         return await self._read(self._file.has, key)
 
     async def page(self, after: str, theirs: Callable[[str], bool]) -> tuple[bytes, str | None]:
+        """Export the page of rows that follows the cursor `after`."""
         return await self._read(self._file.page, after, theirs)
 
     async def take_in(self, rows: bytes) -> None:
+        """Store an exported page, skipping keys that already have a record."""
         await self._write(self._file.take_in, rows)
 
     async def keep_only(self, mine: Callable[[str], bool]) -> None:
+        """Delete every key for which `should_keep` returns False."""
         await self._write(self._file.keep_only, mine)
 
     async def begin_versions_at(self, version: int) -> None:
+        """Make keys without a record start above `version`."""
         await self._write(self._file.begin_versions_at, version)
 
     async def stop(self) -> None:
-        """Nothing to disconnect."""
+        """Do nothing, because there are no network connections."""
 
     def restored(self) -> Restored:
+        """Return the saved deduplication state."""
         return self._file.restored()
 
     def close(self) -> None:
+        """Close the database."""
         self._file.close()
 
 
 class SqliteStore(FileStore):
-    """Main memory in this node's own file."""
+    """A `Store` that keeps all of its data in the node's own SQLite file."""
 
     trouble, owed, lags, due = "", 0, False, False
     warnings: Sequence[str] = ()
 
     async def load(self, keys: Sequence[str]) -> Sequence[Loaded]:
+        """Return the records of `keys`."""
         return await self._read(self._file.load, keys)
 
     async def save(self, saving: Saving) -> None:
+        """Store `batch` in one durable transaction."""
         await self._write(partial(self._file.save, tidy_all=True), saving)

@@ -1,9 +1,9 @@
-"""Main memory as a home needs it: load records, save what was logged.
+"""The interface of a backing store, and an in-memory implementation.
 
-A version must never mean two values, so a deleted key keeps its version for a while (a tombstone).
-Tombstones are not kept for ever: when there are more than MOST_TOMBSTONES, some go, and what they
-forbade is remembered in a *floor*, the highest version ever removed among the keys of one of 2^20
-buckets. A key without a record begins above its bucket's floor.
+A version must never refer to two values, so a deleted key keeps its version in a tombstone. When
+there are more than `MAX_TOMBSTONES`, some are removed and summarized in *floors*. Keys are hashed
+into 2^20 buckets, and a bucket's floor is the highest version that was removed from it. A key
+without a record starts above the floor of its bucket.
 """
 
 from __future__ import annotations
@@ -24,22 +24,23 @@ AppliedRow = tuple[str, int, int, Outcome | None]
 
 BUCKETS = 1 << 20
 MOST_TOMBSTONES = 10_000
-SWEEP = 1_000  # rows that one save removes at most
-OVERDUE_MS = 60_000  # a value whose time is up so long ago, and that nobody asked for, is removed
-PAGE = 1_000  # keys that are handed over at a time
-PAGE_BYTES = 1 << 20  # of their values, but for the last one: a link drops what is too large
-RESERVED = "\x00"  # first character of keys that no client can name
+SWEEP = 1_000  # Maximum number of rows that one save removes.
+OVERDUE_MS = 60_000  # Values that expired this long ago are removed in the background.
+PAGE = 1_000  # Maximum number of keys in a handover page.
+PAGE_BYTES = 1 << 20  # A page ends at this size, because oversized peer messages are dropped.
+RESERVED = "\x00"  # Prefix of internal keys. Clients cannot use this character.
 
 
 _page = msgspec.msgpack.Decoder(tuple[int, dict[int, int], list[tuple[str, Record]]])
 
 
 def bucket(key: str) -> int:
+    """Return the floor bucket of `key`."""
     return crc32(key.encode()) & (BUCKETS - 1)
 
 
 def one_page(rows: Iterable[T], value: Callable[[T], object]) -> tuple[list[T], bool]:
-    """The first of `rows`, and whether there may be more."""
+    """Return the first page of `rows`, and whether more rows may follow."""
     page: list[T] = []
     size = 0
     for row in rows:
@@ -51,8 +52,10 @@ def one_page(rows: Iterable[T], value: Callable[[T], object]) -> tuple[list[T], 
 
 
 class StoreUnavailable(Exception):
-    """Main memory does not answer now; it is asked again later. `late`: what it was asked to do may
-    still happen."""
+    """A temporary failure of the backing store. The operation will be retried.
+
+    If `may_take_effect` is true, the failed operation may still be applied later.
+    """
 
     def __init__(self, reason: str, *, late: bool = True) -> None:
         super().__init__(reason)
@@ -61,17 +64,17 @@ class StoreUnavailable(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Saving:
-    """What one write-back carries. `wall_ms` is the time of it."""
+    """The data of one write-back. `wall_ms` is the time of the write-back."""
 
     records: Sequence[tuple[str, Record]]
-    applied: Sequence[AppliedRow]  # all of them
-    retries: Sequence[IdempotencyRow]  # new ones
+    applied: Sequence[AppliedRow]  # The complete table.
+    retries: Sequence[IdempotencyRow]  # Only the rows added since the last save.
     wall_ms: float
 
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """What a restarted home remembers beside its keys."""
+    """The deduplication state that a home recovers after a restart."""
 
     applied: list[AppliedRow] = field(default_factory=list)
     retries: list[IdempotencyRow] = field(default_factory=list)
@@ -81,63 +84,74 @@ Loaded = Record | None | StoreUnavailable
 
 
 class Store(Protocol):
-    """Main memory. Its methods are called on the event loop, one `save` at a time."""
+    """A backing store. Its methods run on the event loop, and only one `save` at a time."""
 
     @property
     def trouble(self) -> str:
-        """Why it cannot be had now, for people; empty: it can."""
+        """The reason why the store is unavailable, or "" if it is available."""
 
     @property
     def warnings(self) -> Sequence[str]:
-        """In what it promises less than a store should."""
+        """Descriptions of settings or failures that weaken the store's durability."""
 
     @property
     def owed(self) -> int:
-        """So many keys wait beside it until it takes them."""
+        """The number of keys that are stored locally until the origin accepts them."""
 
     @property
     def lags(self) -> bool:
-        """Some of what `save` was given in the last seconds does."""
+        """Whether a recently saved record has not reached the origin yet."""
 
     @property
     def due(self) -> bool:
-        """`save` has something to do even if nothing was written."""
+        """Whether `save` has work to do even if nothing was written."""
 
     async def load(self, keys: Sequence[str]) -> Sequence[Loaded]:
-        """The records of `keys`: None where there never was one."""
+        """Return the records of `keys`, with None for keys that never existed."""
 
     async def save(self, saving: Saving) -> None:
-        """Take all of it over, durably, and go on with what is owed. Raises StoreUnavailable: then
-        it must be called again."""
+        """Store `batch` durably, and retry earlier writes that are still pending.
+
+        Raises:
+            StoreUnavailableError: The caller must retry the batch.
+        """
 
     async def has(self, key: str) -> bool:
-        """Is there a record of `key` here, be it of a deleted one?"""
+        """Return whether the store has a record or a tombstone for `key`."""
 
     async def page(self, after: str, theirs: Callable[[str], bool]) -> tuple[bytes, str | None]:
-        """Rows of keys that are `theirs`, beginning after `after` ("": from the first), as the same
-        kind of store takes them in, and what to say next time (None: these were the last)."""
+        """Export a page of rows for a handover.
+
+        Args:
+            after: The cursor returned with the previous page, or "" for the first page.
+            should_include: Selects the keys that belong to the new home.
+
+        Returns:
+            The rows, encoded for `import_page` of the same kind of store, and the next cursor. The
+            cursor is None after the last page.
+        """
 
     async def take_in(self, rows: bytes) -> None:
-        """Store such rows durably, except where this store has a record of its own."""
+        """Store an exported page durably, skipping keys that already have a record."""
 
     async def keep_only(self, mine: Callable[[str], bool]) -> None:
-        """Forget all keys but `mine`."""
+        """Delete every key for which `should_keep` returns False."""
 
     async def begin_versions_at(self, version: int) -> None:
-        """Keys without a record begin above `version`."""
+        """Make keys without a record start above `version`."""
 
     async def stop(self) -> None:
-        """Close connections."""
+        """Close network connections."""
 
     def restored(self) -> Restored:
-        """What the last `save` was given, for a new life."""
+        """Return the deduplication state that was saved before the restart."""
 
     def close(self) -> None:
-        """Let go of files, after the event loop has stopped."""
+        """Close files. Call this after the event loop has stopped using the store."""
 
 
 class MemoryStore:
-    """Main memory that ends with the process."""
+    """A `Store` that keeps its data only in memory."""
 
     trouble, owed, lags, due = "", 0, False, False
     warnings: Sequence[str] = ()
@@ -150,16 +164,18 @@ class MemoryStore:
         self._deadlines: list[tuple[int, str]] = []
 
     def now(self, key: str) -> Record | None:
-        """As `load`, at once."""
+        """Return the record of `key` synchronously."""
         record = self._records.get(key)
         if record is None and (floor := max(self._base, self._floors.get(bucket(key), 0))):
             return Record(None, floor)
         return record
 
     async def load(self, keys: Sequence[str]) -> Sequence[Loaded]:
+        """Return the records of `keys`."""
         return [self.now(key) for key in keys]
 
     async def save(self, saving: Saving) -> None:
+        """Store `batch`, and remove expired values and excess tombstones."""
         for key, record in saving.records:
             self._records[key] = record
             self._tombstones.pop(key, None)
@@ -177,15 +193,18 @@ class MemoryStore:
             self._remove(next(iter(self._tombstones)))
 
     async def has(self, key: str) -> bool:
+        """Return whether there is a record or a tombstone for `key`."""
         return key in self._records
 
     async def page(self, after: str, theirs: Callable[[str], bool]) -> tuple[bytes, str | None]:
+        """Export the page of rows that follows the cursor `after`."""
         keys = sorted(key for key in self._records if key > after and theirs(key))
         rows, more = one_page(((k, self._records[k]) for k in keys), lambda row: row[1].value)
         content = msgspec.msgpack.encode((self._base, self._floors, rows))
         return content, rows[-1][0] if more else None
 
     async def take_in(self, rows: bytes) -> None:
+        """Store an exported page, skipping keys that already have a record."""
         base, floors, records = _page.decode(rows)
         self._base = max(self._base, base)
         for each, version in floors.items():
@@ -194,11 +213,13 @@ class MemoryStore:
         await self.save(Saving(new, [], [], 0))
 
     async def keep_only(self, mine: Callable[[str], bool]) -> None:
+        """Delete every key for which `should_keep` returns False."""
         for key in [key for key in self._records if not mine(key)]:
             del self._records[key]
             self._tombstones.pop(key, None)
 
     async def begin_versions_at(self, version: int) -> None:
+        """Make keys without a record start above `version`."""
         self._base = version
 
     def _remove(self, key: str) -> None:
@@ -207,10 +228,13 @@ class MemoryStore:
         self._floors[bucket(key)] = max(self._floors.get(bucket(key), 0), version)
 
     async def stop(self) -> None:
+        """Do nothing, because there are no connections."""
         pass
 
     def restored(self) -> Restored:
+        """Return an empty state, because nothing survives a restart."""
         return Restored()
 
     def close(self) -> None:
+        """Do nothing, because there are no files."""
         pass

@@ -1,8 +1,9 @@
-"""The home's write log: what it has acknowledged and not yet put into the store.
+"""The home's write log, which holds acknowledged writes until the store has them.
 
-Segments of frames `length (4) | crc32 (4) | msgpack`, appended by a plain write: that survives the
-death of every process on the machine. What survives the death of the machine is what `sync` has
-covered. A segment goes once the store has everything that it says.
+The log consists of segment files. Each contains frames of the form `length (4 bytes) | crc32 (4
+bytes) | msgpack payload`. Frames are appended with a plain `write`, which survives a process crash.
+Only frames covered by `sync` survive a power failure. A segment is deleted once the store has all
+of its entries.
 """
 
 from __future__ import annotations
@@ -28,7 +29,11 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class WriteLog:
-    """Append-only; `append` and `rotate` on the event loop, the rest on one other thread."""
+    """An append-only log of `LogEntry` records.
+
+    `append` and `rotate` run on the event loop. The methods that wait for the disk run on one other
+    thread.
+    """
 
     def __init__(self, directory: Path, number: int) -> None:
         self._directory = directory
@@ -36,22 +41,30 @@ class WriteLog:
         self._number = number
         self._file = self._create(number)
         self._next: FileIO | None = None
-        self._ended: list[FileIO] = []  # segments that `sync` has not seen since their last line
-        self._unwritten = bytearray()  # the disk is full, and the reserve used up
-        self.size = 0  # of the segment that is appended to
+        self._ended: list[FileIO] = []  # Rotated segments that still need a final sync.
+        self._unwritten = bytearray()  # Data that did not fit on the full disk.
+        self.size = 0  # Size of the current segment.
 
     @classmethod
     def recover(cls, directory: Path, *, strict: bool) -> tuple[WriteLog, list[LogEntry]]:
-        """Read every segment, oldest first, and begin a new one.
+        """Read all segments, oldest first, and start a new one.
 
-        A torn end is what a crash leaves, and is cut off. With `strict` (every acknowledged frame
-        was synced) a bad frame that good ones follow is damage, and raises ConfigError.
+        A torn frame at the end of a segment is the normal result of a crash, and is discarded.
+
+        Args:
+            directory: The data directory.
+            strict: Whether every acknowledged frame was synced. If so, a bad frame followed by good
+                ones indicates corruption.
+
+        Raises:
+            ConfigError: `strict` is true and a segment is corrupt.
         """
         segments = sorted(directory.glob("log-*.bin"))
         lines: list[LogEntry] = []
         for path in segments:
             lines.extend(_read(path, strict=strict))
-            _sync_file(path)  # the last life may not have: what is told from now on must stay
+            # Recovered entries will be served, so make sure that they are durable.
+            _sync_file(path)
         last = int(segments[-1].stem.removeprefix("log-")) if segments else 0
         write_log = cls(directory, last + 1)
         if not lines:
@@ -59,8 +72,13 @@ class WriteLog:
         return write_log, lines
 
     def append(self, lines: Iterable[LogEntry]) -> None:
-        """Hand `lines` to the operating system. What a full disk does not take is kept, see
-        `catch_up`. Raises OSError for one that fails."""
+        """Write `entries` to the operating system, without syncing.
+
+        If the disk is full, the remainder is buffered until `flush_backlog` succeeds.
+
+        Raises:
+            OSError: The write failed for another reason.
+        """
         frames = bytearray()
         for line in lines:
             payload = _encoder.encode(line)
@@ -84,56 +102,60 @@ class WriteLog:
                 if not self.reserve.take():
                     self._unwritten = bytearray(view)
                     return
-                log.warning("%s: no more changes until there is room", FULL)
+                log.warning("%s: rejecting writes until space is available", FULL)
 
     @property
     def is_behind(self) -> bool:
-        """Not everything is written."""
+        """Whether some entries could not be written because the disk is full."""
         return bool(self._unwritten)
 
     def catch_up(self) -> bool:
-        """Write the rest. False: there is no room for it yet."""
+        """Try to write the buffered entries. Return False if the disk is still full."""
         unwritten, self._unwritten = self._unwritten, bytearray()
         self._write(unwritten)
         return not self._unwritten
 
     def sync(self) -> None:
-        """Make what was appended so far survive a power cut, in whichever segment it is."""
+        """Make everything that was appended so far durable, in all segments."""
         file, ended = self._file, self._ended[:]
         for each in ended:
             files.sync(each.fileno())
             each.close()
         del self._ended[: len(ended)]
-        if file not in ended:  # (the event loop may have rotated since `file` was read)
+        if file not in ended:  # The event loop may have rotated since `file` was read.
             files.sync(file.fileno())
 
     def prepare(self) -> None:
-        """Make the next segment, so that `rotate` need not wait for the disk."""
+        """Create the next segment, so that `rotate` does not have to wait for the disk."""
         if self._next is None:
             self._next = self._create(self._number + 1)
 
     @property
     def ended(self) -> int:
-        """The number of the last segment before the one that is appended to, for `drop`."""
+        """The number of the segment that precedes the current one."""
         return self._number - 1
 
     def rotate(self) -> None:
-        """Append to the prepared segment from now on."""
+        """Switch to the segment that `prepare` created."""
         if self._next is None:
-            raise ValueError("prepare() comes first")
+            raise ValueError("call prepare() before rotate()")
         self._ended.append(self._file)
         self._file, self._next = self._next, None
         self._number += 1
         self.size = 0
 
     def drop(self, upto: int) -> None:
-        """Remove segments up to and including `upto`, the oldest first: what a crash leaves of them
-        must be the newest, or old records would come back. They must be synced, and so closed."""
+        """Delete all segments up to and including `last_segment`, which must be synced.
+
+        The oldest segment is deleted first. Otherwise a crash could leave an old segment without
+        its successors, and recovery would restore outdated records.
+        """
         for path in sorted(self._directory.glob("log-*.bin")):
             if int(path.stem.removeprefix("log-")) <= upto:
                 files.unlink(path)
 
     def close(self) -> None:
+        """Close all segment files."""
         for file in (*self._ended, self._file):
             file.close()
         if self._next is not None:
@@ -144,7 +166,7 @@ class WriteLog:
         file = path.open("xb", buffering=0)
         try:
             files.sync_directory(self._directory)
-        except OSError:  # a full disk: it is tried again
+        except OSError:  # The disk may be full. Remove the file so that a retry can create it.
             file.close()
             files.unlink(path)
             raise
@@ -160,18 +182,20 @@ def _read(path: Path, *, strict: bool) -> list[LogEntry]:
     data = path.read_bytes()
     lines: list[LogEntry] = []
     end = 0
-    for line, end in _frames(data, 0):  # noqa: B007 - `end` is used below
+    for line, end in _frames(data, 0):  # noqa: B007 - used after the loop
         lines.append(line)
     if end < len(data):
         rest = len(data) - end
         if strict and any(True for at in range(end + 1, len(data)) for _ in _frames(data, at)):
-            raise ConfigError(f"{path} is damaged at byte {end}: good records follow a bad one")
-        log.warning("%s: cut off %d bytes of an unfinished record", path.name, rest)
+            raise ConfigError(
+                f"{path} is damaged at byte {end}: valid records follow a corrupt one"
+            )
+        log.warning("%s: discarded %d bytes of an incomplete record", path.name, rest)
     return lines
 
 
 def _frames(data: bytes, at: int) -> Iterator[tuple[LogEntry, int]]:
-    """Good frames from `at` on, each with the offset after it; ends at the first bad one."""
+    """Yield each valid frame from `offset` on, with its end offset. Stop at an invalid one."""
     while at + _HEADER <= len(data):
         length = int.from_bytes(data[at : at + 4], "little")
         end = at + _HEADER + length

@@ -1,0 +1,1 @@
+"""Connections between members, and the messages that they carry."""

@@ -392,7 +392,7 @@ class CacheController(Requester):
         self._next_request += 1
 
     def _process_waiting(self, step: Step, line: Line) -> None:
-        """Serve the waiting calls that the line's state allows, and start a request for the rest."""
+        """Serve the calls that the line's state allows, and start a request for the rest."""
         waiting = line.waiting
         while waiting:
             call = waiting[0]

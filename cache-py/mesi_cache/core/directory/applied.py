@@ -49,7 +49,7 @@ class AppliedOperations:
             self._size_after_sweep[source] = len(kept)
 
     def rows(self) -> Iterator[tuple[str, int, int, Outcome | None]]:
-        """Yield the state that must survive a restart, as (member, floor, operation ID, outcome)."""
+        """Yield the state to persist, as (member, floor, operation ID, outcome) rows."""
         for source, floor in self._floors.items():
             yield source, floor, 0, None
         for source, outcomes in self._outcomes.items():

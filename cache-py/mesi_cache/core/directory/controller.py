@@ -364,7 +364,7 @@ class Directory:
         return self._timers[0][0] if self._timers else NEVER
 
     def _on_timer(self, step: Step, entry: DirectoryEntry) -> None:
-        """Resend unacknowledged revocations, and stop waiting for members whose lease has expired."""
+        """Resend revocations, and stop waiting for members whose lease has expired."""
         number = entry.number
         for source, until_ms in list(entry.waits.items()):
             if step.now_ms < until_ms:

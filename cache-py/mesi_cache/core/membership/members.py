@@ -38,7 +38,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
         return self.coordinator_without()
 
     def coordinator_without(self, *lost: str) -> str:
-        """Return the member that coordinates the removal of `lost`, which cannot do it themselves."""
+        """Return the member that coordinates the removal of the `lost` members."""
         candidates = {*(self.previous or self.names)} - {*self.lost}
         return Placement(sorted(candidates - {*lost} or candidates)).home(COORDINATOR_KEY)
 
