@@ -14,7 +14,7 @@ from dataclasses import replace
 import msgspec
 
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.storage.members_file import FILE, Kept
+from mesi_cache.storage.members_file import MEMBERS_FILE, StoredMembership
 from mesi_cache.vendor.nodekit.system import files
 
 
@@ -44,9 +44,11 @@ def put_away(place: Config) -> None:
 def _members(place: Config) -> set[str]:
     """Whose addresses the data directory of `place` knows."""
     try:
-        kept = msgspec.json.decode((place.data_dir / FILE).read_bytes(), type=Kept)
+        kept = msgspec.json.decode(
+            (place.data_dir / MEMBERS_FILE).read_bytes(), type=StoredMembership
+        )
     except (FileNotFoundError, NotADirectoryError):
         return set()
     except (OSError, msgspec.MsgspecError) as e:
-        raise ConfigError(f"{place.data_dir / FILE} is not readable: {e}") from e
+        raise ConfigError(f"{place.data_dir / MEMBERS_FILE} is not readable: {e}") from e
     return {*kept.places.values()} if kept.cluster else set()

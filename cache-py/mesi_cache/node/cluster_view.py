@@ -17,7 +17,7 @@ from mesi_cache.core.machine import Machine
 from mesi_cache.core.step import Transition
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.queries import Replies, in_turns
-from mesi_cache.storage.store import RESERVED
+from mesi_cache.storage.store import RESERVED_PREFIX
 from mesi_cache.transport.peers import Peers
 from mesi_cache.transport.wire import (
     AskLines,
@@ -60,7 +60,7 @@ class Digest:
             return
         self._changes[node, key] = Changed(node, key, before, after, by)
 
-    def take_in(self, seen: Seen) -> None:
+    def import_page(self, seen: Seen) -> None:
         """What another node has told."""
         for each in seen.changes:
             self.note(each.node, each.key, each.before, each.after, each.by)
@@ -118,7 +118,7 @@ class ClusterView:
             return
         for change in changes:
             before, after = _LETTERS.get(change.before, "I"), _LETTERS.get(change.after, "I")
-            if before != after and not change.key.startswith(RESERVED):
+            if before != after and not change.key.startswith(RESERVED_PREFIX):
                 by = change.origin if after == "I" else ""
                 for digest in self._digests:
                     digest.note(self._id, change.key, before, after, by)
@@ -158,7 +158,7 @@ class ClusterView:
 
     def on_seen(self, member: str, seen: Seen) -> None:
         """Another node has told what happens there."""
-        self._here.take_in(seen)
+        self._here.import_page(seen)
         if seen.figures is not None:
             self._figures[member] = seen.figures
 
@@ -257,7 +257,7 @@ class ClusterView:
         sought = ask.search.lower()
 
         def fits(key: str) -> bool:
-            return key > ask.after and sought in key.lower() and not key.startswith(RESERVED)
+            return key > ask.after and sought in key.lower() and not key.startswith(RESERVED_PREFIX)
 
         lines = self._machine.cache.lines
         at_home, first = 0, list[str]()

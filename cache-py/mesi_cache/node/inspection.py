@@ -21,7 +21,7 @@ from mesi_cache.core.step import Unavailable
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.queries import Replies
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.store import StoreUnavailable
+from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.transport.wire import AskEntry, TellEntry, Wire
 from mesi_cache.vendor.nodekit.http.chunking import join_chunks
 
@@ -84,7 +84,7 @@ class Inspection:
         ) | {"bytes": self._machine.cache.bytes}
 
     def status(self, connected: frozenset[str], *, ready: bool) -> dict[str, object]:
-        kept = self._memory.roster.kept
+        kept = self._memory.members_file.state
         places = {**kept.places, kept.me: self._config.url}
         return {
             "id": self._config.node_id,
@@ -101,7 +101,7 @@ class Inspection:
             "lease_ms": self._config.lease_ms,
             "policy": self._config.policy,
             "write_policy": self._config.write_policy,
-            "store_trouble": self._memory.trouble or None,
+            "store_trouble": self._memory.outage_reason or None,
             "store_warnings": self._memory.warnings,
             "ready": ready,
             "version": __version__,
@@ -149,7 +149,7 @@ class Inspection:
         if entry is None or entry.state in ("N", "BUSY_LOAD"):
             record = await self._memory.peek(key)
             entry = self._machine.directory.entries.get(key) or entry  # it may be there by now
-            if isinstance(record, StoreUnavailable):
+            if isinstance(record, StoreUnavailableError):
                 return Unavailable(True, f"The store does not answer: {record}")
         else:
             record = entry.record

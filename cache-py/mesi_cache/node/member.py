@@ -17,7 +17,7 @@ from mesi_cache.api.routes import Handlers
 from mesi_cache.config import Address, Config, ConfigError
 from mesi_cache.metrics import Metrics
 from mesi_cache.node import Node
-from mesi_cache.storage.data_dir import DataDir, DirectoryInUse, Identity, open_directory
+from mesi_cache.storage.data_dir import DataDir, DirectoryInUseError, Identity, open_directory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.members_file import fingerprint
 from mesi_cache.transport.peers import LINK_PATH, Hello, Peers
@@ -106,12 +106,12 @@ class Member:
         lines about each line's state. `routes`: what else it answers to members. `replaced`: who is
         away on this machine is back soon, so calls wait for that. `offloads`: see `Handlers`."""
         config, memory = opened.config, opened.memory
-        if len(memory.roster.members.names) > 1:
-            await memory.outlive_epoch()
+        if len(memory.members_file.members.names) > 1:
+            await memory.wait_for_epoch()
         counted, hub = Metrics(), EventHub()
         tls = TlsContexts(config.tls) if config.tls else None
         node = Node(config, memory, counted, hub, halted, transitions_at=transitions_at)
-        kept = memory.roster.kept
+        kept = memory.members_file.state
         me = Hello(kept.me, config.node_id, kept.cluster, memory.epoch, config.url)
         client_ssl = tls.client if tls else None
         peers = Peers(me, node, config.cluster_secret, client_ssl, slow_motion=config.classroom)
@@ -190,7 +190,7 @@ def bind(addr: Address, flag: str) -> socket.socket:
 def _own_directory(config: Config) -> DataDir:
     try:
         return open_directory(config.data_dir, identity(config))
-    except DirectoryInUse as e:
+    except DirectoryInUseError as e:
         raise PlaceTaken(str(e)) from None
 
 

@@ -31,8 +31,8 @@ from mesi_cache.core.placement import Placement
 from mesi_cache.core.step import Step
 from mesi_cache.node.queries import Replies
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.members_file import Kept, is_founder
-from mesi_cache.storage.store import StoreUnavailable
+from mesi_cache.storage.members_file import StoredMembership, is_initial_member
+from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.transport.peers import Hello, Peers
 from mesi_cache.transport.wire import AskChange, TellChange, Wire
 
@@ -76,7 +76,7 @@ class MembershipChanges:
         self._memory = memory
         self._driver = driver
         self._peers: Peers | None = None
-        self._cluster = memory.roster.kept.cluster
+        self._cluster = memory.members_file.state.cluster
         self._adopting: Members | None = None
         self._adoption: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -85,14 +85,14 @@ class MembershipChanges:
         self._let_in_by = ""  # the cluster of who has told us of a list with us in it
         self._loss: asyncio.Task[None] | None = None  # notes that an earlier disk was lost
         # On a disk that knows nobody, nothing is decided before the others were looked for.
-        self.looking = not memory.roster.kept.met and bool(config.peers)
+        self.looking = not memory.members_file.state.met and bool(config.peers)
         self._grants_from_ms = machine.directory.grants_from_ms
         if self.looking:
             machine.directory.pause_grants()
 
     def start(self, peers: Peers) -> None:
         self._peers = peers
-        peers.met = {**self._memory.roster.kept.met}
+        peers.met = {**self._memory.members_file.state.met}
         self._introduce(self._machine.membership.members)
         if self._config.join and not self._cluster:
             self._spawn(self._ask_to_join())
@@ -111,7 +111,7 @@ class MembershipChanges:
         return self._machine.settings.me
 
     def _introduce(self, members: Members, also: Iterable[str] = ()) -> None:
-        peers, kept = self._link(), self._memory.roster.kept
+        peers, kept = self._link(), self._memory.members_file.state
         others = sorted({*members.names, *members.participants, *also} - {self._me})
         peers.me.cluster = self._cluster
         known = kept.places | peers.places  # who leaves is on the list no longer
@@ -139,7 +139,7 @@ class MembershipChanges:
     def may_know_more(self, name: str) -> bool:
         """Whether that member may remember a life of ours that this disk does not. Only founders
         come back under their name without their disk."""
-        return name not in self._link().met and is_founder(self._me)
+        return name not in self._link().met and is_initial_member(self._me)
 
     async def _meet_after(self, loss: asyncio.Task[None], hello: Hello) -> None:
         await loss  # durable first: a member that was met is not asked again
@@ -150,12 +150,14 @@ class MembershipChanges:
         self._link().met |= first
         self._remember(lambda kept: replace(kept, met={**first, **kept.met}))
 
-    def _remember(self, change: Callable[[Kept], Kept]) -> None:
+    def _remember(self, change: Callable[[StoredMembership], StoredMembership]) -> None:
         self._spawn(self._try_to_remember(change))
 
-    async def _try_to_remember(self, change: Callable[[Kept], Kept]) -> None:
+    async def _try_to_remember(
+        self, change: Callable[[StoredMembership], StoredMembership]
+    ) -> None:
         try:
-            await self._memory.remember(change)
+            await self._memory.update_membership(change)
         except OSError as e:  # a full disk: they will tell it again
             log.warning("cannot remember where members are: %s", e.strerror or e)
 
@@ -183,7 +185,7 @@ class MembershipChanges:
             "unless --store is elsewhere",
             hello.node_id,
         )
-        await self._memory.begin_versions_at(int(time.time() * 1000))
+        await self._memory.set_version_floor(int(time.time() * 1000))
 
     # --- what the core wants done -----------------------------------------------------------------
 
@@ -211,9 +213,9 @@ class MembershipChanges:
             mine = Placement(list(old.names))
             await memory.keep_only(lambda key: mine.home(key) == self._me)
         if members.lost:
-            await memory.begin_versions_at(int(time.time() * 1000))
+            await memory.set_version_floor(int(time.time() * 1000))
         cluster = self._cluster or self._let_in_by
-        await memory.remember(lambda kept: kept.adopted(members, cluster))
+        await memory.update_membership(lambda kept: kept.with_members(members, cluster))
         epoch = await memory.next_epoch() if begins else memory.epoch
         # From here on in one turn: nobody may see half of it.
         self._adopting, self._cluster = None, cluster
@@ -221,7 +223,7 @@ class MembershipChanges:
         if begins:
             for task in self._loads:
                 task.cancel()
-            memory.forget_loads()
+            memory.cancel_loads()
             self._driver.forget_what_waits()
             self._link().begin_again(epoch)
         machine.adopt(step, members, epoch)
@@ -261,7 +263,7 @@ class MembershipChanges:
     async def _hand_over(self, target: str, ask: RecordRequest | PageRequest) -> None:
         if isinstance(ask, RecordRequest):
             record = await self._memory.peek(ask.key)
-            if isinstance(record, StoreUnavailable):
+            if isinstance(record, StoreUnavailableError):
                 return  # it is asked for again
             self._link().send(target, RecordResponse(ask.version, ask.key, record))
             return
@@ -270,9 +272,11 @@ class MembershipChanges:
         self._link().send(target, PageResponse(ask.version, ask.after, rows, after))
 
     async def _take_over(self, source: str, page: PageResponse) -> None:
-        await self._memory.take_in(page.rows)
+        await self._memory.import_page(page.rows)
         if page.next is None:
-            await self._memory.remember(lambda kept: replace(kept, taken=[*kept.taken, source]))
+            await self._memory.update_membership(
+                lambda kept: replace(kept, taken=[*kept.taken, source])
+            )
         step = self._driver.step()
         self._machine.page_stored(step, source, page)
         self._driver.carry_out(step)
@@ -302,7 +306,7 @@ class MembershipChanges:
         """The body of GET /members."""
         membership, connected = self._machine.membership, self._link().connected
         members, names = membership.members, self._machine.names
-        places = {**self._memory.roster.kept.places, self._me: self._config.url}
+        places = {**self._memory.members_file.state.places, self._me: self._config.url}
         change = None
         if members.previous:
             change = {
@@ -368,7 +372,7 @@ class MembershipChanges:
 
     def _named(self, url: str) -> str | None:
         """The member at `url`, or of that id."""
-        places = {**self._memory.roster.kept.places, self._me: self._config.url}
+        places = {**self._memory.members_file.state.places, self._me: self._config.url}
         for name in self._machine.membership.members.names:
             if url in (places.get(name, name), self._machine.names.get(name)):
                 return name

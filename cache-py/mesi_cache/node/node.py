@@ -41,7 +41,7 @@ from mesi_cache.node.inspection import Inspection
 from mesi_cache.node.membership import MembershipChanges
 from mesi_cache.node.transition_log import Narrator
 from mesi_cache.storage.main_memory import MainMemory
-from mesi_cache.storage.store import RESERVED, Loaded, StoreUnavailable
+from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
 from mesi_cache.transport.peers import Hello, Peers
 from mesi_cache.transport.wire import (
     Anew,
@@ -61,7 +61,7 @@ log = logging.getLogger(__name__)
 
 MAX_CALLS = 20_000
 NAMED_S = 4.5
-CLAIM_PREFIX = RESERVED + "once" + RESERVED
+CLAIM_PREFIX = RESERVED_PREFIX + "once" + RESERVED_PREFIX
 CLAIM_MS = 3_600_000  # how long an Idempotency-Key is remembered: an hour
 MEMBERS_DIFFER_S = 2.0
 OTHER_PEERS = "Started with other --peers than"
@@ -91,7 +91,7 @@ class Node:
         self._metrics = counters
         self._events = events
         self._halted = halted
-        wait_ms, self._me = memory.lease_wait_ms, memory.roster.kept.me
+        wait_ms, self._me = memory.lease_wait_ms, memory.members_file.state.me
         settings = Settings(
             self._me,
             config.capacity,
@@ -105,12 +105,12 @@ class Node:
             )
         self.machine = Machine(
             settings,
-            memory.roster.members,
+            memory.members_file.members,
             memory.epoch,
             applied=memory.restored.applied,
-            idempotency_rows=memory.restored.retries,
+            idempotency_rows=memory.restored.idempotency_rows,
             grants_from_ms=now_ms() + wait_ms + STARTUP_GRACE_MS if wait_ms else 0.0,
-            received_from=memory.roster.kept.taken,
+            received_from=memory.members_file.state.taken,
         )
         self._cache = self.machine.cache
         self._peers: Peers | None = None
@@ -119,7 +119,7 @@ class Node:
         self._commit_queue = CommitQueue()
         self._hurry: asyncio.TimerHandle | None = None
         self._own: list[Message] = []  # messages to this member itself
-        self._ready_records: list[tuple[str, Loaded]] = []
+        self._ready_records: list[tuple[str, LoadResult]] = []
         self._running_own = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_ms = float("inf")
@@ -141,10 +141,10 @@ class Node:
         """Begin to serve, and to dial the others."""
         self._peers = peers
         self._memory.start(
-            on_settled=self._settled,
+            on_committed=self._settled,
             on_loaded=self._loaded,
             applied_rows=lambda: list(self.machine.directory.applied.rows()),
-            failed=lambda _: self.halt(),
+            on_failure=lambda _: self.halt(),
         )
         self.membership.start(peers)
         self._cluster_view.start(peers)
@@ -290,7 +290,7 @@ class Node:
 
     def _no_room_for(self, key: str, operation: Operation | None) -> str:
         """Why this home does not take a change of `key`, if it is its."""
-        if operation is None or not (why := self._memory.no_room):
+        if operation is None or not (why := self._memory.write_block_reason):
             return ""
         return why if self.machine.placement.home(key) == self._me else ""
 
@@ -331,7 +331,7 @@ class Node:
         connected = self._peers.connected if self._peers is not None else frozenset[str]()
         return self._inspection.status(connected, ready=self.not_ready_reason() is None)
 
-    def not_ready_because(self) -> str | None:
+    def not_ready_reason(self) -> str | None:
         if self._stopping:
             return "This node is stopping"
         if refusal := self.membership.refusal():
@@ -341,10 +341,10 @@ class Node:
         left_ms = self.machine.directory.grants_from_ms - now_ms()
         if left_ms > 0:
             return f"Waiting {left_ms:.0f} ms for leases from before the restart"
-        if not self._memory.has_asked:
+        if not self._memory.store_checked:
             return "Asking the store"
-        if self._memory.trouble:
-            return f"The store does not answer: {self._memory.trouble}"
+        if self._memory.outage_reason:
+            return f"The store does not answer: {self._memory.outage_reason}"
         return self._members_differ()
 
     def warnings(self) -> Sequence[str]:
@@ -364,7 +364,7 @@ class Node:
     def on_batch(self, hello: Hello, messages: Sequence[Wire]) -> None:
         self._ids[hello.name] = hello.node_id
         step, unmet = self.step(), self.membership.may_know_more(hello.name)
-        self.machine.directory.write_block_reason = self._memory.no_room
+        self.machine.directory.write_block_reason = self._memory.write_block_reason
         for message in messages:
             match message:
                 case Anew(incarnation):
@@ -434,17 +434,17 @@ class Node:
     # --- what the store tells -------------------------------------------------------------------
 
     def _settled(self) -> None:
-        for step in self._commit_queue.committed(self._memory.settled):
+        for step in self._commit_queue.committed(self._memory.committed):
             self._release(step)
 
-    def _loaded(self, records: Iterable[tuple[str, Loaded]]) -> None:
+    def _loaded(self, records: Iterable[tuple[str, LoadResult]]) -> None:
         step = self.step()
         self._take_in(step, records)
         self.carry_out(step)
 
-    def _take_in(self, step: Step, records: Iterable[tuple[str, Loaded]]) -> None:
+    def _take_in(self, step: Step, records: Iterable[tuple[str, LoadResult]]) -> None:
         for key, record in records:
-            if isinstance(record, StoreUnavailable):
+            if isinstance(record, StoreUnavailableError):
                 self._metrics.store_failures += 1
                 self.machine.load_failed(step, key, f"The store does not answer: {record}")
             else:
@@ -455,7 +455,7 @@ class Node:
         if self._timer is not None:  # else nobody could cancel it any more
             self._timer.cancel()
         self._tick()
-        task = asyncio.ensure_future(self._memory.forget_lease())
+        task = asyncio.ensure_future(self._memory.reset_longest_lease())
         task.add_done_callback(self._check_done)
 
     def _check_done(self, task: asyncio.Future[None]) -> None:
@@ -479,7 +479,7 @@ class Node:
                 return
         else:
             position = self._commit_queue.last  # it may tell of what is not durable yet
-        if position <= self._memory.settled:
+        if position <= self._memory.committed:
             self._release(step)
             return
         self._answer(tellable(step))
@@ -536,7 +536,7 @@ class Node:
     def _narrate(self, notes: Sequence[Transition]) -> None:
         self._cluster_view.note(notes)
         for note in notes:
-            if not note.key.startswith(RESERVED):
+            if not note.key.startswith(RESERVED_PREFIX):
                 self._narrator.tell(note)
 
     def _answer(self, answers: Iterable[tuple[int, Response]]) -> None:
@@ -571,7 +571,7 @@ class Node:
             while self._own or self._ready_records:
                 step = self.step()
                 own, self._own = self._own, []
-                self.machine.directory.write_block_reason = self._memory.no_room
+                self.machine.directory.write_block_reason = self._memory.write_block_reason
                 for message in own:
                     self.machine.receive(step, self._me, self.machine.epoch, message)
                 records, self._ready_records = self._ready_records, []
@@ -618,13 +618,13 @@ class Node:
         earlier_leases_over = now_ms() >= self.machine.directory.grants_from_ms
         self.machine.directory.pause_grants()
         if earlier_leases_over and not self.machine.directory.has_remote_copies():
-            await self._memory.forget_lease(0)  # the next start need not wait for any
+            await self._memory.reset_longest_lease(0)  # the next start need not wait for any
         await self._memory.stop()
 
     async def abandon(self) -> None:
         """`stop` was cut short. The log is closed next, while a host program's loop goes on."""
         await self._fall_silent()
-        await self._memory.end_tasks()
+        await self._memory.cancel_tasks()
 
     async def _fall_silent(self) -> None:
         stopping = Unavailable(False, "This node is stopping")

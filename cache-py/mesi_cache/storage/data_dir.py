@@ -14,7 +14,7 @@ from mesi_cache.vendor.nodekit.config.settings import ConfigError
 from mesi_cache.vendor.nodekit.system import data_dir
 
 
-class DirectoryInUse(ConfigError):
+class DirectoryInUseError(ConfigError):
     """Another process has locked the data directory."""
 
 
@@ -47,16 +47,16 @@ def open_directory(path: Path, identity: Identity) -> DataDir:
             has been written in that case.
     """
 
-    def refuse(stored: Identity) -> str | None:
+    def check_owner(stored: Identity) -> str | None:
         if (stored.service, stored.id) == (identity.service, identity.id):
             return None
         return f"belongs to {_describe(stored)}, not to {_describe(identity)}"
 
     try:
-        directory = data_dir.DataDir.open(path, Identity, refuse)
+        directory = data_dir.DataDir.open(path, Identity, check_owner)
     except ConfigError as e:
         if str(e).endswith("is in use by another process"):
-            raise DirectoryInUse(str(e)) from None
+            raise DirectoryInUseError(str(e)) from None
         raise
     if directory.identity is None:
         directory.claim(identity)

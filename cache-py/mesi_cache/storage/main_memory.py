@@ -26,21 +26,21 @@ from mesi_cache.config import Config, ConfigError
 from mesi_cache.core.directory.idempotency import IdempotencyRow
 from mesi_cache.core.records import Record
 from mesi_cache.core.step import LogEntry
-from mesi_cache.storage.disk_reserve import FULL, Reserve
-from mesi_cache.storage.members_file import Kept, Roster, own_name
+from mesi_cache.storage.disk_reserve import DISK_FULL, DiskReserve
+from mesi_cache.storage.members_file import MembersFile, StoredMembership, own_name
 from mesi_cache.storage.origin_store import OriginStore
 from mesi_cache.storage.origins import HttpOrigin, Origin
-from mesi_cache.storage.read_cache import Recent
+from mesi_cache.storage.read_cache import ReadCache
 from mesi_cache.storage.redis_origin import RedisOrigin
 from mesi_cache.storage.sqlite_store import SqliteFile, SqliteStore
 from mesi_cache.storage.store import (
     AppliedRow,
-    Loaded,
+    LoadResult,
     MemoryStore,
-    Restored,
-    Saving,
+    RestoredState,
+    SaveBatch,
     Store,
-    StoreUnavailable,
+    StoreUnavailableError,
 )
 from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.observability.logs import RateLimitedLogger
@@ -51,15 +51,15 @@ T = TypeVar("T")
 
 CHECKPOINT_S = 1.0
 CHECKPOINT_BYTES = 8 << 20
-LOADS_AT_ONCE = 8
-LOAD_CHUNK = 64
-MOST_PENDING = 100_000
-RECENT_BYTES = 16 << 20
-ROOM_AGAIN = 1 << 20
+MAX_CONCURRENT_LOADS = 8
+LOAD_CHUNK_SIZE = 64
+MAX_PENDING = 100_000
+READ_CACHE_BYTES = 16 << 20
+MIN_FREE_BYTES = 1 << 20
 YEAR_2020_S = 1_577_836_800
 
 
-class Started(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class EpochRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of `started.json`, which must be durable before any copy is granted."""
 
     epoch: int
@@ -78,62 +78,66 @@ class MainMemory:
         store: Store,
         write_log: WriteLog | None,
         logged: list[LogEntry],
-        started: Started,
+        started: EpochRecord,
         lease_wait_ms: int,
-        roster: Roster,
+        members_file: MembersFile,
         reader: ThreadPoolExecutor,
         writer: ThreadPoolExecutor,
     ) -> None:
         self.epoch = started.epoch
-        self.roster = roster
+        self.members_file = members_file
         self.lease_wait_ms = lease_wait_ms  # How long leases from before the restart may last.
-        self._trouble = ""  # Why the last save failed.
-        self.has_asked = not store.due  # Whether the origin has been probed.
-        self._said = ""
-        self._sparing = RateLimitedLogger()
+        self._save_error = ""  # Why the last save failed.
+        self.store_checked = not store.needs_save  # Whether the origin has been probed.
+        self._logged_outage = ""
+        self._log_limiter = RateLimitedLogger()
         self._store = store
         self._log = write_log
         # With back_unsafe, the log is only read, to recover entries from an earlier run.
-        self._logs = write_log is not None and config.write_policy != "back_unsafe"
-        self._through = config.write_policy == "through"
-        self._immediate = self._through or (self._logs and config.fsync == "always")
+        self._uses_log = write_log is not None and config.write_policy != "back_unsafe"
+        self._write_through = config.write_policy == "through"
+        self._sync_every_write = self._write_through or (
+            self._uses_log and config.fsync == "always"
+        )
         self._flush_s = config.flush_ms / 1000
         self._pending: dict[str, Record] = {
-            line.key: line.record for line in logged if line.record is not None
+            entry.key: entry.record for entry in logged if entry.record is not None
         }
-        self._recent = Recent(RECENT_BYTES if isinstance(store, SqliteStore) else 0)
-        self._new_retries: list[IdempotencyRow] = [row for line in logged if (row := _retry(line))]
+        self._read_cache = ReadCache(READ_CACHE_BYTES if isinstance(store, SqliteStore) else 0)
+        self._new_idempotency_rows: list[IdempotencyRow] = [
+            row for entry in logged if (row := _idempotency_row(entry))
+        ]
         self._lease_ms = config.lease_ms
-        self._started, self._started_path = started, config.data_dir / "started.json"
+        self._epoch_record, self._epoch_path = started, config.data_dir / "started.json"
         stored = store.restored()
-        self.restored = Restored(
+        self.restored = RestoredState(
             [
                 *stored.applied,
                 *(
-                    (line.source, line.floor, line.operation_id, line.outcome)
-                    for line in logged
-                    if line.source
+                    (entry.source, entry.floor, entry.operation_id, entry.outcome)
+                    for entry in logged
+                    if entry.source
                 ),
             ],
-            [*stored.retries, *self._new_retries],
+            [*stored.idempotency_rows, *self._new_idempotency_rows],
         )
         self._appended = 0  # Number of calls to `append`.
-        self.settled = 0  # Position up to which writes may be revealed.
+        self.committed = 0  # Position up to which writes may be revealed.
         self._synced = 0  # Position up to which writes survive a power failure.
-        self._wanted: list[str] = []
+        self._keys_to_load: list[str] = []
         self._loads: set[asyncio.Task[None]] = set()
-        self._load_slots = asyncio.Semaphore(LOADS_AT_ONCE)
+        self._load_slots = asyncio.Semaphore(MAX_CONCURRENT_LOADS)
         self._writer = writer
         self._reader = reader
-        self._wake = asyncio.Event()
+        self._sync_now = asyncio.Event()
         self._store_now = asyncio.Event()
-        self._saving = asyncio.Lock()
-        self._starting = asyncio.Lock()
-        self._loading = asyncio.Event()
+        self._save_lock = asyncio.Lock()
+        self._epoch_lock = asyncio.Lock()
+        self._load_now = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
-        self._failed: Callable[[BaseException], None] = _ignore
-        self._on_settled: Callable[[], None] = lambda: None
-        self._on_loaded: Callable[[Sequence[tuple[str, Loaded]]], None] = _ignore
+        self._on_failure: Callable[[BaseException], None] = _ignore
+        self._on_committed: Callable[[], None] = lambda: None
+        self._on_loaded: Callable[[Sequence[tuple[str, LoadResult]]], None] = _ignore
         self._applied_rows: Callable[[], list[AppliedRow]] = list
 
     @classmethod
@@ -144,51 +148,55 @@ class MainMemory:
             ConfigError: A file is corrupt, or the store belongs to another node.
         """
         directory = config.data_dir
-        before = _read_started(directory / "started.json")
-        longest_ms = max(config.lease_ms, before.longest_lease_ms if before else 0)
-        started = Started(_next_epoch(before.epoch if before else 0), longest_ms)
+        previous = _read_epoch_record(directory / "started.json")
+        longest_ms = max(config.lease_ms, previous.longest_lease_ms if previous else 0)
+        started = EpochRecord(_next_epoch(previous.epoch if previous else 0), longest_ms)
         reader = ThreadPoolExecutor(1, "store-reader")
         writer = ThreadPoolExecutor(1, "store-writer")
         write_log, logged = None, list[LogEntry]()
         try:
-            reserve = Reserve.to_start(directory)
-            reserve.take()
+            reserve = DiskReserve.for_startup(directory)
+            reserve.release()
             if config.store != "memory":
                 write_log, logged = WriteLog.recover(directory, strict=config.fsync == "always")
             me = own_name(config)
             store = _open_store(config, me, reader, writer, logged)
             sources = {row[0] for row in store.restored().applied} | {x.source for x in logged}
-            roster = Roster.open(config, me, sources - {""})
+            members_file = MembersFile.open(config, me, sources - {""})
             # This must be durable before the first grant. It keeps the longest earlier lease until
             # `reset_longest_lease` is called, because such a lease may still be valid.
             write_durably(directory / "started.json", msgspec.json.encode(started))
-            reserve.make()
+            reserve.allocate()
             if write_log is not None:
-                write_log.reserve.make(ROOM_AGAIN)
+                write_log.reserve.allocate(MIN_FREE_BYTES)
         except OSError as e:
             raise ConfigError(f"{directory}: {e.strerror or e}") from e
-        wait_ms = before.longest_lease_ms if before else 0
-        return cls(config, store, write_log, logged, started, wait_ms, roster, reader, writer)
+        wait_ms = previous.longest_lease_ms if previous else 0
+        return cls(config, store, write_log, logged, started, wait_ms, members_file, reader, writer)
 
-    async def forget_lease(self, lease_ms: int | None = None) -> None:
+    async def reset_longest_lease(self, lease_ms: int | None = None) -> None:
         """Record that all leases from before the restart have expired.
 
         The next start then waits only for `lease_ms`, which defaults to this run's lease.
         """
         longest_ms = self._lease_ms if lease_ms is None else lease_ms
-        if self._started.longest_lease_ms != longest_ms:
+        if self._epoch_record.longest_lease_ms != longest_ms:
             try:
-                await self._start_anew(lambda started: Started(started.epoch, longest_ms))
+                await self._update_epoch_record(
+                    lambda started: EpochRecord(started.epoch, longest_ms)
+                )
             except OSError as e:  # Harmless: the next start only waits longer.
-                log.warning("%s: %s", self._started_path, e.strerror or e)
+                log.warning("%s: %s", self._epoch_path, e.strerror or e)
 
     async def next_epoch(self) -> int:
         """Store and return a new epoch, for a membership change."""
-        await self._start_anew(lambda old: Started(old.epoch + 1, old.longest_lease_ms))
-        await self.outlive_epoch()
+        await self._update_epoch_record(
+            lambda old: EpochRecord(old.epoch + 1, old.longest_lease_ms)
+        )
+        await self.wait_for_epoch()
         return self.epoch
 
-    async def outlive_epoch(self) -> None:
+    async def wait_for_epoch(self) -> None:
         """Wait until the wall clock has passed the epoch, before any peer learns the epoch.
 
         This ensures that a restart on an empty disk gets a higher epoch, however soon it happens.
@@ -198,23 +206,23 @@ class MainMemory:
         if 0 < ahead_s < 1:
             await asyncio.sleep(ahead_s)
 
-    async def _start_anew(self, change: Callable[[Started], Started]) -> None:
-        async with self._starting:  # A concurrent update could otherwise restore an old epoch.
-            started = change(self._started)
-            await self._in_writer(write_durably, self._started_path, msgspec.json.encode(started))
-            self._started, self.epoch = started, started.epoch
+    async def _update_epoch_record(self, update: Callable[[EpochRecord], EpochRecord]) -> None:
+        async with self._epoch_lock:  # A concurrent update could otherwise restore an old epoch.
+            started = update(self._epoch_record)
+            await self._in_writer(write_durably, self._epoch_path, msgspec.json.encode(started))
+            self._epoch_record, self.epoch = started, started.epoch
 
-    async def _in_writer(self, work: Callable[..., T], *arguments: object) -> T:
+    async def _in_writer(self, function: Callable[..., T], *args: object) -> T:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._writer, lambda: work(*arguments))
+        return await loop.run_in_executor(self._writer, lambda: function(*args))
 
     def start(
         self,
         *,
-        on_settled: Callable[[], None],
-        on_loaded: Callable[[Sequence[tuple[str, Loaded]]], None],
+        on_committed: Callable[[], None],
+        on_loaded: Callable[[Sequence[tuple[str, LoadResult]]], None],
         applied_rows: Callable[[], list[AppliedRow]],
-        failed: Callable[[BaseException], None],
+        on_failure: Callable[[BaseException], None],
     ) -> None:
         """Start the background tasks.
 
@@ -225,17 +233,17 @@ class MainMemory:
             on_failure: Called when a write or sync fails. The node must then stop, because
                 acknowledged writes may not be durable.
         """
-        self._on_settled, self._on_loaded = on_settled, on_loaded
-        self._applied_rows, self._failed = applied_rows, failed
+        self._on_committed, self._on_loaded = on_committed, on_loaded
+        self._applied_rows, self._on_failure = applied_rows, on_failure
         self._tasks = [
-            asyncio.create_task(self._guarded(self._keep_syncing), name="log sync"),
-            asyncio.create_task(self._guarded(self._keep_storing), name="store writes"),
-            asyncio.create_task(self._guarded(self._keep_loading), name="store reads"),
+            asyncio.create_task(self._report_failure(self._sync_loop), name="log sync"),
+            asyncio.create_task(self._report_failure(self._checkpoint_loop), name="store writes"),
+            asyncio.create_task(self._report_failure(self._load_loop), name="store reads"),
         ]
 
     # --- Writing ---
 
-    def append(self, lines: Sequence[LogEntry]) -> int:
+    def append(self, entries: Sequence[LogEntry]) -> int:
         """Append `entries` to the log. If the disk is full, they are buffered.
 
         Returns:
@@ -244,66 +252,68 @@ class MainMemory:
         Raises:
             OSError: The log cannot be written. The node must not send anything further.
         """
-        if self._log is not None and self._logs:
-            self._log.append(lines)
-        for line in lines:
-            if line.record is not None:
-                self._pending[line.key] = line.record
-            if line.once is not None and (row := _retry(line)):
-                self._new_retries.append(row)
+        if self._log is not None and self._uses_log:
+            self._log.append(entries)
+        for entry in entries:
+            if entry.record is not None:
+                self._pending[entry.key] = entry.record
+            if entry.once is not None and (row := _idempotency_row(entry)):
+                self._new_idempotency_rows.append(row)
         self._appended += 1
-        if self._immediate and self._log is not None:
-            (self._store_now if self._through else self._wake).set()
-        elif self._log is None or not self._log.is_behind:
-            self.settled = self._appended
+        if self._sync_every_write and self._log is not None:
+            (self._store_now if self._write_through else self._sync_now).set()
+        elif self._log is None or not self._log.has_backlog:
+            self.committed = self._appended
             if self._log is not None and self._log.size > CHECKPOINT_BYTES:
                 self._store_now.set()
         return self._appended
 
-    async def _keep_syncing(self) -> None:
+    async def _sync_loop(self) -> None:
         """Sync the log every `flush_ms`, or immediately if a write is waiting for it."""
         write_log = self._log
-        if write_log is None or not self._logs:
+        if write_log is None or not self._uses_log:
             return
         loop = asyncio.get_running_loop()
         while True:
-            await _set_within(self._wake, self._flush_s)
-            if write_log.is_behind:
-                if not write_log.catch_up():
+            await _wait_and_clear(self._sync_now, self._flush_s)
+            if write_log.has_backlog:
+                if not write_log.flush_backlog():
                     continue
-                if not self._immediate:
-                    self._reached(self._appended)
+                if not self._sync_every_write:
+                    self._commit_up_to(self._appended)
             if self._appended > self._synced:
                 # Group commit: entries appended during this sync share the next one.
                 position = self._appended
                 await loop.run_in_executor(self._writer, write_log.sync)
                 self._synced = position
-                if not self._through:
-                    self._reached(position)
+                if not self._write_through:
+                    self._commit_up_to(position)
 
-    async def _keep_storing(self) -> None:
+    async def _checkpoint_loop(self) -> None:
         """Save logged records every second, or immediately if a write is waiting for it."""
         loop = asyncio.get_running_loop()
         checkpoint_at = loop.time()  # Start immediately, to probe the origin.
         while True:
             if loop.time() >= checkpoint_at:
-                if self._unsaved or self._store.due:
+                if self._unsaved_count or self._store.needs_save:
                     await self._checkpoint()
-                self.has_asked = True
+                self.store_checked = True
                 if self._log is not None and self._is_full:
-                    await loop.run_in_executor(self._writer, self._log.reserve.make, ROOM_AGAIN)
+                    await loop.run_in_executor(
+                        self._writer, self._log.reserve.allocate, MIN_FREE_BYTES
+                    )
                 checkpoint_at = loop.time() + CHECKPOINT_S
-            elif self._through and self._appended > self.settled:
+            elif self._write_through and self._appended > self.committed:
                 await self._save()
             elif self._log is not None and self._log.size > CHECKPOINT_BYTES:
                 await self._checkpoint()
-            await _set_within(self._store_now, min(self._flush_s, CHECKPOINT_S))
+            await _wait_and_clear(self._store_now, min(self._flush_s, CHECKPOINT_S))
 
     async def _checkpoint(self) -> None:
         """Save all logged records to the store, and then delete their log segments."""
         write_log = self._log
         # Do not rotate while saves fail, because old segments cannot be deleted.
-        if write_log is None or self._trouble:
+        if write_log is None or self._save_error:
             await self._save()
             return
         loop = asyncio.get_running_loop()
@@ -311,126 +321,128 @@ class MainMemory:
             try:
                 await loop.run_in_executor(self._writer, write_log.prepare)
             except OSError as e:  # No space or file descriptors. Keep using this segment.
-                if text := self._sparing.filter(f"cannot create a log segment: {e}", loop.time()):
+                if text := self._log_limiter.filter(
+                    f"cannot create a log segment: {e}", loop.time()
+                ):
                     log.warning("%s", text)
                 await self._save()
                 return
-            if write_log.is_behind:  # Rotating now would split a frame across two segments.
+            if write_log.has_backlog:  # Rotating now would split a frame across two segments.
                 await self._save()
                 return
             write_log.rotate()
             await loop.run_in_executor(self._writer, write_log.sync)
-        upto, unsaved = write_log.ended, self._unsaved
+        last_segment, unsaved = write_log.previous_segment, self._unsaved_count
         if await self._save() and unsaved:
-            await loop.run_in_executor(self._writer, write_log.drop, upto)
+            await loop.run_in_executor(self._writer, write_log.drop, last_segment)
 
     async def _save(self) -> bool:
         """Save the pending records. Return False if the store is unavailable."""
-        async with self._saving:
-            return await self._save_now()
+        async with self._save_lock:
+            return await self._save_locked()
 
-    async def _save_now(self) -> bool:
+    async def _save_locked(self) -> bool:
         position, records = self._appended, list(self._pending.items())
-        retries = list(self._new_retries)
+        idempotency_rows = list(self._new_idempotency_rows)
         try:
             await self._store.save(
-                Saving(records, self._applied_rows(), retries, time.time() * 1000)
+                SaveBatch(records, self._applied_rows(), idempotency_rows, time.time() * 1000)
             )
-        except StoreUnavailable as e:
-            self._trouble = str(e)
-            self._tell_trouble()
+        except StoreUnavailableError as e:
+            self._save_error = str(e)
+            self._log_outage_change()
             return False
-        self._trouble = ""
-        self._tell_trouble()
+        self._save_error = ""
+        self._log_outage_change()
         for key, record in records:
-            self._recent.put(key, record)  # A newer record in `_pending` takes precedence.
+            self._read_cache.put(key, record)  # A newer record in `_pending` takes precedence.
             if self._pending.get(key) is record:
                 del self._pending[key]
-        del self._new_retries[: len(retries)]
-        if self._through and not self._store.lags:
-            self._reached(position)
+        del self._new_idempotency_rows[: len(idempotency_rows)]
+        if self._write_through and not self._store.is_lagging:
+            self._commit_up_to(position)
         return True
 
     @property
-    def trouble(self) -> str:
+    def outage_reason(self) -> str:
         """The reason why the store is unavailable, or "" if it is available."""
         # A full disk is reported by `warnings`.
-        mine = "" if self._trouble == FULL or self._is_full else self._trouble
-        return mine or self._store.trouble
+        save_error = "" if self._save_error == DISK_FULL or self._is_full else self._save_error
+        return save_error or self._store.outage_reason
 
     @property
     def warnings(self) -> Sequence[str]:
         """Descriptions of conditions that reduce durability or block writes."""
-        full = [f"{FULL}: this home is rejecting writes"] if self._is_full else []
+        full = [f"{DISK_FULL}: this home is rejecting writes"] if self._is_full else []
         return [*full, *self._store.warnings]
 
     @property
     def is_stalled(self) -> bool:
         """Whether the disk is full and the reserve was not enough for the writes in progress."""
-        return self._log is not None and self._log.is_behind
+        return self._log is not None and self._log.has_backlog
 
     @property
     def _is_full(self) -> bool:
-        return self._log is not None and not self._log.reserve.is_there
+        return self._log is not None and not self._log.reserve.is_allocated
 
-    def _tell_trouble(self) -> None:
-        trouble = self.trouble
-        if trouble and trouble != self._said:
-            log.warning("the store is unavailable, keeping writes locally: %s", trouble)
-        elif self._said and not trouble:
+    def _log_outage_change(self) -> None:
+        reason = self.outage_reason
+        if reason and reason != self._logged_outage:
+            log.warning("the store is unavailable, keeping writes locally: %s", reason)
+        elif self._logged_outage and not reason:
             log.info("the store is available again")
-        self._said = trouble
+        self._logged_outage = reason
 
     @property
-    def no_room(self) -> str:
+    def write_block_reason(self) -> str:
         """The reason why new writes must be rejected, or "" if they can be accepted."""
         if self._is_full:
-            return f"{FULL} at the key's home"
-        if self._unsaved + self._store.owed < MOST_PENDING:
+            return f"{DISK_FULL} at the key's home"
+        if self._unsaved_count + self._store.pending_count < MAX_PENDING:
             return ""
-        trouble = self.trouble or (self._store.owed and "it is rejecting some writes")
-        return f"The store has been unavailable for too long: {trouble}" if trouble else ""
+        reason = self.outage_reason or (self._store.pending_count and "it is rejecting some writes")
+        return f"The store has been unavailable for too long: {reason}" if reason else ""
 
     @property
-    def _unsaved(self) -> int:
+    def _unsaved_count(self) -> int:
         """The number of records and idempotency keys that have not been saved yet."""
-        return len(self._pending) + len(self._new_retries)
+        return len(self._pending) + len(self._new_idempotency_rows)
 
-    def _reached(self, position: int) -> None:
-        if position > self.settled:
-            self.settled = position
-            self._on_settled()
+    def _commit_up_to(self, position: int) -> None:
+        if position > self.committed:
+            self.committed = position
+            self._on_committed()
 
     # --- Reading ---
 
-    def load(self, keys: Sequence[str]) -> list[tuple[str, Loaded]]:
+    def load(self, keys: Sequence[str]) -> list[tuple[str, LoadResult]]:
         """Return the records that are in memory, and load the others in the background."""
-        known: list[tuple[str, Loaded]] = []
+        known: list[tuple[str, LoadResult]] = []
         for key in keys:
-            record = self._pending.get(key) or self._recent.get(key)
+            record = self._pending.get(key) or self._read_cache.get(key)
             if record is not None:
                 known.append((key, record))
             elif isinstance(self._store, MemoryStore):
                 known.append((key, self._store.now(key)))
             else:
-                self._wanted.append(key)
-                self._loading.set()
+                self._keys_to_load.append(key)
+                self._load_now.set()
         return known
 
-    async def peek(self, key: str) -> Loaded:
+    async def peek(self, key: str) -> LoadResult:
         """Return the record of `key` without going through `on_loaded`."""
         return self._pending.get(key) or (await self._store.load((key,)))[0]
 
-    async def _keep_loading(self) -> None:
+    async def _load_loop(self) -> None:
         while True:
-            await self._loading.wait()
-            self._loading.clear()
-            keys, self._wanted = self._wanted, []
-            for start in range(0, len(keys), LOAD_CHUNK):
+            await self._load_now.wait()
+            self._load_now.clear()
+            keys, self._keys_to_load = self._keys_to_load, []
+            for start in range(0, len(keys), LOAD_CHUNK_SIZE):
                 # A few concurrent loads are enough to hide a remote store's latency.
                 await self._load_slots.acquire()
-                part = keys[start : start + LOAD_CHUNK]
-                task = asyncio.ensure_future(self._guarded(partial(self._load, part)))
+                chunk = keys[start : start + LOAD_CHUNK_SIZE]
+                task = asyncio.ensure_future(self._report_failure(partial(self._load, chunk)))
                 self._loads.add(task)
                 task.add_done_callback(self._loads.discard)
                 # Use a callback, because a task that is canceled before it starts does not run its
@@ -438,15 +450,17 @@ class MainMemory:
                 task.add_done_callback(lambda _: self._load_slots.release())
 
     async def _load(self, keys: Sequence[str]) -> None:
-        records: Sequence[Loaded]
+        records: Sequence[LoadResult]
         try:
             records = await self._store.load(keys)
-        except StoreUnavailable as e:  # The versions of the loaded values could not be recorded.
+        except (
+            StoreUnavailableError
+        ) as e:  # The versions of the loaded values could not be recorded.
             records = [e] * len(keys)
-        self._tell_trouble()
+        self._log_outage_change()
         for key, record in zip(keys, records, strict=True):
             if isinstance(record, Record):  # A key cannot change while it is being loaded.
-                self._recent.put(key, record)
+                self._read_cache.put(key, record)
         # A record that was logged in the meantime is newer than the one that was read.
         self._on_loaded(
             [(key, self._pending.get(key) or r) for key, r in zip(keys, records, strict=True)]
@@ -454,54 +468,58 @@ class MainMemory:
 
     # --- Membership changes ---
 
-    async def remember(self, change: Callable[[Kept], Kept]) -> None:
+    async def update_membership(
+        self, update: Callable[[StoredMembership], StoredMembership]
+    ) -> None:
         """Apply `update` to the contents of `members.json`, and store the result durably."""
-        await self._in_writer(lambda: self.roster.save(change(self.roster.kept)))
+        await self._in_writer(lambda: self.members_file.save(update(self.members_file.state)))
 
-    async def keep_only(self, mine: Callable[[str], bool]) -> None:
+    async def keep_only(self, should_keep: Callable[[str], bool]) -> None:
         """Delete keys that have moved to another home, which would be stale if they returned."""
         await self._save()
-        await self._store.keep_only(mine)
-        self._recent = Recent(self._recent.most_bytes)
+        await self._store.keep_only(should_keep)
+        self._read_cache = ReadCache(self._read_cache.max_bytes)
 
-    def forget_loads(self) -> None:
+    def cancel_loads(self) -> None:
         """Cancel all loads, because their results may be stale after a membership change."""
         for task in self._loads:
             task.cancel()
-        self._wanted.clear()
+        self._keys_to_load.clear()
 
     async def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
         return key in self._pending or await self._store.has(key)
 
-    async def page(self, after: str, theirs: Callable[[str], bool]) -> tuple[bytes, str | None]:
+    async def page(
+        self, after: str, should_include: Callable[[str], bool]
+    ) -> tuple[bytes, str | None]:
         """Export a page of rows for a handover. See `Store.page`."""
-        if self._unsaved:
+        if self._unsaved_count:
             await self._save()
-        return await self._store.page(after, theirs)
+        return await self._store.page(after, should_include)
 
-    async def take_in(self, rows: bytes) -> None:
+    async def import_page(self, rows: bytes) -> None:
         """Import a page from another home. Local records are newer and take precedence."""
         await self._save()
-        await self._store.take_in(rows)
+        await self._store.import_page(rows)
 
-    async def begin_versions_at(self, version: int) -> None:
+    async def set_version_floor(self, version: int) -> None:
         """Make keys without a record start above `version`, after data has been lost."""
-        await self._store.begin_versions_at(version)
-        self._recent = Recent(self._recent.most_bytes)
+        await self._store.set_version_floor(version)
+        self._read_cache = ReadCache(self._read_cache.max_bytes)
 
     # --- Shutdown ---
 
     async def stop(self) -> None:
         """Stop the background tasks, and save the pending records if the store is available."""
-        await self.end_tasks()
+        await self.cancel_tasks()
         try:
-            if self._unsaved:
+            if self._unsaved_count:
                 await self._checkpoint()
         finally:
             await self._store.stop()
 
-    async def end_tasks(self) -> None:
+    async def cancel_tasks(self) -> None:
         """Cancel all loads, syncs and checkpoints."""
         for task in (*self._tasks, *self._loads):
             task.cancel()
@@ -515,29 +533,29 @@ class MainMemory:
         if self._log is not None:
             self._log.close()
 
-    async def _guarded(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _report_failure(self, function: Callable[[], Awaitable[None]]) -> None:
         try:
-            await work()
+            await function()
         except asyncio.CancelledError:
             raise
         except Exception as e:  # The callback stops the node.
             log.exception("main memory failed")
-            self._failed(e)
+            self._on_failure(e)
 
 
-def _next_epoch(before: int) -> int:
+def _next_epoch(previous: int) -> int:
     """Return an epoch above `previous` and above any epoch used on a lost disk.
 
     See `core/sequence.py` for why epochs follow the clock.
     """
-    if before < 1 << 24:  # The first release counted starts and shifted them 11 bits further.
-        before = (before + 1) << 11
-    return max(before + 1, int((time.time() - YEAR_2020_S) * 10))
+    if previous < 1 << 24:  # The first release counted starts and shifted them 11 bits further.
+        previous = (previous + 1) << 11
+    return max(previous + 1, int((time.time() - YEAR_2020_S) * 10))
 
 
-def _read_started(path: Path) -> Started | None:
+def _read_epoch_record(path: Path) -> EpochRecord | None:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Started)
+        return msgspec.json.decode(path.read_bytes(), type=EpochRecord)
     except FileNotFoundError:
         return None
     except (OSError, msgspec.MsgspecError) as e:
@@ -568,12 +586,12 @@ def _open_store(
         reader,
         writer,
         owner=me,
-        careful=config.fsync == "always",
-        logged=[(line.key, line.record) for line in logged if line.record is not None],
+        keep_until_durable=config.fsync == "always",
+        logged=[(entry.key, entry.record) for entry in logged if entry.record is not None],
     )
 
 
-async def _set_within(event: asyncio.Event, timeout_s: float) -> None:
+async def _wait_and_clear(event: asyncio.Event, timeout_s: float) -> None:
     """Wait until `event` is set or `timeout_s` has passed, and then clear the event."""
     try:
         async with asyncio.timeout(timeout_s):
@@ -583,11 +601,11 @@ async def _set_within(event: asyncio.Event, timeout_s: float) -> None:
     event.clear()
 
 
-def _retry(line: LogEntry) -> IdempotencyRow | None:
-    once, outcome = line.once, line.outcome
+def _idempotency_row(entry: LogEntry) -> IdempotencyRow | None:
+    once, outcome = entry.once, entry.outcome
     if once is None or outcome is None:
         return None
-    return once.name, once.fingerprint, line.once_until_ms, outcome
+    return once.name, once.fingerprint, entry.once_until_ms, outcome
 
 
 def _ignore(_: object) -> None:

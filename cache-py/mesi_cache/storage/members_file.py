@@ -23,10 +23,10 @@ from mesi_cache.vendor.nodekit.system.files import write_durably
 
 log = logging.getLogger(__name__)
 
-FILE = "members.json"
+MEMBERS_FILE = "members.json"
 
 
-class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of `members.json`."""
 
     me: str
@@ -40,15 +40,15 @@ class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # Every peer that has connected -> its incarnation at the first connection.
     met: dict[str, int] = {}
 
-    def adopted(self, members: Members, cluster: str) -> Kept:
+    def with_members(self, members: Members, cluster: str) -> StoredMembership:
         """Return a copy that contains the next member list."""
         joined_at = dict(members.addresses)
-        places = {name: self.places.get(name, url) for name, url in joined_at.items()}
-        return Kept(
+        addresses = {name: self.places.get(name, url) for name, url in joined_at.items()}
+        return StoredMembership(
             self.me,
             cluster,
             members.version,
-            places,
+            addresses,
             joined_at,
             list(members.previous),
             list(members.lost),
@@ -57,15 +57,15 @@ class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
-class Roster:
+class MembersFile:
     """Access to `members.json`. `save` blocks on disk I/O."""
 
-    def __init__(self, path: Path, kept: Kept) -> None:
+    def __init__(self, path: Path, state: StoredMembership) -> None:
         self._path = path
-        self.kept = kept
+        self.state = state
 
     @classmethod
-    def open(cls, config: Config, me: str, known_members: Iterable[str]) -> Roster:
+    def open(cls, config: Config, me: str, known_members: Iterable[str]) -> MembersFile:
         """Read the file, or create it from the flags.
 
         Args:
@@ -77,57 +77,59 @@ class Roster:
         Raises:
             ConfigError: The file is unreadable, or this node has left the cluster.
         """
-        path = config.data_dir / FILE
+        path = config.data_dir / MEMBERS_FILE
         try:
-            kept = msgspec.json.decode(path.read_bytes(), type=Kept)
+            state = msgspec.json.decode(path.read_bytes(), type=StoredMembership)
         except FileNotFoundError:
-            kept = _begin(config, me, {*known_members})
-            roster = cls(path, kept)
-            roster.save(kept)
-            return roster
+            state = _initial_state(config, me, {*known_members})
+            members_file = cls(path, state)
+            members_file.save(state)
+            return members_file
         except (OSError, msgspec.MsgspecError) as e:
             raise ConfigError(f"{path} is not readable: {e}") from e
-        if kept.cluster and me not in (*kept.joined_at, *kept.before):
+        if state.cluster and me not in (*state.joined_at, *state.before):
             raise ConfigError(
                 f"{config.data_dir} belongs to a node that has left the cluster: empty it and "
                 "start with --join"
             )
-        roster = cls(path, kept)
-        roster._correct(config, written_to=any(known_members))
-        return roster
+        members_file = cls(path, state)
+        members_file._apply_corrected_peers(config, has_data=any(known_members))
+        return members_file
 
     @property
     def members(self) -> Members:
         """The stored member list."""
-        kept = self.kept
+        state = self.state
         return Members(
-            kept.version,
-            tuple(sorted(kept.joined_at.items())),
-            tuple(kept.before),
-            tuple(kept.lost),
+            state.version,
+            tuple(sorted(state.joined_at.items())),
+            tuple(state.before),
+            tuple(state.lost),
         )
 
-    def save(self, kept: Kept) -> None:
+    def save(self, state: StoredMembership) -> None:
         """Write `state` durably."""
-        write_durably(self._path, msgspec.json.encode(kept))
-        self.kept = kept
+        write_durably(self._path, msgspec.json.encode(state))
+        self.state = state
 
-    def _correct(self, config: Config, *, written_to: bool) -> None:
+    def _apply_corrected_peers(self, config: Config, *, has_data: bool) -> None:
         """Replace the stored list if `--peers` has changed and no peer has ever connected.
 
         No other node has agreed to the stored list, so it is safe to replace. Keys that now belong
         to other members are handed over to them.
         """
-        kept = self.kept
-        names = {kept.me, *config.peers}
-        if kept.met or not config.peers or names == {*kept.joined_at} or not kept.cluster:
+        state = self.state
+        names = {state.me, *config.peers}
+        if state.met or not config.peers or names == {*state.joined_at} or not state.cluster:
             return
         log.warning("no peer has connected under the stored member list: replacing it with --peers")
         joined_at = {name: name for name in sorted(names)}
         # Without data to hand over, start as an initial member. The other nodes may have been
         # misconfigured too.
-        version, before = (2, [kept.me]) if written_to else (1, [])
-        self.save(Kept(kept.me, fingerprint(names), version, joined_at, joined_at, before))
+        version, previous = (2, [state.me]) if has_data else (1, [])
+        self.save(
+            StoredMembership(state.me, fingerprint(names), version, joined_at, joined_at, previous)
+        )
 
 
 def own_name(config: Config) -> str:
@@ -140,17 +142,19 @@ def own_name(config: Config) -> str:
         ConfigError: `members.json` is unreadable.
     """
     try:
-        return msgspec.json.decode((config.data_dir / FILE).read_bytes(), type=Kept).me
+        return msgspec.json.decode(
+            (config.data_dir / MEMBERS_FILE).read_bytes(), type=StoredMembership
+        ).me
     except FileNotFoundError:
         if config.join:
             return f"{config.url}#{int(time.time()):x}"
         identity = stored_identity(config.data_dir, Identity)
         return identity.url if identity is not None and identity.url else config.url
     except (OSError, msgspec.MsgspecError) as e:
-        raise ConfigError(f"{config.data_dir / FILE} is not readable: {e}") from e
+        raise ConfigError(f"{config.data_dir / MEMBERS_FILE} is not readable: {e}") from e
 
 
-def is_founder(name: str) -> bool:
+def is_initial_member(name: str) -> bool:
     """Return whether `name` belongs to one of the cluster's initial members."""
     return "#" not in name
 
@@ -160,14 +164,14 @@ def fingerprint(names: Iterable[str]) -> str:
     return hashlib.blake2b("\n".join(sorted(names)).encode(), digest_size=8).hexdigest()
 
 
-def _begin(config: Config, me: str, known_members: set[str]) -> Kept:
+def _initial_state(config: Config, me: str, known_members: set[str]) -> StoredMembership:
     identity = stored_identity(config.data_dir, Identity)
     names = {me, *config.peers}
-    new = not (config.data_dir / "started.json").exists()
+    is_new = not (config.data_dir / "started.json").exists()
     if config.join:
         alone = {me: config.url}
-        return Kept(me, "", 0, alone, alone)
-    if not new and identity is not None and identity.cluster != fingerprint(names):
+        return StoredMembership(me, "", 0, alone, alone)
+    if not is_new and identity is not None and identity.cluster != fingerprint(names):
         # The first release stored only a fingerprint of the list, and the members may have moved
         # since. Try the names that appear in main memory.
         names = {me, *known_members}
@@ -176,6 +180,8 @@ def _begin(config: Config, me: str, known_members: set[str]) -> Kept:
                 f"{config.data_dir} was created by the first release with a different list of "
                 "members: start it once with its original --peers"
             )
-    places = {name: name for name in sorted(names)} | {me: config.url}
+    addresses = {name: name for name in sorted(names)} | {me: config.url}
     members = initial_members(tuple(names))
-    return Kept(me, fingerprint(names), members.version, places, dict(members.addresses))
+    return StoredMembership(
+        me, fingerprint(names), members.version, addresses, dict(members.addresses)
+    )

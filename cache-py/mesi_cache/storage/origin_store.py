@@ -31,21 +31,35 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from mesi_cache.core.records import Record
-from mesi_cache.storage.origins import Change, Held, Origin, Refused, Taken, digest
-from mesi_cache.storage.sqlite_store import NEVER_MS, FileStore, Known, Owed, Sent, SqliteFile
-from mesi_cache.storage.store import RESERVED, Loaded, Saving, StoreUnavailable
+from mesi_cache.storage.origins import (
+    Origin,
+    OriginValue,
+    OriginWrite,
+    PutResult,
+    WriteRejectedError,
+    digest,
+)
+from mesi_cache.storage.sqlite_store import (
+    NEVER_MS,
+    FileStore,
+    OriginVersion,
+    PendingWriteBack,
+    SentWrite,
+    SqliteFile,
+)
+from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, SaveBatch, StoreUnavailableError
 
 log = logging.getLogger(__name__)
 
-PUT_CHUNK = 500
-LATE_MS = 300_000
-AGAIN_MS = (1_000, 60_000)
-LAG_S = 5.0  # By then, a write-through request has already timed out.
-HANGS_S = 1.0
-FOREVER = float("inf")
-NOTHING = b""  # Stands for an absent value in sets of digests.
+PUT_CHUNK_SIZE = 500
+LATE_WRITE_WINDOW_MS = 300_000
+BACKOFF_RANGE_MS = (1_000, 60_000)
+MAX_LAG_S = 5.0  # By then, a write-through request has already timed out.
+SLOW_FAILURE_S = 1.0
+INFINITE = float("inf")
+ABSENT_DIGEST = b""  # Stands for an absent value in sets of digests.
 
-Values = Mapping[str, Held | StoreUnavailable | None]
+Values = Mapping[str, OriginValue | StoreUnavailableError | None]
 
 
 class OriginStore(FileStore):
@@ -59,7 +73,7 @@ class OriginStore(FileStore):
         writer: ThreadPoolExecutor,
         *,
         owner: str = "",
-        careful: bool = False,
+        keep_until_durable: bool = False,
         logged: Iterable[tuple[str, Record]] = (),
     ) -> None:
         """Initialize the store.
@@ -73,190 +87,220 @@ class OriginStore(FileStore):
             keep_until_durable: Keep each write locally for as long as the origin could lose it.
             logged: Records recovered from the write log. The previous run may have sent them.
         """
-        self.trouble = ""
+        self.outage_reason = ""
         super().__init__(file, reader, writer)
         self._origin = origin
         self._owner = owner
-        self._careful = careful
-        self._met = False
-        self._meeting = asyncio.Lock()
-        self._hangs_until_s = 0.0  # Set after a slow failure.
+        self._keep_until_durable = keep_until_durable
+        self._registered = False
+        self._register_lock = asyncio.Lock()
+        self._fail_fast_until_s = 0.0  # Set after a slow failure.
         self._checked = False
-        self._losses = 0  # Times that the origin has reverted to older data.
-        self._refused = ""
-        self._said = ""
-        self._waiting: dict[str, float] = {}  # Key -> when it became pending.
+        self._rollback_count = 0  # Times that the origin has reverted to older data.
+        self._rejection_warning = ""
+        self._last_write_error = ""
+        self._recently_pending: dict[str, float] = {}  # Key -> when it became pending.
         # Writes that may have been sent but are not recorded in the file, because the previous run
         # crashed or a `save` did not complete.
-        self._on_their_way: dict[str, dict[bytes, int]] = {}
+        self._maybe_sent: dict[str, dict[bytes, int]] = {}
         for key, record in logged:
-            self._note_sent(key, record, int(time.time() * 1000))
+            self._record_sent(key, record, int(time.time() * 1000))
 
-    def _note_sent(self, key: str, record: Record, now_ms: int) -> None:
-        self._on_their_way.setdefault(key, {})[digest(record.value) or NOTHING] = now_ms + LATE_MS
+    def _record_sent(self, key: str, record: Record, now_ms: int) -> None:
+        self._maybe_sent.setdefault(key, {})[digest(record.value) or ABSENT_DIGEST] = (
+            now_ms + LATE_WRITE_WINDOW_MS
+        )
 
     @property
-    def _keep_ms(self) -> float:
-        return self._origin.keep_ms if self._careful else 0.0
+    def _retain_ms(self) -> float:
+        return self._origin.loss_window_ms if self._keep_until_durable else 0.0
 
     @property
     def warnings(self) -> Sequence[str]:
         """The origin's durability warnings, and any failures of individual writes."""
-        waits = (
-            f"writes are waiting for the store: {self._said}" if self.owed and self._said else ""
+        waiting = (
+            f"writes are waiting for the store: {self._last_write_error}"
+            if self.pending_count and self._last_write_error
+            else ""
         )
-        return [*self._origin.warnings, *filter(None, (self._refused, waits))]
+        return [*self._origin.warnings, *filter(None, (self._rejection_warning, waiting))]
 
     @property
-    def owed(self) -> int:
+    def pending_count(self) -> int:
         """The number of writes that the origin has not accepted yet."""
-        return self._file.owed_count
+        return self._file.pending_count
 
     @property
-    def due(self) -> bool:
+    def needs_save(self) -> bool:
         """Whether the origin must be probed or a pending write is due."""
         return (
-            bool(self.trouble) or not self._checked or self._file.owed_next_ms <= time.time() * 1000
+            bool(self.outage_reason)
+            or not self._checked
+            or self._file.next_retry_ms <= time.time() * 1000
         )
 
     @property
-    def lags(self) -> bool:
+    def is_lagging(self) -> bool:
         """Whether a write from the last `MAX_LAG_S` seconds has not been accepted yet."""
         now_s = time.monotonic()
-        self._waiting = {key: at for key, at in self._waiting.items() if now_s - at < LAG_S}
-        return bool(self._waiting)
+        self._recently_pending = {
+            key: since_s
+            for key, since_s in self._recently_pending.items()
+            if now_s - since_s < MAX_LAG_S
+        }
+        return bool(self._recently_pending)
 
     # --- Reading ---
 
-    async def load(self, keys: Sequence[str]) -> Sequence[Loaded]:
+    async def load(self, keys: Sequence[str]) -> Sequence[LoadResult]:
         """Return the records of `keys`, from the local file or else from the origin."""
-        losses = self._losses
-        here, owed = await self._read(self._look_here, keys)
-        certain = {key for key in here if key not in owed or not owed[key].taken}
-        elsewhere = [key for key in keys if key not in certain and not key.startswith(RESERVED)]
-        values = await self._ask(elsewhere, owed)
-        if self._losses != losses:
+        rollback_count = self._rollback_count
+        local, pending = await self._read(self._read_local, keys)
+        authoritative = {key for key in local if key not in pending or not pending[key].accepted}
+        remote_keys = [
+            key for key in keys if key not in authoritative and not key.startswith(RESERVED_PREFIX)
+        ]
+        values = await self._read_origin(remote_keys, pending)
+        if self._rollback_count != rollback_count:
             return await self.load(keys)
         # Read the floors after the origin, because registering with it can raise them.
-        known, floors = await self._read(self._look_beside, keys)
-        found: dict[str, Loaded] = {key: Record(None, floor) for key, floor in floors.items()}
-        found |= {key: record for key, record in here.items() if key in certain}
-        news: list[tuple[str, Known]] = []
-        for key, held in values.items():
-            before = known.get(key) or Known(floors.get(key, 0), None, 0)
-            mine = owed.get(key)
-            if isinstance(held, StoreUnavailable):
-                found[key] = held
-            elif mine is not None and self._is_ours(mine, held):
-                found[key] = mine.record
+        known, floors = await self._read(self._read_versions, keys)
+        found: dict[str, LoadResult] = {key: Record(None, floor) for key, floor in floors.items()}
+        found |= {key: record for key, record in local.items() if key in authoritative}
+        new_versions: list[tuple[str, OriginVersion]] = []
+        for key, origin_value in values.items():
+            previous = known.get(key) or OriginVersion(floors.get(key, 0), None, 0)
+            write = pending.get(key)
+            if isinstance(origin_value, StoreUnavailableError):
+                found[key] = origin_value
+            elif write is not None and self._is_own_value(write, origin_value):
+                found[key] = write.record
             else:
-                if mine is not None:
-                    before = Known(mine.record.version, digest(mine.record.value), 0)
-                found[key], learned = _seen(before, held)
-                if learned is not None:
-                    news.append((key, learned))
-        if news:
-            await self._write(self._file.learn, news)
+                if write is not None:
+                    previous = OriginVersion(write.record.version, digest(write.record.value), 0)
+                found[key], new_version = _reconcile(previous, origin_value)
+                if new_version is not None:
+                    new_versions.append((key, new_version))
+        if new_versions:
+            await self._write(self._file.record_origin_versions, new_versions)
         return [found.get(key) for key in keys]
 
-    def _look_here(self, keys: Sequence[str]) -> tuple[dict[str, Record], dict[str, Owed]]:
-        here = self._file.rows(keys)
-        return here, self._file.owed(list(here)) if here else {}
+    def _read_local(
+        self, keys: Sequence[str]
+    ) -> tuple[dict[str, Record], dict[str, PendingWriteBack]]:
+        local = self._file.rows(keys)
+        return local, self._file.pending_writes(list(local)) if local else {}
 
-    def _look_beside(self, keys: Sequence[str]) -> tuple[dict[str, Known], dict[str, int]]:
+    def _read_versions(
+        self, keys: Sequence[str]
+    ) -> tuple[dict[str, OriginVersion], dict[str, int]]:
         # Read the floors last. A version that was removed in between is already in its floor.
-        return self._file.known(keys), self._file.floors(keys)
+        return self._file.origin_versions(keys), self._file.floors(keys)
 
-    async def _ask(self, keys: Sequence[str], owed: Mapping[str, Owed]) -> Values:
+    async def _read_origin(
+        self, keys: Sequence[str], pending: Mapping[str, PendingWriteBack]
+    ) -> Values:
         if not keys:
             return {}
-        began_s = time.monotonic()
-        if began_s < self._hangs_until_s:
-            return dict.fromkeys(keys, StoreUnavailable(self.trouble))
+        started_s = time.monotonic()
+        if started_s < self._fail_fast_until_s:
+            return dict.fromkeys(keys, StoreUnavailableError(self.outage_reason))
         try:
-            await self._meet()
+            await self._register()
             values = await self._origin.get(keys)
-            await self._note(values)
-            if not owed.keys().isdisjoint(keys):
-                await self._check_mark()
-        except StoreUnavailable as e:
-            self.trouble = str(e)
+            await self._update_outage(values)
+            if not pending.keys().isdisjoint(keys):
+                await self._detect_rollback()
+        except StoreUnavailableError as e:
+            self.outage_reason = str(e)
             values = [e] * len(keys)
-        if self.trouble and time.monotonic() - began_s > HANGS_S:
-            self._hangs_until_s = time.monotonic() + HANGS_S
-        if self._file.of_first_release:  # A missing TTL at the origin does not rule out an expiry.
+        if self.outage_reason and time.monotonic() - started_s > SLOW_FAILURE_S:
+            self._fail_fast_until_s = time.monotonic() + SLOW_FAILURE_S
+        if self._file.is_first_release:  # A missing TTL at the origin does not rule out an expiry.
             values = [
-                Held(v.value, v.left_ms or None) if isinstance(v, Held) else v for v in values
+                OriginValue(v.value, v.ttl_ms or None) if isinstance(v, OriginValue) else v
+                for v in values
             ]
         return dict(zip(keys, values, strict=True))
 
-    async def _check_mark(self) -> None:
+    async def _detect_rollback(self) -> None:
         """Schedule lost writes again if the origin has reverted to older data."""
-        given = self._file.mark
-        if self._keep_ms and given and (mark := await self._origin.mark(self._owner)) < given:
+        expected = self._file.marker
+        if (
+            self._retain_ms
+            and expected
+            and (marker := await self._origin.get_marker(self._owner)) < expected
+        ):
             log.warning("the store has lost its latest writes: writing them again")
-            await self._write(self._file.owe_again, mark)
-            self._losses += 1
+            await self._write(self._file.requeue_after, marker)
+            self._rollback_count += 1
 
-    def _is_ours(self, owed: Owed, held: Held | None) -> bool:
+    def _is_own_value(self, pending: PendingWriteBack, origin_value: OriginValue | None) -> bool:
         """Return whether the origin has one of this node's writes, or has lost the value."""
-        there = digest(held.value) if held is not None else None
-        if there is None and owed.record.value is not None and self._careful:
+        current = digest(origin_value.value) if origin_value is not None else None
+        if current is None and pending.record.value is not None and self._keep_until_durable:
             return True
-        sent = {each for each, _ in owed.sent}
-        return there == digest(owed.record.value) or (there or NOTHING) in sent
+        sent = {value_digest for value_digest, _ in pending.sent}
+        return current == digest(pending.record.value) or (current or ABSENT_DIGEST) in sent
 
     # --- Writing ---
 
-    async def save(self, saving: Saving) -> None:
+    async def save(self, batch: SaveBatch) -> None:
         """Send `batch` and any due retries to the origin, and record the result locally."""
-        now_ms = int(saving.wall_ms)
-        mine = [(key, r) for key, r in saving.records if key.startswith(RESERVED)]
-        theirs = {key: r for key, r in saving.records if not key.startswith(RESERVED)}
-        away = await self._is_away()
-        due, known, overdue = await self._read(self._look_due, saving.wall_ms, theirs)
-        tasks = dict(due)
-        for key, record in theirs.items():
-            before = due.get(key)
-            sent = before.sent if before is not None else ()
-            if before is not None and before.taken:  # The origin has the previous value until then.
-                sent += ((digest(before.record.value) or NOTHING, 0),)
-            tasks[key] = Owed(record, False, 0, now_ms, sent)
-        for key in tasks.keys() & self._on_their_way.keys():
-            sent = (*tasks[key].sent, *self._on_their_way[key].items())
-            tasks[key] = replace(tasks[key], sent=sent)
-        settled = _Settled(mine)
+        now_ms = int(batch.wall_ms)
+        reserved = [(key, r) for key, r in batch.records if key.startswith(RESERVED_PREFIX)]
+        client_records = {key: r for key, r in batch.records if not key.startswith(RESERVED_PREFIX)}
+        unavailable = await self._is_unavailable()
+        due, known, expired = await self._read(self._read_due, batch.wall_ms, client_records)
+        writes = dict(due)
+        for key, record in client_records.items():
+            previous = due.get(key)
+            sent = previous.sent if previous is not None else ()
+            if (
+                previous is not None and previous.accepted
+            ):  # The origin has the previous value until then.
+                sent += ((digest(previous.record.value) or ABSENT_DIGEST, 0),)
+            writes[key] = PendingWriteBack(record, False, 0, now_ms, sent)
+        for key in writes.keys() & self._maybe_sent.keys():
+            sent = (*writes[key].sent, *self._maybe_sent[key].items())
+            writes[key] = replace(writes[key], sent=sent)
+        result = _SaveResult(reserved)
         removed: list[str] = []
-        if away:
-            settled.owed = [(key, _later(task, now_ms)) for key, task in tasks.items()]
+        if unavailable:
+            result.pending = [(key, _with_backoff(write, now_ms)) for key, write in writes.items()]
         else:
-            put = await self._look_again(tasks, settled, now_ms)
-            await self._put(put, known, settled, now_ms)
-            removed = await self._remove(overdue, now_ms)
-        kept = Saving(settled.here, saving.applied, saving.retries, saving.wall_ms)
+            to_send = await self._verify_accepted(writes, result, now_ms)
+            await self._put(to_send, known, result, now_ms)
+            removed = await self._delete_expired(expired, now_ms)
+        local_batch = SaveBatch(result.local, batch.applied, batch.idempotency_rows, batch.wall_ms)
         await self._write(
-            self._file.save_known, kept, settled.known, settled.owed, removed, settled.mark
+            self._file.save_with_origin,
+            local_batch,
+            result.known,
+            result.pending,
+            removed,
+            result.marker,
         )
-        for key in tasks:
-            self._on_their_way.pop(key, None)
-        self._note_waiting(theirs, settled)
+        for key in writes:
+            self._maybe_sent.pop(key, None)
+        self._update_recently_pending(client_records, result)
 
-    async def _is_away(self) -> bool:
+    async def _is_unavailable(self) -> bool:
         try:
-            await self._meet()
-            if self.trouble or not self._checked:
+            await self._register()
+            if self.outage_reason or not self._checked:
                 self._checked = True
                 await self._origin.check()
-                self.trouble = ""
-            await self._check_mark()
-        except StoreUnavailable as e:
-            self.trouble = str(e)
+                self.outage_reason = ""
+            await self._detect_rollback()
+        except StoreUnavailableError as e:
+            self.outage_reason = str(e)
             return True
         return False
 
-    def _look_due(
-        self, wall_ms: float, changing: Mapping[str, Record]
-    ) -> tuple[dict[str, Owed], dict[str, Known], dict[str, Known]]:
+    def _read_due(
+        self, wall_ms: float, changed: Mapping[str, Record]
+    ) -> tuple[dict[str, PendingWriteBack], dict[str, OriginVersion], dict[str, OriginVersion]]:
         """Read the local state that a save needs.
 
         Returns:
@@ -264,154 +308,179 @@ class OriginStore(FileStore):
             that are being deleted because they expired, and origin values that expired long ago.
         """
         file = self._file
-        due = file.owed_now(wall_ms, PUT_CHUNK) | file.owed(list(changing))
-        records = {key: each.record for key, each in due.items()} | dict(changing)
-        known = file.known([key for key, record in records.items() if _ran_out(record)])
-        overdue = file.known_overdue(wall_ms)
-        return due, known, {key: each for key, each in overdue.items() if key not in changing}
+        due = file.due_writes(wall_ms, PUT_CHUNK_SIZE) | file.pending_writes(list(changed))
+        records = {key: each.record for key, each in due.items()} | dict(changed)
+        known = file.origin_versions([key for key, record in records.items() if _is_expiry(record)])
+        expired = file.expired_at_origin(wall_ms)
+        return due, known, {key: each for key, each in expired.items() if key not in changed}
 
-    async def _look_again(
-        self, tasks: Mapping[str, Owed], settled: _Settled, now_ms: int
-    ) -> dict[str, Owed]:
+    async def _verify_accepted(
+        self, writes: Mapping[str, PendingWriteBack], result: _SaveResult, now_ms: int
+    ) -> dict[str, PendingWriteBack]:
         """Check the accepted writes against the origin. Return the writes that must be sent."""
-        put = {key: task for key, task in tasks.items() if not task.taken}
-        values = await self._ask([key for key in tasks if key not in put], {})
-        for key, held in values.items():
-            owed = tasks[key]
-            if isinstance(held, StoreUnavailable):
-                settled.owed.append((key, _later(owed, now_ms)))
-            elif not self._is_ours(owed, held):  # Keep another application's write.
-                before = Known(owed.record.version, digest(owed.record.value), 0)
-                settled.known.append((key, _seen(before, held)[1] or before))
-            elif digest(held.value if held else None) != digest(owed.record.value):
+        to_send = {key: write for key, write in writes.items() if not write.taken}
+        values = await self._read_origin([key for key in writes if key not in to_send], {})
+        for key, origin_value in values.items():
+            pending = writes[key]
+            if isinstance(origin_value, StoreUnavailableError):
+                result.pending.append((key, _with_backoff(pending, now_ms)))
+            elif not self._is_own_value(pending, origin_value):  # Keep another application's write.
+                previous = OriginVersion(pending.record.version, digest(pending.record.value), 0)
+                result.known.append((key, _reconcile(previous, origin_value)[1] or previous))
+            elif digest(origin_value.value if origin_value else None) != digest(
+                pending.record.value
+            ):
                 log.warning("the store has lost the newest value of %s: writing it again", key)
-                put[key] = owed
+                to_send[key] = pending
             else:
-                self._taken(key, owed, settled, now_ms)
-        return put
+                self._on_accepted(key, pending, result, now_ms)
+        return to_send
 
     async def _put(
-        self, tasks: Mapping[str, Owed], known: Mapping[str, Known], settled: _Settled, now_ms: int
+        self,
+        writes: Mapping[str, PendingWriteBack],
+        known: Mapping[str, OriginVersion],
+        result: _SaveResult,
+        now_ms: int,
     ) -> None:
-        changes = [self._change(key, task, known.get(key), now_ms) for key, task in tasks.items()]
-        for key, task in tasks.items():
-            self._note_sent(key, task.record, now_ms)
-        answers: list[Taken] = []
-        for start in range(0, len(changes), PUT_CHUNK):  # Each chunk has its own timeout.
-            answers += await self._origin.put(changes[start : start + PUT_CHUNK])
-        if self._keep_ms and None in answers:
-            settled.mark = max(now_ms, self._file.mark + 1)
-            with suppress(StoreUnavailable):  # Without the marker, these writes will be sent again.
-                await self._origin.set_mark(self._owner, settled.mark)
-        for (key, task), answer in zip(tasks.items(), answers, strict=True):
-            if isinstance(answer, Refused):
-                self._note_refusal(key, answer)
-                settled.here.append((key, task.record))
-            elif isinstance(answer, StoreUnavailable):
-                self._note_failure(key, answer)
-                this = ((digest(task.record.value) or NOTHING, now_ms + LATE_MS),)
-                late = task.sent + (this if answer.late else ())
-                settled.owed.append((key, _later(replace(task, sent=late), now_ms)))
+        changes = [
+            self._to_origin_write(key, write, known.get(key), now_ms)
+            for key, write in writes.items()
+        ]
+        for key, write in writes.items():
+            self._record_sent(key, write.record, now_ms)
+        results: list[PutResult] = []
+        for start in range(0, len(changes), PUT_CHUNK_SIZE):  # Each chunk has its own timeout.
+            results += await self._origin.put(changes[start : start + PUT_CHUNK_SIZE])
+        if self._retain_ms and None in results:
+            result.marker = max(now_ms, self._file.marker + 1)
+            with suppress(
+                StoreUnavailableError
+            ):  # Without the marker, these writes will be sent again.
+                await self._origin.set_marker(self._owner, result.marker)
+        for (key, write), error in zip(writes.items(), results, strict=True):
+            if isinstance(error, WriteRejectedError):
+                self._log_rejection(key, error)
+                result.local.append((key, write.record))
+            elif isinstance(error, StoreUnavailableError):
+                self._log_failure(key, error)
+                attempt = (
+                    (digest(write.record.value) or ABSENT_DIGEST, now_ms + LATE_WRITE_WINDOW_MS),
+                )
+                in_flight = write.sent + (attempt if error.may_take_effect else ())
+                result.pending.append((key, _with_backoff(replace(write, sent=in_flight), now_ms)))
             else:
-                self._taken(key, task, settled, now_ms)
-        await self._note(answers)
+                self._on_accepted(key, write, result, now_ms)
+        await self._update_outage(results)
 
-    def _taken(self, key: str, task: Owed, settled: _Settled, now_ms: int) -> None:
+    def _on_accepted(
+        self, key: str, write: PendingWriteBack, result: _SaveResult, now_ms: int
+    ) -> None:
         """Complete a write that the origin has accepted, or schedule a later check."""
-        record = task.record
-        sent = tuple(each for each in task.sent if each[1] > now_ms)
-        keep_ms = 0.0 if _ran_out(record) else self._keep_ms
-        if task.taken and keep_ms < FOREVER:
-            keep_ms = 0.0  # The value was just verified after the loss window.
-        if not sent and not keep_ms:
-            found = digest(record.value)
-            known = Known(record.version, found, record.expires_ms if found else 0)
-            settled.known.append((key, known))
+        record = write.record
+        sent = tuple(attempt for attempt in write.sent if attempt[1] > now_ms)
+        retain_ms = 0.0 if _is_expiry(record) else self._retain_ms
+        if write.accepted and retain_ms < INFINITE:
+            retain_ms = 0.0  # The value was just verified after the loss window.
+        if not sent and not retain_ms:
+            value_digest = digest(record.value)
+            known = OriginVersion(
+                record.version, value_digest, record.expires_ms if value_digest else 0
+            )
+            result.known.append((key, known))
             return
-        tries = task.tries + 1 if task.taken else 0
-        again_ms = now_ms + _pause_ms(tries) if sent else NEVER_MS + (settled.mark or now_ms)
-        if keep_ms < FOREVER:
-            again_ms = max(again_ms if sent else 0, now_ms + int(keep_ms))
-        settled.owed.append((key, Owed(record, True, tries, again_ms, sent)))
+        tries = write.tries + 1 if write.accepted else 0
+        retry_at_ms = now_ms + _backoff_ms(tries) if sent else NEVER_MS + (result.marker or now_ms)
+        if retain_ms < INFINITE:
+            retry_at_ms = max(retry_at_ms if sent else 0, now_ms + int(retain_ms))
+        result.pending.append((key, PendingWriteBack(record, True, tries, retry_at_ms, sent)))
 
-    def _change(self, key: str, task: Owed, known: Known | None, now_ms: int) -> Change:
-        record = task.record
-        if _ran_out(record):
-            return self._removal(key, known, task.sent, now_ms)
-        left_ms = max(1, record.expires_ms - now_ms) if record.expires_ms else 0
-        return Change(key, record.value, left_ms)
+    def _to_origin_write(
+        self, key: str, write: PendingWriteBack, known: OriginVersion | None, now_ms: int
+    ) -> OriginWrite:
+        record = write.record
+        if _is_expiry(record):
+            return self._conditional_delete(key, known, write.sent, now_ms)
+        ttl_ms = max(1, record.expires_ms - now_ms) if record.expires_ms else 0
+        return OriginWrite(key, record.value, ttl_ms)
 
-    def _removal(self, key: str, known: Known | None, sent: Sequence[Sent], now_ms: int) -> Change:
+    def _conditional_delete(
+        self, key: str, known: OriginVersion | None, sent: Sequence[SentWrite], now_ms: int
+    ) -> OriginWrite:
         """Build the delete for an expired value, sparing any write by another application.
 
         Such a write has a different value, or the same value with a later expiry time.
         """
-        ours, left_ms = {each for each, _ in sent}, 0
+        own_digests, ttl_ms = {value_digest for value_digest, _ in sent}, 0
         if known is not None and known.digest is not None:
-            ours.add(known.digest)
-            if known.expires_ms and not sent and not self._file.of_first_release:
-                left_ms = max(0, known.expires_ms - now_ms) + int(LAG_S * 1000)
-        return Change(key, None, left_ms, frozenset(ours - {NOTHING}))
+            own_digests.add(known.digest)
+            if known.expires_ms and not sent and not self._file.is_first_release:
+                ttl_ms = max(0, known.expires_ms - now_ms) + int(MAX_LAG_S * 1000)
+        return OriginWrite(key, None, ttl_ms, frozenset(own_digests - {ABSENT_DIGEST}))
 
-    async def _remove(self, overdue: Mapping[str, Known], now_ms: int) -> list[str]:
+    async def _delete_expired(self, expired: Mapping[str, OriginVersion], now_ms: int) -> list[str]:
         """Delete expired values from the origin. Return the keys that need no further work."""
         changes = [
-            self._removal(key, known, (), now_ms)
-            for key, known in overdue.items()
+            self._conditional_delete(key, known, (), now_ms)
+            for key, known in expired.items()
             if known.digest is not None
         ]
-        answers = await self._origin.put(changes) if changes else []
-        kept = {c.key for c, answer in zip(changes, answers, strict=True) if answer is not None}
-        return [key for key in overdue if key not in kept]
+        results = await self._origin.put(changes) if changes else []
+        failed = {c.key for c, error in zip(changes, results, strict=True) if error is not None}
+        return [key for key in expired if key not in failed]
 
-    def _note_waiting(self, asked: Iterable[str], settled: _Settled) -> None:
-        untaken = {key for key, each in settled.owed if not each.taken}
-        taken = {key for key, _ in (*settled.here, *settled.owed, *settled.known)} - untaken
+    def _update_recently_pending(self, keys: Iterable[str], result: _SaveResult) -> None:
+        unaccepted = {key for key, write in result.pending if not write.taken}
+        accepted = {key for key, _ in (*result.local, *result.pending, *result.known)} - unaccepted
         now_s = time.monotonic()
-        self._waiting = {key: at for key, at in self._waiting.items() if key not in taken}
-        self._waiting |= dict.fromkeys(untaken.intersection(asked), now_s)
+        self._recently_pending = {
+            key: since_s for key, since_s in self._recently_pending.items() if key not in accepted
+        }
+        self._recently_pending |= dict.fromkeys(unaccepted.intersection(keys), now_s)
 
     # --- Registration and error reporting ---
 
-    async def _meet(self) -> None:
+    async def _register(self) -> None:
         """Register with the origin once per run, before any other request."""
-        async with self._meeting:
-            if self._met:
+        async with self._register_lock:
+            if self._registered:
                 return
-            before = await self._origin.meet(self._owner)
+            was_known = await self._origin.register(self._owner)
             for warning in self._origin.warnings:
                 log.warning("%s", warning)
-            if not self._file.met:
-                if before:
+            if not self._file.is_registered:
+                if was_known:
                     log.warning(
                         "the store knows this node, but its data directory is new: starting at "
                         "higher versions so that none is reused"
                     )
-                versions_from = int(time.time() * 1000) if before else 0
-                await self._write(self._file.meet, versions_from)
-            self._met = True
+                versions_from = int(time.time() * 1000) if was_known else 0
+                await self._write(self._file.mark_registered, versions_from)
+            self._registered = True
 
-    async def _note(self, answers: Sequence[object]) -> None:
+    async def _update_outage(self, results: Sequence[object]) -> None:
         """If every request failed, probe the origin to tell an outage from per-key errors."""
-        failed = [answer for answer in answers if isinstance(answer, StoreUnavailable)]
-        if len(failed) < len(answers):
-            self.trouble = ""
+        failed = [error for error in results if isinstance(error, StoreUnavailableError)]
+        if len(failed) < len(results):
+            self.outage_reason = ""
         elif failed:
             try:
                 await self._origin.check()
-                self.trouble = ""
-            except StoreUnavailable:
-                self.trouble = self.trouble or str(failed[0])
+                self.outage_reason = ""
+            except StoreUnavailableError:
+                self.outage_reason = self.outage_reason or str(failed[0])
 
-    def _note_refusal(self, key: str, answer: Refused) -> None:
-        if not self._refused:
-            self._refused = f"the store rejected {key} ({answer}): keeping it in the data directory"
-            log.warning("%s", self._refused)
+    def _log_rejection(self, key: str, error: WriteRejectedError) -> None:
+        if not self._rejection_warning:
+            self._rejection_warning = (
+                f"the store rejected {key} ({error}): keeping it in the data directory"
+            )
+            log.warning("%s", self._rejection_warning)
 
-    def _note_failure(self, key: str, answer: StoreUnavailable) -> None:
-        if str(answer) != self._said:  # Log each reason only once in a row.
-            self._said = str(answer)
-            log.warning("cannot write %s to the store, will retry: %s", key, answer)
+    def _log_failure(self, key: str, error: StoreUnavailableError) -> None:
+        if str(error) != self._last_write_error:  # Log each reason only once in a row.
+            self._last_write_error = str(error)
+            log.warning("cannot write %s to the store, will retry: %s", key, error)
 
     async def stop(self) -> None:
         """Close the connections to the origin."""
@@ -419,37 +488,45 @@ class OriginStore(FileStore):
 
 
 @dataclass(slots=True)
-class _Settled:
+class _SaveResult:
     """The keys of one save, grouped into local only, pending, and stored at the origin."""
 
-    here: list[tuple[str, Record]]
-    owed: list[tuple[str, Owed]] = field(default_factory=list)
-    known: list[tuple[str, Known]] = field(default_factory=list)
-    mark: int = 0  # The marker that was sent after these writes.
+    local: list[tuple[str, Record]]
+    pending: list[tuple[str, PendingWriteBack]] = field(default_factory=list)
+    known: list[tuple[str, OriginVersion]] = field(default_factory=list)
+    marker: int = 0  # The marker that was sent after these writes.
 
 
-def _seen(before: Known, held: Held | None) -> tuple[Record, Known | None]:
+def _reconcile(
+    previous: OriginVersion, origin_value: OriginValue | None
+) -> tuple[Record, OriginVersion | None]:
     """Return the record for an origin value, and its new version if the value changed."""
-    if held is None:
-        news = None if before.digest is None else Known(before.version + 1, None, 0)
-        return Record(None, (news or before).version), news
-    found, expires_ms = digest(held.value), 0
-    if held.left_ms is None:
-        expires_ms = before.expires_ms if found == before.digest else 0
-    elif held.left_ms:
-        expires_ms = int(time.time() * 1000) + held.left_ms
-    news = None if found == before.digest else Known(before.version + 1, found, expires_ms)
-    return Record(held.value, (news or before).version, expires_ms), news
+    if origin_value is None:
+        new_version = (
+            None if previous.digest is None else OriginVersion(previous.version + 1, None, 0)
+        )
+        return Record(None, (new_version or previous).version), new_version
+    value_digest, expires_ms = digest(origin_value.value), 0
+    if origin_value.ttl_ms is None:
+        expires_ms = previous.expires_ms if value_digest == previous.digest else 0
+    elif origin_value.ttl_ms:
+        expires_ms = int(time.time() * 1000) + origin_value.ttl_ms
+    new_version = (
+        None
+        if value_digest == previous.digest
+        else OriginVersion(previous.version + 1, value_digest, expires_ms)
+    )
+    return Record(origin_value.value, (new_version or previous).version, expires_ms), new_version
 
 
-def _ran_out(record: Record) -> bool:
+def _is_expiry(record: Record) -> bool:
     """Return whether `record` is the tombstone of an expired value."""
     return record.value is None and record.expires_ms > 0
 
 
-def _later(task: Owed, now_ms: int) -> Owed:
-    return replace(task, tries=task.tries + 1, again_ms=now_ms + _pause_ms(task.tries))
+def _with_backoff(write: PendingWriteBack, now_ms: int) -> PendingWriteBack:
+    return replace(write, tries=write.tries + 1, retry_at_ms=now_ms + _backoff_ms(write.tries))
 
 
-def _pause_ms(tries: int) -> int:
-    return min(AGAIN_MS[0] << min(tries, 6), AGAIN_MS[1])
+def _backoff_ms(tries: int) -> int:
+    return min(BACKOFF_RANGE_MS[0] << min(tries, 6), BACKOFF_RANGE_MS[1])

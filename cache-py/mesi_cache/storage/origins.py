@@ -19,25 +19,25 @@ import msgspec
 from yarl import URL
 
 from mesi_cache.core.records import compact
-from mesi_cache.storage.store import StoreUnavailable
+from mesi_cache.storage.store import StoreUnavailableError
 
 TIMEOUT_S = 2.0
-AT_ONCE = 64
-PROBE = "mesi_cache-probe"  # Need not exist. A 404 also shows that the origin works.
+MAX_CONCURRENT_REQUESTS = 64
+PROBE_KEY = "mesi_cache-probe"  # Need not exist. A 404 also shows that the origin works.
 
 # Servers treat these as relative path segments even when they are percent-encoded, so a request for
 # them would reach a resource outside of the store.
-_DOTS = frozenset({".", ".."})
+_DOT_SEGMENTS = frozenset({".", ".."})
 
 T = TypeVar("T")
 
 
-class Refused(Exception):
+class WriteRejectedError(Exception):
     """The origin has rejected a write permanently."""
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class OriginValue:
     """A value read from an origin.
 
     `ttl_ms` is the time until the origin expires it. It is 0 if the value does not expire, and None
@@ -45,11 +45,11 @@ class Held:
     """
 
     value: bytes
-    left_ms: int | None = None
+    ttl_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class OriginWrite:
     """A write to an origin, or a delete if `value` is None.
 
     For a write, `ttl_ms` is the time to live on origins that support expiry (0 for none).
@@ -61,20 +61,20 @@ class Change:
 
     key: str
     value: bytes | None
-    left_ms: int = 0
-    only: frozenset[bytes] | None = None
+    ttl_ms: int = 0
+    only_digests: frozenset[bytes] | None = None
 
 
-Taken = Refused | StoreUnavailable | None
+PutResult = WriteRejectedError | StoreUnavailableError | None
 
 
 class Origin(Protocol):
     """An external key-value store. Batch methods return one result per key, in order."""
 
     warnings: Sequence[str]  # Durability warnings, available after `register`.
-    keep_ms: float  # How long an accepted write can still be lost. May be infinite.
+    loss_window_ms: float  # How long an accepted write can still be lost. May be infinite.
 
-    async def meet(self, home: str) -> bool:
+    async def register(self, home: str) -> bool:
         """Register `home` with the origin. This is called once, before any other method.
 
         Returns:
@@ -84,16 +84,16 @@ class Origin(Protocol):
             StoreUnavailableError: The origin is unavailable.
         """
 
-    async def mark(self, home: str) -> int:
+    async def get_marker(self, home: str) -> int:
         """Return the last marker of `home` that the origin has, or 0."""
 
-    async def set_mark(self, home: str, mark: int) -> None:
+    async def set_marker(self, home: str, marker: int) -> None:
         """Store a marker. As long as the origin has it, no earlier write has been lost."""
 
-    async def get(self, keys: Sequence[str]) -> list[Held | StoreUnavailable | None]:
+    async def get(self, keys: Sequence[str]) -> list[OriginValue | StoreUnavailableError | None]:
         """Return the values of `keys` as JSON text, with None for absent keys."""
 
-    async def put(self, changes: Sequence[Change]) -> list[Taken]:
+    async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Apply `changes`. Return None for each success and an exception for each failure."""
 
     async def check(self) -> None:
@@ -111,136 +111,142 @@ class HttpOrigin:
     """
 
     warnings: Sequence[str] = ()
-    keep_ms = 0.0
+    loss_window_ms = 0.0
 
     def __init__(self, url: str, max_bytes: int) -> None:
         self._url = url.rstrip("/")
         self._max_bytes = max_bytes
         self._session: aiohttp.ClientSession | None = None
         self._probed = False
-        self._at_once = asyncio.Semaphore(AT_ONCE)
+        self._request_slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
 
-    async def get(self, keys: Sequence[str]) -> list[Held | StoreUnavailable | None]:
+    async def get(self, keys: Sequence[str]) -> list[OriginValue | StoreUnavailableError | None]:
         """Fetch `keys` concurrently."""
-        return await asyncio.gather(*(self._guarded(self._get, key) for key in keys))
+        return await asyncio.gather(*(self._call_with_timeout(self._get, key) for key in keys))
 
-    async def put(self, changes: Sequence[Change]) -> list[Taken]:
+    async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Apply `changes` concurrently."""
-        return await asyncio.gather(*(self._guarded(self._put, each) for each in changes))
+        return await asyncio.gather(
+            *(self._call_with_timeout(self._put, change) for change in changes)
+        )
 
-    async def meet(self, home: str) -> bool:
+    async def register(self, home: str) -> bool:
         """Return False, because an HTTP origin has nowhere to record registrations."""
         return False
 
-    async def mark(self, home: str) -> int:
+    async def get_marker(self, home: str) -> int:
         """Return 0, because an HTTP origin does not store markers."""
         return 0
 
-    async def set_mark(self, home: str, mark: int) -> None:
+    async def set_marker(self, home: str, marker: int) -> None:
         """Do nothing, because an HTTP origin does not store markers."""
         pass
 
     async def check(self) -> None:
         """Raise `StoreUnavailableError` if a probe request fails."""
-        answer = await self._guarded(self._probe)
-        if answer is not None:
-            raise answer
+        error = await self._call_with_timeout(self._probe)
+        if error is not None:
+            raise error
 
     async def stop(self) -> None:
         """Close the HTTP session."""
         if self._session is not None:
             await self._session.close()
 
-    async def _guarded(
-        self, call: Callable[..., Awaitable[T]], *arguments: object
-    ) -> T | StoreUnavailable:
+    async def _call_with_timeout(
+        self, function: Callable[..., Awaitable[T]], *args: object
+    ) -> T | StoreUnavailableError:
         try:
-            async with self._at_once, asyncio.timeout(TIMEOUT_S):
-                return await call(*arguments)
+            async with self._request_slots, asyncio.timeout(TIMEOUT_S):
+                return await function(*args)
         except aiohttp.ClientConnectorError as e:
-            return StoreUnavailable(f"{self._url}: {e}", late=False)
+            return StoreUnavailableError(f"{self._url}: {e}", may_take_effect=False)
         except TimeoutError:
-            return StoreUnavailable(f"{self._url}: no response within {TIMEOUT_S:g} s")
-        except (aiohttp.ClientError, OSError, StoreUnavailable) as e:
-            return StoreUnavailable(f"{self._url}: {str(e) or type(e).__name__}")
+            return StoreUnavailableError(f"{self._url}: no response within {TIMEOUT_S:g} s")
+        except (aiohttp.ClientError, OSError, StoreUnavailableError) as e:
+            return StoreUnavailableError(f"{self._url}: {str(e) or type(e).__name__}")
 
     async def _probe(self) -> None:
         if not self._probed:  # Try HEAD first, so that a startup costs a healthy origin no GET.
             self._probed = True
-            async with self._request("HEAD", PROBE) as answer:
-                if answer.status < 300 or answer.status in (404, 410):
+            async with self._request("HEAD", PROBE_KEY) as response:
+                if response.status < 300 or response.status in (404, 410):
                     return
-        async with self._request("GET", PROBE) as answer:
-            if answer.status >= 500 or answer.status in (401, 403, 407, 429):
-                raise StoreUnavailable(f"GET returned {answer.status}")
-            _check_redirect("GET", answer)
+        async with self._request("GET", PROBE_KEY) as response:
+            if response.status >= 500 or response.status in (401, 403, 407, 429):
+                raise StoreUnavailableError(f"GET returned {response.status}")
+            _check_redirect("GET", response)
 
-    async def _get(self, key: str) -> Held | None:
-        if key in _DOTS:
+    async def _get(self, key: str) -> OriginValue | None:
+        if key in _DOT_SEGMENTS:
             return None
-        value, _ = await self._found(key)
+        value, _ = await self._fetch(key)
         if value is not None and len(value) > self._max_bytes:
-            raise StoreUnavailable(f"the value is larger than {self._max_bytes} bytes")
-        return None if value is None else Held(as_json(value))
+            raise StoreUnavailableError(f"the value is larger than {self._max_bytes} bytes")
+        return None if value is None else OriginValue(as_json(value))
 
-    async def _found(self, key: str) -> tuple[bytes | None, str]:
+    async def _fetch(self, key: str) -> tuple[bytes | None, str]:
         """Return the body and the ETag. The body is truncated one byte above the size limit."""
-        async with self._request("GET", key) as answer:
-            if answer.status in (404, 410):
+        async with self._request("GET", key) as response:
+            if response.status in (404, 410):
                 return None, ""
-            _check_redirect("GET", answer)
-            if answer.status != 200:
-                raise StoreUnavailable(f"GET returned {answer.status}")
-            body = await answer.content.read(self._max_bytes + 1)
-            while len(body) <= self._max_bytes and not answer.content.at_eof():
-                body += await answer.content.read(self._max_bytes + 1 - len(body))
-        return body, answer.headers.get("ETag", "")
+            _check_redirect("GET", response)
+            if response.status != 200:
+                raise StoreUnavailableError(f"GET returned {response.status}")
+            body = await response.content.read(self._max_bytes + 1)
+            while len(body) <= self._max_bytes and not response.content.at_eof():
+                body += await response.content.read(self._max_bytes + 1 - len(body))
+        return body, response.headers.get("ETag", "")
 
-    async def _put(self, change: Change) -> Refused | None:
-        if change.key in _DOTS:
-            return Refused("the key is not a valid URL path segment")
+    async def _put(self, change: OriginWrite) -> WriteRejectedError | None:
+        if change.key in _DOT_SEGMENTS:
+            return WriteRejectedError("the key is not a valid URL path segment")
         headers = {}
-        if change.only is not None:
-            there, etag = await self._found(change.key)
-            if not is_among(there, change.only):
+        if change.only_digests is not None:
+            current, etag = await self._fetch(change.key)
+            if not matches_digest(current, change.only_digests):
                 return None
             if etag:
                 headers["If-Match"] = etag
         method = "DELETE" if change.value is None else "PUT"
-        async with self._request(method, change.key, change.value, headers) as answer:
-            status = answer.status
-            _check_redirect(method, answer)
+        async with self._request(method, change.key, change.value, headers) as response:
+            status = response.status
+            _check_redirect(method, response)
         if status < 300 or (change.value is None and status in (404, 410, 412)):
             return None
         if status in (408, 425, 429) or (status >= 500 and status != 501):
-            raise StoreUnavailable(f"{method} returned {status}")
-        return Refused(f"{method} returned {status}")
+            raise StoreUnavailableError(f"{method} returned {status}")
+        return WriteRejectedError(f"{method} returned {status}")
 
     def _request(
-        self, method: str, key: str, body: bytes | None = None, more: dict[str, str] | None = None
+        self,
+        method: str,
+        key: str,
+        body: bytes | None = None,
+        extra_headers: dict[str, str] | None = None,
     ) -> Any:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=AT_ONCE),
+                connector=aiohttp.TCPConnector(limit=MAX_CONCURRENT_REQUESTS),
                 auto_decompress=False,
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
         # Without `encoded=True`, aiohttp would decode escapes such as %2F.
         url = URL(f"{self._url}/{quote(key, safe='')}", encoded=True)
         # Disable compression, which could expand a small response beyond the size limit.
-        headers = {"Accept-Encoding": "identity", **(more or {})}
+        headers = {"Accept-Encoding": "identity", **(extra_headers or {})}
         if body is not None:
             headers["Content-Type"] = "application/json"
         return self._session.request(method, url, data=body, headers=headers, allow_redirects=False)
 
 
-def _check_redirect(method: str, answer: aiohttp.ClientResponse) -> None:
-    if 300 <= answer.status < 400:
-        where = answer.headers.get("Location", "")[:256]
-        raise StoreUnavailable(
-            f"{method} returned {answer.status}, a redirect{where and f' to {where}'}: set "
+def _check_redirect(method: str, response: aiohttp.ClientResponse) -> None:
+    if 300 <= response.status < 400:
+        location = response.headers.get("Location", "")[:256]
+        raise StoreUnavailableError(
+            f"{method} returned {response.status}, a redirect{location and f' to {location}'}: set "
             "--store to the final URL",
-            late=False,
+            may_take_effect=False,
         )
 
 
@@ -249,11 +255,11 @@ def digest(value: bytes | None) -> bytes | None:
     return None if value is None else blake2b(value, digest_size=16).digest()
 
 
-def is_among(body: bytes | None, digests: frozenset[bytes]) -> bool:
+def matches_digest(body: bytes | None, digests: frozenset[bytes]) -> bool:
     """Return whether the digest of `body` is one of `digests`."""
     try:
         return body is not None and digest(as_json(body)) in digests
-    except StoreUnavailable:  # The body is neither JSON nor text.
+    except StoreUnavailableError:  # The body is neither JSON nor text.
         return False
 
 
@@ -270,4 +276,4 @@ def as_json(body: bytes) -> bytes:
     try:
         return msgspec.json.encode(body.decode())
     except (UnicodeError, msgspec.MsgspecError):
-        raise StoreUnavailable("the value is neither JSON nor text") from None
+        raise StoreUnavailableError("the value is neither JSON nor text") from None

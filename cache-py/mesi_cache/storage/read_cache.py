@@ -14,11 +14,11 @@ from mesi_cache.core.records import Record
 OVERHEAD_BYTES = 300  # Approximate CPython overhead of one key and record.
 
 
-class Recent:
+class ReadCache:
     """An LRU cache of up to `max_bytes` of records. A limit of 0 disables it."""
 
-    def __init__(self, most_bytes: int) -> None:
-        self.most_bytes = most_bytes
+    def __init__(self, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
         self._records: OrderedDict[str, Record] = OrderedDict()
         self.size_bytes = 0
 
@@ -34,17 +34,17 @@ class Recent:
 
     def put(self, key: str, record: Record) -> None:
         """Replace the cached record of `key` with the one that the store has now."""
-        before = self._records.pop(key, None)
-        if before is not None:
-            self.size_bytes -= _size(key, before)
+        previous = self._records.pop(key, None)
+        if previous is not None:
+            self.size_bytes -= _size(key, previous)
         size = _size(key, record)
-        if size > self.most_bytes // 16:
+        if size > self.max_bytes // 16:
             return  # Caching it would evict too many other records.
         self._records[key] = record
         self.size_bytes += size
-        while self.size_bytes > self.most_bytes:
-            oldest, gone = self._records.popitem(last=False)
-            self.size_bytes -= _size(oldest, gone)
+        while self.size_bytes > self.max_bytes:
+            oldest, evicted = self._records.popitem(last=False)
+            self.size_bytes -= _size(oldest, evicted)
 
 
 def _size(key: str, record: Record) -> int:

@@ -15,14 +15,21 @@ from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 from mesi_cache.config import ConfigError
-from mesi_cache.storage.origins import Change, Held, Refused, Taken, as_json, is_among
-from mesi_cache.storage.store import RESERVED, StoreUnavailable
+from mesi_cache.storage.origins import (
+    OriginValue,
+    OriginWrite,
+    PutResult,
+    WriteRejectedError,
+    as_json,
+    matches_digest,
+)
+from mesi_cache.storage.store import RESERVED_PREFIX, StoreUnavailableError
 
 TIMEOUT_S = 2.0
 DEFAULT_PREFIX = "mesi_cache:"
-HOMES = RESERVED + "homes"  # A hash that maps each registered home to its marker.
-SYNCED_MS = 5_000.0  # With `appendfsync everysec`, older writes are on disk.
-FOREVER = float("inf")
+HOMES_KEY = RESERVED_PREFIX + "homes"  # A hash that maps each registered home to its marker.
+EVERYSEC_SYNC_MS = 5_000.0  # With `appendfsync everysec`, older writes are on disk.
+INFINITE = float("inf")
 _SETTINGS = ("appendonly", "appendfsync", "save", "maxmemory", "maxmemory-policy")
 
 
@@ -37,13 +44,13 @@ class RedisOrigin:
         except ImportError:
             raise ConfigError("--store: Redis requires redis-py: pip install redis") from None
         self.warnings: Sequence[str] = ()
-        self.keep_ms = FOREVER
+        self.loss_window_ms = INFINITE
         self._max_bytes = max_bytes
         self._failures = (self._errors.RedisError, OSError, TimeoutError)
         parts = urlsplit(url)
         query = dict(parse_qsl(parts.query, keep_blank_values=True))
         self._prefix = query.pop("prefix", DEFAULT_PREFIX)
-        self._where = f"redis at {parts.hostname}:{parts.port or 6379}"
+        self._description = f"redis at {parts.hostname}:{parts.port or 6379}"
         if query:
             raise ConfigError(f"--store: a Redis URL accepts only ?prefix=, not {', '.join(query)}")
         plain = urlunsplit(parts._replace(query=urlencode(query)))
@@ -57,35 +64,35 @@ class RedisOrigin:
         except (ValueError, TypeError) as e:
             raise ConfigError(f"--store: {e}") from None
 
-    async def get(self, keys: Sequence[str]) -> list[Held | StoreUnavailable | None]:
+    async def get(self, keys: Sequence[str]) -> list[OriginValue | StoreUnavailableError | None]:
         """Read the values and TTLs of `keys` in one pipeline."""
         try:
-            async with asyncio.timeout(TIMEOUT_S), self._client.pipeline(transaction=False) as p:
+            async with asyncio.timeout(TIMEOUT_S), self._client.pipeline(transaction=False) as pipe:
                 for key in keys:  # MGET would report a key of another type as absent.
-                    p.get(self._prefix + key)
-                    p.pttl(self._prefix + key)
-                answers = await p.execute(raise_on_error=False)
+                    pipe.get(self._prefix + key)
+                    pipe.pttl(self._prefix + key)
+                replies = await pipe.execute(raise_on_error=False)
         except self._failures as e:
             return [self._unavailable(e)] * len(keys)
-        return [self._held(*pair) for pair in zip(answers[::2], answers[1::2], strict=True)]
+        return [self._to_value(*pair) for pair in zip(replies[::2], replies[1::2], strict=True)]
 
-    def _held(self, value: Any, left_ms: Any) -> Held | StoreUnavailable | None:
-        if value is None or left_ms == -2:  # -2: the key expired between GET and PTTL.
+    def _to_value(self, value: Any, ttl_ms: Any) -> OriginValue | StoreUnavailableError | None:
+        if value is None or ttl_ms == -2:  # -2: the key expired between GET and PTTL.
             return None
         if isinstance(value, Exception):
             if "WRONGTYPE" in str(value):
-                return StoreUnavailable(f"{self._where}: the key does not hold a string")
+                return StoreUnavailableError(f"{self._description}: the key does not hold a string")
             return self._unavailable(value)
         if len(value) > self._max_bytes:
-            return StoreUnavailable(
-                f"{self._where}: the value is larger than {self._max_bytes} bytes"
+            return StoreUnavailableError(
+                f"{self._description}: the value is larger than {self._max_bytes} bytes"
             )
         try:
-            return Held(as_json(value), max(0, left_ms) if isinstance(left_ms, int) else 0)
-        except StoreUnavailable as e:
+            return OriginValue(as_json(value), max(0, ttl_ms) if isinstance(ttl_ms, int) else 0)
+        except StoreUnavailableError as e:
             return e
 
-    async def put(self, changes: Sequence[Change]) -> list[Taken]:
+    async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         """Apply `changes`, without overwriting keys that hold another Redis type."""
         try:
             async with asyncio.timeout(TIMEOUT_S):
@@ -93,68 +100,72 @@ class RedisOrigin:
         except self._failures as e:
             return [self._unavailable(e)] * len(changes)
 
-    async def _put(self, changes: Sequence[Change]) -> list[Taken]:
-        async with self._client.pipeline(transaction=False) as p:
+    async def _put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
+        async with self._client.pipeline(transaction=False) as pipe:
             for change in changes:
-                p.type(self._prefix + change.key)
-            types = await p.execute()
-        taken: list[Taken] = [
+                pipe.type(self._prefix + change.key)
+            types = await pipe.execute()
+        results: list[PutResult] = [
             None
             if kind in (b"string", b"none")
-            else Refused(f"the key holds a Redis {kind.decode()}")
+            else WriteRejectedError(f"the key holds a Redis {kind.decode()}")
             for kind in types
         ]
-        ours = [at for at, refused in enumerate(taken) if refused is None]
-        async with self._client.pipeline(transaction=False) as p:
-            plain = [at for at in ours if changes[at].only is None]
-            for at in plain:
-                change, name = changes[at], self._prefix + changes[at].key
+        writable = [index for index, rejection in enumerate(results) if rejection is None]
+        async with self._client.pipeline(transaction=False) as pipe:
+            unconditional = [index for index in writable if changes[index].only_digests is None]
+            for index in unconditional:
+                change, name = changes[index], self._prefix + changes[index].key
                 if change.value is None:
-                    p.delete(name)
+                    pipe.delete(name)
                 else:
-                    p.set(name, change.value, px=change.left_ms or None)
-            answers = await p.execute(raise_on_error=False) if plain else []
-        for at, answer in zip(plain, answers, strict=True):
-            if isinstance(answer, Exception):  # For example out of memory, read-only or forbidden.
-                taken[at] = self._unavailable(answer)
-        for at in ours:
-            only = changes[at].only
-            if only is not None:
-                await self._remove(self._prefix + changes[at].key, only, changes[at].left_ms)
-        return taken
+                    pipe.set(name, change.value, px=change.ttl_ms or None)
+            replies = await pipe.execute(raise_on_error=False) if unconditional else []
+        for index, reply in zip(unconditional, replies, strict=True):
+            if isinstance(reply, Exception):  # For example out of memory, read-only or forbidden.
+                results[index] = self._unavailable(reply)
+        for index in writable:
+            digests = changes[index].only_digests
+            if digests is not None:
+                await self._remove(
+                    self._prefix + changes[index].key, digests, changes[index].ttl_ms
+                )
+        return results
 
-    async def _remove(self, name: str, only: frozenset[bytes], left_ms: int) -> None:
+    async def _remove(self, name: str, digests: frozenset[bytes], ttl_ms: int) -> None:
         """Delete `name` if its digest matches and it expires within `ttl_ms` (0: any TTL)."""
-        async with self._client.pipeline() as p:
-            await p.watch(name)
-            if not is_among(await p.get(name), only):
+        async with self._client.pipeline() as pipe:
+            await pipe.watch(name)
+            if not matches_digest(await pipe.get(name), digests):
                 return
-            if left_ms and not 0 <= await p.pttl(name) <= left_ms:
+            if ttl_ms and not 0 <= await pipe.pttl(name) <= ttl_ms:
                 return
-            p.multi()
-            p.delete(name)
+            pipe.multi()
+            pipe.delete(name)
             with suppress(self._errors.WatchError):  # Keep another client's concurrent write.
-                await p.execute()
+                await pipe.execute()
 
-    async def meet(self, home: str) -> bool:
+    async def register(self, home: str) -> bool:
         """Read the server's settings, register `home`, and return whether it was known."""
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                self.warnings, self.keep_ms = _promises(self._where, await self._settings())
+                self.warnings, self.loss_window_ms = _assess_durability(
+                    self._description, await self._settings()
+                )
                 try:
-                    return not await self._client.hsetnx(self._prefix + HOMES, home, 1)
+                    return not await self._client.hsetnx(self._prefix + HOMES_KEY, home, 1)
                 except self._errors.ResponseError:  # The Redis user is read-only.
                     return False
         except self._failures as e:
             raise self._unavailable(e) from None
 
-    async def mark(self, home: str) -> int:
+    async def get_marker(self, home: str) -> int:
         """Return the last marker of `home`, or 0."""
-        return int(await self._ask(self._client.hget(self._prefix + HOMES, home)) or 0)
+        return int(await self._execute(self._client.hget(self._prefix + HOMES_KEY, home)) or 0)
 
-    async def set_mark(self, home: str, mark: int) -> None:
+    async def set_marker(self, home: str, marker: int) -> None:
         """Store the marker of `home`."""
-        await self._ask(self._client.hset(self._prefix + HOMES, home, mark))
+        await self._execute(self._client.hset(self._prefix + HOMES_KEY, home, marker))
 
     async def _settings(self) -> Mapping[str, str]:
         """Return the durability settings, or {} if CONFIG is forbidden, as is common in clouds."""
@@ -169,9 +180,9 @@ class RedisOrigin:
 
     async def check(self) -> None:
         """Raise `StoreUnavailableError` if Redis does not respond to PING."""
-        await self._ask(self._client.ping())
+        await self._execute(self._client.ping())
 
-    async def _ask(self, command: Awaitable[Any]) -> Any:
+    async def _execute(self, command: Awaitable[Any]) -> Any:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 return await command
@@ -182,30 +193,39 @@ class RedisOrigin:
         """Close the connections."""
         await self._client.aclose()
 
-    def _unavailable(self, e: Exception) -> StoreUnavailable:
-        late = not isinstance(e, self._errors.ResponseError | self._errors.AuthenticationError)
+    def _unavailable(self, e: Exception) -> StoreUnavailableError:
+        may_take_effect = not isinstance(
+            e, self._errors.ResponseError | self._errors.AuthenticationError
+        )
         if isinstance(e, TimeoutError | self._errors.TimeoutError):
-            return StoreUnavailable(f"{self._where}: no response within {TIMEOUT_S:g} s")
-        return StoreUnavailable(f"{self._where}: {str(e) or type(e).__name__}", late=late)
+            return StoreUnavailableError(f"{self._description}: no response within {TIMEOUT_S:g} s")
+        return StoreUnavailableError(
+            f"{self._description}: {str(e) or type(e).__name__}", may_take_effect=may_take_effect
+        )
 
 
-def _promises(where: str, settings: Mapping[str, str]) -> tuple[list[str], float]:
+def _assess_durability(description: str, settings: Mapping[str, str]) -> tuple[list[str], float]:
     """Return warnings about `settings`, and how long an accepted write can still be lost."""
     if not settings:
-        return [f"{where} does not reveal its settings, so its durability is unknown"], (FOREVER)
-    warnings, keep_ms = [], 0.0
+        return [f"{description} does not reveal its settings, so its durability is unknown"], (
+            INFINITE
+        )
+    warnings, loss_window_ms = [], 0.0
     policy = settings.get("maxmemory-policy", "noeviction")
     if settings.get("maxmemory", "0") != "0" and policy != "noeviction":
         warnings.append(
-            f"{where} evicts acknowledged values when it is full (maxmemory-policy {policy})"
+            f"{description} evicts acknowledged values when it is full (maxmemory-policy {policy})"
         )
-        keep_ms = FOREVER
+        loss_window_ms = INFINITE
     if settings.get("appendonly") != "yes":
-        often = "writes since its last snapshot" if settings.get("save") else "all writes"
-        warnings.append(f"{where} loses {often} when it stops (appendonly no)")
-        keep_ms = FOREVER
+        scope = "writes since its last snapshot" if settings.get("save") else "all writes"
+        warnings.append(f"{description} loses {scope} when it stops (appendonly no)")
+        loss_window_ms = INFINITE
     elif settings.get("appendfsync") != "always":
-        keep_ms = max(keep_ms, SYNCED_MS if settings.get("appendfsync") == "everysec" else FOREVER)
+        loss_window_ms = max(
+            loss_window_ms,
+            EVERYSEC_SYNC_MS if settings.get("appendfsync") == "everysec" else INFINITE,
+        )
         if settings.get("appendfsync") == "no":
-            warnings.append(f"{where} does not sync its append-only file (appendfsync no)")
-    return warnings, keep_ms
+            warnings.append(f"{description} does not sync its append-only file (appendfsync no)")
+    return warnings, loss_window_ms

@@ -32,23 +32,23 @@ import msgspec
 from mesi_cache.config import ConfigError
 from mesi_cache.core.records import Outcome, Record
 from mesi_cache.storage.store import (
-    MOST_TOMBSTONES,
-    OVERDUE_MS,
-    PAGE,
-    RESERVED,
-    SWEEP,
-    Loaded,
-    Restored,
-    Saving,
-    StoreUnavailable,
+    EXPIRY_GRACE_MS,
+    MAX_TOMBSTONES,
+    PAGE_SIZE,
+    RESERVED_PREFIX,
+    SWEEP_BATCH_SIZE,
+    LoadResult,
+    RestoredState,
+    SaveBatch,
+    StoreUnavailableError,
     bucket,
-    one_page,
+    take_page,
 )
 
 T = TypeVar("T")
 
-MOST_KNOWN = 100_000
-_BATCH = 500
+MAX_ORIGIN_VERSIONS = 100_000
+_MAX_PARAMETERS = 500
 
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS main_memory (
@@ -75,12 +75,12 @@ CREATE INDEX IF NOT EXISTS owed_again ON owed (again_ms);
 CREATE INDEX IF NOT EXISTS owed_untaken ON owed (key) WHERE taken = 0;
 """
 _TABLES = ("main_memory", "known", "owed")  # The tables that are indexed by cache key.
-_HAS = "SELECT 1 FROM main_memory WHERE key = ?1 UNION SELECT 1 FROM known WHERE key = ?1"
+_KEY_EXISTS = "SELECT 1 FROM main_memory WHERE key = ?1 UNION SELECT 1 FROM known WHERE key = ?1"
 # Queries that return a row if an imported row should be skipped. An `owed` row is imported only if
 # its value has already arrived in `main_memory`.
-_HERE = {
-    "main_memory": _HAS,
-    "known": _HAS,
+_SKIP_IMPORT = {
+    "main_memory": _KEY_EXISTS,
+    "known": _KEY_EXISTS,
     "owed": "SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM main_memory WHERE key = ?1) "
     "OR EXISTS (SELECT 1 FROM owed WHERE key = ?1)",
 }
@@ -90,15 +90,15 @@ _RAISE_FLOOR = (
 )
 _COUNT_TOMBSTONES = "SELECT count(*) FROM main_memory WHERE value IS NULL"
 _COUNT_KNOWN = "SELECT count(*) FROM known"
-_COUNT_OWED = "SELECT count(*) FROM owed WHERE taken = 0"
-_OWED = (
+_COUNT_PENDING = "SELECT count(*) FROM owed WHERE taken = 0"
+_SELECT_PENDING = (
     "SELECT key, taken, tries, again_ms, sent, value, version, expires_ms "
     "FROM owed JOIN main_memory USING (key)"
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class OriginVersion:
     """The version and digest of a value that is stored at the origin."""
 
     version: int
@@ -106,11 +106,13 @@ class Known:
     expires_ms: int
 
 
-Sent = tuple[bytes, int]  # A value's digest (b"" for a delete), and until when it may still arrive.
+SentWrite = tuple[
+    bytes, int
+]  # A value's digest (b"" for a delete), and until when it may still arrive.
 
 
 @dataclass(frozen=True, slots=True)
-class Owed:
+class PendingWriteBack:
     """A record that is kept locally until the origin is certain to have it.
 
     Attributes:
@@ -124,18 +126,18 @@ class Owed:
     """
 
     record: Record
-    taken: bool
+    accepted: bool
     tries: int
-    again_ms: int
-    sent: tuple[Sent, ...]
+    retry_at_ms: int
+    sent: tuple[SentWrite, ...]
 
 
 NEVER_MS = 1 << 62
-_TIDY = (
-    f"(key < '{chr(ord(RESERVED) + 1)}' OR "  # noqa: S608 - constants
+_COLLECTIBLE = (
+    f"(key < '{chr(ord(RESERVED_PREFIX) + 1)}' OR "  # noqa: S608 - constants
     f"(SELECT again_ms FROM owed WHERE owed.key = main_memory.key) >= {NEVER_MS})"
 )
-_sent = msgspec.msgpack.Decoder(tuple[Sent, ...])
+_sent_decoder = msgspec.msgpack.Decoder(tuple[SentWrite, ...])
 
 
 class SqliteFile:
@@ -164,14 +166,14 @@ class SqliteFile:
             if not about:
                 about = {"owner": owner, "store": store, "met": "no"}
                 self._writer.executemany("INSERT INTO about VALUES (?, ?)", about.items())
-            self._tombstones = self._count(_COUNT_TOMBSTONES)
-            self._known = self._count(_COUNT_KNOWN)
-            self.owed_count = self._count(_COUNT_OWED)  # Not accepted yet.
-            self.owed_next_ms = self._owed_next_ms()
+            self._tombstone_count = self._count(_COUNT_TOMBSTONES)
+            self._known_count = self._count(_COUNT_KNOWN)
+            self.pending_count = self._count(_COUNT_PENDING)  # Not accepted yet.
+            self.next_retry_ms = self._query_next_retry_ms()
             self._base = int(about.get("versions_from", "0"))
-            self.met = about.get("met") != "no"
-            self.of_first_release = "met" not in about  # That release set no TTLs in Redis.
-            self.mark = int(about.get("mark", "0"))  # The last marker sent to the origin.
+            self.is_registered = about.get("met") != "no"
+            self.is_first_release = "met" not in about  # That release set no TTLs in Redis.
+            self.marker = int(about.get("mark", "0"))  # The last marker sent to the origin.
             self._reader = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
         except sqlite3.Error as e:
             raise ConfigError(f"--store: {path}: {e}") from e
@@ -211,61 +213,72 @@ class SqliteFile:
         found = {key: max(self._base, floors.get(b, 0)) for key, b in buckets.items()}
         return {key: floor for key, floor in found.items() if floor}
 
-    def known(self, keys: Sequence[str]) -> dict[str, Known]:
+    def origin_versions(self, keys: Sequence[str]) -> dict[str, OriginVersion]:
         """Return the recorded origin version of each key that has one."""
         rows = self._select("SELECT key, version, digest, expires_ms FROM known WHERE key IN", keys)
-        return {key: Known(version, digest, expires) for key, version, digest, expires in rows}
+        return {
+            key: OriginVersion(version, digest, expires) for key, version, digest, expires in rows
+        }
 
-    def owed(self, keys: Sequence[str]) -> dict[str, Owed]:
+    def pending_writes(self, keys: Sequence[str]) -> dict[str, PendingWriteBack]:
         """Return the pending write-back of each key that has one."""
-        return dict(map(_owed, self._select(f"{_OWED} WHERE key IN", keys)))
+        return dict(map(_decode_pending_row, self._select(f"{_SELECT_PENDING} WHERE key IN", keys)))
 
-    def owed_now(self, wall_ms: float, most: int) -> dict[str, Owed]:
+    def due_writes(self, wall_ms: float, limit: int) -> dict[str, PendingWriteBack]:
         """Return up to `limit` pending write-backs that are due for a retry or check."""
-        query = f"{_OWED} WHERE again_ms <= ? ORDER BY again_ms LIMIT ?"
-        return dict(map(_owed, self._reader.execute(query, (int(wall_ms), most))))
+        query = f"{_SELECT_PENDING} WHERE again_ms <= ? ORDER BY again_ms LIMIT ?"
+        return dict(map(_decode_pending_row, self._reader.execute(query, (int(wall_ms), limit))))
 
-    def known_overdue(self, wall_ms: float) -> dict[str, Known]:
+    def expired_at_origin(self, wall_ms: float) -> dict[str, OriginVersion]:
         """Return values at the origin that expired more than `EXPIRY_GRACE_MS` ago."""
         rows = self._reader.execute(
             "SELECT key, version, digest, expires_ms FROM known "
             "WHERE expires_ms > 0 AND expires_ms < ? LIMIT ?",
-            (int(wall_ms - OVERDUE_MS), SWEEP),
+            (int(wall_ms - EXPIRY_GRACE_MS), SWEEP_BATCH_SIZE),
         )
-        return {key: Known(version, digest, expires) for key, version, digest, expires in rows}
+        return {
+            key: OriginVersion(version, digest, expires) for key, version, digest, expires in rows
+        }
 
-    def restored(self) -> Restored:
+    def restored(self) -> RestoredState:
         """Return the saved deduplication state."""
         rows = self._writer.execute("SELECT source, floor, operation_id, outcome FROM applied")
-        maybe = msgspec.msgpack.Decoder(Outcome | None)
-        applied = [(source, floor, number, maybe.decode(o)) for source, floor, number, o in rows]
+        optional_outcome = msgspec.msgpack.Decoder(Outcome | None)
+        applied = [
+            (source, floor, operation_id, optional_outcome.decode(blob))
+            for source, floor, operation_id, blob in rows
+        ]
         rows = self._writer.execute(
             "SELECT name, print, until_ms, outcome FROM retries ORDER BY until_ms"
         )
         outcome = msgspec.msgpack.Decoder(Outcome)
-        return Restored(
-            applied, [(name, p, until, outcome.decode(o)) for name, p, until, o in rows]
+        return RestoredState(
+            applied,
+            [
+                (name, fingerprint, until, outcome.decode(blob))
+                for name, fingerprint, until, blob in rows
+            ],
         )
 
     # --- Writing ---
 
-    def save(self, saving: Saving, *, tidy_all: bool) -> None:
+    def save(self, batch: SaveBatch, *, collect_all: bool) -> None:
         """Store `batch` in one durable transaction, and collect garbage.
 
         If `collect_all` is false, the file belongs to an origin. Tombstones and expired values are
         then collected only for reserved keys and for writes that the origin has accepted.
         """
         with self._transaction():
-            self._save_rows(saving)
-            self._tidy(saving.wall_ms, tidy_all=tidy_all)
+            self._save_rows(batch)
+            self._collect_garbage(batch.wall_ms, collect_all=collect_all)
 
-    def save_known(
+    def save_with_origin(
         self,
-        saving: Saving,
-        known: Iterable[tuple[str, Known]],
-        owed: Sequence[tuple[str, Owed]],
-        forgotten: Sequence[str],
-        mark: int,
+        batch: SaveBatch,
+        known: Iterable[tuple[str, OriginVersion]],
+        pending: Sequence[tuple[str, PendingWriteBack]],
+        removed: Sequence[str],
+        marker: int,
     ) -> None:
         """Record the result of a write-back to the origin in one durable transaction.
 
@@ -277,43 +290,47 @@ class SqliteFile:
             marker: The marker that was sent to the origin, or 0.
         """
         with self._transaction():
-            self._save_rows(saving)
+            self._save_rows(batch)
             self._writer.executemany(
-                "DELETE FROM owed WHERE key = ?", [(key,) for key, _ in saving.records]
+                "DELETE FROM owed WHERE key = ?", [(key,) for key, _ in batch.records]
             )
-            self._know(known)
-            self._owe(owed)
-            if owed or self.owed_count or self.owed_next_ms < NEVER_MS:
-                self.owed_count = self._count(_COUNT_OWED)
-                self.owed_next_ms = self._owed_next_ms()
-            for start in range(0, len(forgotten), _BATCH):
-                part = forgotten[start : start + _BATCH]
-                self._to_floors("known", f"key IN ({_marks(part)})", part)
-            if self._known > MOST_KNOWN:  # The estimate also counts overwritten rows.
-                self._known = self._count(_COUNT_KNOWN)
-            if self._known > MOST_KNOWN:  # Remove the least recently written rows.
+            self._save_origin_versions(known)
+            self._save_pending(pending)
+            if pending or self.pending_count or self.next_retry_ms < NEVER_MS:
+                self.pending_count = self._count(_COUNT_PENDING)
+                self.next_retry_ms = self._query_next_retry_ms()
+            for start in range(0, len(removed), _MAX_PARAMETERS):
+                chunk = removed[start : start + _MAX_PARAMETERS]
+                self._remove_rows("known", f"key IN ({_placeholders(chunk)})", chunk)
+            if (
+                self._known_count > MAX_ORIGIN_VERSIONS
+            ):  # The estimate also counts overwritten rows.
+                self._known_count = self._count(_COUNT_KNOWN)
+            if self._known_count > MAX_ORIGIN_VERSIONS:  # Remove the least recently written rows.
                 oldest = "SELECT key FROM known WHERE expires_ms = 0 ORDER BY rowid LIMIT ?"
-                self._known -= self._to_floors("known", f"key IN ({oldest})", (SWEEP,))
-            self._tidy(saving.wall_ms, tidy_all=False)
-            if mark:
-                self._set_mark(mark)
-        self.mark = mark or self.mark
+                self._known_count -= self._remove_rows(
+                    "known", f"key IN ({oldest})", (SWEEP_BATCH_SIZE,)
+                )
+            self._collect_garbage(batch.wall_ms, collect_all=False)
+            if marker:
+                self._set_marker(marker)
+        self.marker = marker or self.marker
 
-    def owe_again(self, mark: int) -> None:
+    def requeue_after(self, marker: int) -> None:
         """Schedule all writes accepted after `marker` again, because the origin has lost them."""
         with self._transaction():
             self._writer.execute(
                 "UPDATE owed SET taken = 0, again_ms = 0 WHERE again_ms < ?1 OR again_ms > ?1 + ?2",
-                (NEVER_MS, mark),
+                (NEVER_MS, marker),
             )
-            self._set_mark(mark)
-        self.mark = mark
+            self._set_marker(marker)
+        self.marker = marker
         self._recount()
 
-    def _set_mark(self, mark: int) -> None:
-        self._writer.execute("REPLACE INTO about VALUES ('mark', ?)", (str(mark),))
+    def _set_marker(self, marker: int) -> None:
+        self._writer.execute("REPLACE INTO about VALUES ('mark', ?)", (str(marker),))
 
-    def learn(self, known: Sequence[tuple[str, Known]]) -> None:
+    def record_origin_versions(self, known: Sequence[tuple[str, OriginVersion]]) -> None:
         """Durably record the versions of values that were found at the origin.
 
         This must complete before a client sees those versions. Newer records from a concurrent save
@@ -334,9 +351,9 @@ class SqliteFile:
                     "(SELECT version FROM main_memory WHERE key = ?1) < ?2",
                     [row[:2] for row in rows],
                 )
-        self._known += len(rows)
+        self._known_count += len(rows)
 
-    def meet(self, versions_from: int) -> None:
+    def mark_registered(self, versions_from: int) -> None:
         """Record that this home has registered with the origin.
 
         If the origin already knew the home, an earlier file has been lost, and `versions_from` is
@@ -344,16 +361,16 @@ class SqliteFile:
         """
         with self._transaction():
             self._writer.execute("REPLACE INTO about VALUES ('met', 'yes')")
-            self._begin_versions_at(versions_from)
-        self.met = True
+            self._set_version_floor(versions_from)
+        self.is_registered = True
 
     # --- Membership changes ---
 
     def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
-        return self._reader.execute(_HAS, (key,)).fetchone() is not None
+        return self._reader.execute(_KEY_EXISTS, (key,)).fetchone() is not None
 
-    def page(self, after: str, theirs: Callable[[str], bool]) -> tuple[bytes, str | None]:
+    def page(self, after: str, should_include: Callable[[str], bool]) -> tuple[bytes, str | None]:
         """Export a page of rows. The floors come first, followed by each table in `_TABLES`."""
         table, _, last = after.partition(":")
         if not table:
@@ -361,86 +378,95 @@ class SqliteFile:
             return msgspec.msgpack.encode(("floors", [(-1, self._base), *floors])), f"{_TABLES[0]}:"
         query = f"SELECT * FROM {table} WHERE key > ? ORDER BY key"  # noqa: S608 - checked
         with closing(self._reader.execute(query, (last,))) as cursor:
-            scanned, more = one_page(cursor, lambda row: row[1])
-        rows = msgspec.msgpack.encode((table, [row for row in scanned if theirs(row[0])]))
+            scanned, more = take_page(cursor, lambda row: row[1])
+        rows = msgspec.msgpack.encode((table, [row for row in scanned if should_include(row[0])]))
         if more:
             return rows, f"{table}:{scanned[-1][0]}"
         following = _TABLES[_TABLES.index(table) + 1 :]
         return rows, f"{following[0]}:" if following else None
 
-    def take_in(self, content: bytes) -> None:
+    def import_page(self, content: bytes) -> None:
         """Import an exported page, skipping keys that exist in any local table."""
         table, rows = msgspec.msgpack.decode(content)
         with self._transaction():
             if table == "floors":
-                self._take_floors(rows)
+                self._import_floors(rows)
                 return
             if table not in _TABLES:
                 raise ValueError(f"cannot import a page of unknown table {table!r}")
             for row in rows:
-                if not self._writer.execute(_HERE[table], row[:1]).fetchone():
-                    self._writer.execute(f"REPLACE INTO {table} VALUES ({_marks(row)})", row)  # noqa: S608 - checked
+                if not self._writer.execute(_SKIP_IMPORT[table], row[:1]).fetchone():
+                    self._writer.execute(f"REPLACE INTO {table} VALUES ({_placeholders(row)})", row)  # noqa: S608 - checked
         self._recount()
 
-    def _take_floors(self, rows: Sequence[tuple[int, int]]) -> None:
-        for each, version in rows:
-            if each < 0:
-                self._begin_versions_at(version)
+    def _import_floors(self, rows: Sequence[tuple[int, int]]) -> None:
+        for bucket_number, version in rows:
+            if bucket_number < 0:
+                self._set_version_floor(version)
                 continue
-            self._writer.execute(_RAISE_FLOOR, (each, version))
+            self._writer.execute(_RAISE_FLOOR, (bucket_number, version))
 
-    def keep_only(self, mine: Callable[[str], bool]) -> None:
+    def keep_only(self, should_keep: Callable[[str], bool]) -> None:
         """Delete every key for which `should_keep` returns False, in small transactions."""
         for table in _TABLES:
             last = ""
             while True:
                 keys = self._writer.execute(
                     f"SELECT key FROM {table} WHERE key > ? ORDER BY key LIMIT ?",  # noqa: S608 - constants
-                    (last, PAGE),
+                    (last, PAGE_SIZE),
                 ).fetchall()
                 if not keys:
                     break
                 last = keys[-1][0]
-                others = [row for row in keys if not mine(row[0])]
+                others = [row for row in keys if not should_keep(row[0])]
                 if others:
                     with self._transaction():
                         self._writer.executemany(f"DELETE FROM {table} WHERE key = ?", others)  # noqa: S608 - constants
         self._recount()
 
-    def begin_versions_at(self, version: int) -> None:
+    def set_version_floor(self, version: int) -> None:
         """Make keys without a record start above `version`."""
         with self._transaction():
-            self._begin_versions_at(version)
+            self._set_version_floor(version)
 
-    def _begin_versions_at(self, version: int) -> None:
+    def _set_version_floor(self, version: int) -> None:
         self._base = max(version, self._base)
         self._writer.execute("REPLACE INTO about VALUES ('versions_from', ?)", (str(self._base),))
 
     def _recount(self) -> None:
-        self._tombstones = self._count(_COUNT_TOMBSTONES)
-        self._known = self._count(_COUNT_KNOWN)
-        self.owed_count, self.owed_next_ms = self._count(_COUNT_OWED), self._owed_next_ms()
+        self._tombstone_count = self._count(_COUNT_TOMBSTONES)
+        self._known_count = self._count(_COUNT_KNOWN)
+        self.pending_count, self.next_retry_ms = (
+            self._count(_COUNT_PENDING),
+            self._query_next_retry_ms(),
+        )
 
-    def _save_rows(self, saving: Saving) -> None:
-        outcome = msgspec.msgpack.Encoder().encode
+    def _save_rows(self, batch: SaveBatch) -> None:
+        encode = msgspec.msgpack.Encoder().encode
         rows = [
             (key, r.value, r.version, r.expires_ms if r.value is not None else 0)
-            for key, r in saving.records
+            for key, r in batch.records
         ]
         self._writer.executemany("REPLACE INTO main_memory VALUES (?, ?, ?, ?)", rows)
-        self._tombstones += sum(row[1] is None for row in rows)
+        self._tombstone_count += sum(row[1] is None for row in rows)
         self._writer.execute("DELETE FROM applied")
         self._writer.executemany(
             "INSERT INTO applied VALUES (?, ?, ?, ?)",
-            [(source, floor, number, outcome(o)) for source, floor, number, o in saving.applied],
+            [
+                (source, floor, operation_id, encode(o))
+                for source, floor, operation_id, o in batch.applied
+            ],
         )
         self._writer.executemany(
             "REPLACE INTO retries VALUES (?, ?, ?, ?)",
-            [(name, p, until_ms, outcome(o)) for name, p, until_ms, o in saving.retries],
+            [
+                (name, fingerprint, until_ms, encode(o))
+                for name, fingerprint, until_ms, o in batch.idempotency_rows
+            ],
         )
-        self._writer.execute("DELETE FROM retries WHERE until_ms < ?", (int(saving.wall_ms),))
+        self._writer.execute("DELETE FROM retries WHERE until_ms < ?", (int(batch.wall_ms),))
 
-    def _know(self, known: Iterable[tuple[str, Known]]) -> None:
+    def _save_origin_versions(self, known: Iterable[tuple[str, OriginVersion]]) -> None:
         rows = [(key, k.version, k.digest, k.expires_ms) for key, k in known]
         self._writer.executemany("REPLACE INTO known VALUES (?, ?, ?, ?)", rows)
         for table in ("main_memory", "owed"):
@@ -448,36 +474,41 @@ class SqliteFile:
                 f"DELETE FROM {table} WHERE key = ?",  # noqa: S608 - constants
                 [row[:1] for row in rows],
             )
-        self._known += len(rows)
+        self._known_count += len(rows)
 
-    def _owe(self, owed: Sequence[tuple[str, Owed]]) -> None:
-        records = [(key, each.record) for key, each in owed]
+    def _save_pending(self, pending: Sequence[tuple[str, PendingWriteBack]]) -> None:
+        records = [(key, write.record) for key, write in pending]
         rows = [(key, r.value, r.version, r.expires_ms) for key, r in records]
         self._writer.executemany("REPLACE INTO main_memory VALUES (?, ?, ?, ?)", rows)
-        self._tombstones += sum(row[1] is None for row in rows)
+        self._tombstone_count += sum(row[1] is None for row in rows)
         encode = msgspec.msgpack.Encoder().encode
         self._writer.executemany(
             "REPLACE INTO owed VALUES (?, ?, ?, ?, ?)",
-            [(key, o.taken, o.tries, o.again_ms, encode(o.sent)) for key, o in owed],
+            [
+                (key, write.accepted, write.tries, write.retry_at_ms, encode(write.sent))
+                for key, write in pending
+            ],
         )
 
-    def _tidy(self, wall_ms: float, *, tidy_all: bool) -> None:
-        mine = "" if tidy_all else f"{_TIDY} AND "
-        overdue = f"SELECT key FROM main_memory WHERE {mine} expires_ms > 0 AND expires_ms < ?"  # noqa: S608 - constants
-        before_ms = int(wall_ms - OVERDUE_MS)
-        self._to_floors("main_memory", f"key IN ({overdue} LIMIT ?)", (before_ms, SWEEP))
-        if self._tombstones > MOST_TOMBSTONES:  # The estimate also counts overwritten rows.
-            self._tombstones = self._count(_COUNT_TOMBSTONES)
-        if self._tombstones > MOST_TOMBSTONES:  # The lowest versions raise the floors least.
-            dead = (
-                f"SELECT key FROM main_memory WHERE {mine} value IS NULL ORDER BY version LIMIT ?"  # noqa: S608 - constants
+    def _collect_garbage(self, wall_ms: float, *, collect_all: bool) -> None:
+        condition = "" if collect_all else f"{_COLLECTIBLE} AND "
+        expired = f"SELECT key FROM main_memory WHERE {condition} expires_ms > 0 AND expires_ms < ?"  # noqa: S608 - constants
+        before_ms = int(wall_ms - EXPIRY_GRACE_MS)
+        self._remove_rows(
+            "main_memory", f"key IN ({expired} LIMIT ?)", (before_ms, SWEEP_BATCH_SIZE)
+        )
+        if self._tombstone_count > MAX_TOMBSTONES:  # The estimate also counts overwritten rows.
+            self._tombstone_count = self._count(_COUNT_TOMBSTONES)
+        if self._tombstone_count > MAX_TOMBSTONES:  # The lowest versions raise the floors least.
+            tombstones = f"SELECT key FROM main_memory WHERE {condition} value IS NULL ORDER BY version LIMIT ?"  # noqa: S608 - constants
+            self._tombstone_count -= self._remove_rows(
+                "main_memory", f"key IN ({tombstones})", (SWEEP_BATCH_SIZE,)
             )
-            self._tombstones -= self._to_floors("main_memory", f"key IN ({dead})", (SWEEP,))
 
-    def _to_floors(self, table: str, which: str, values: Sequence[object]) -> int:
+    def _remove_rows(self, table: str, condition: str, values: Sequence[object]) -> int:
         """Delete matching rows, raise their floors, and return how many were deleted."""
         rows = self._writer.execute(
-            f"SELECT key, version FROM {table} WHERE {which}",  # noqa: S608 - constants
+            f"SELECT key, version FROM {table} WHERE {condition}",  # noqa: S608 - constants
             values,
         ).fetchall()
         self._writer.executemany(
@@ -485,9 +516,9 @@ class SqliteFile:
             [(bucket(key), version) for key, version in rows],
         )
         # A key's rows in the other tables are never newer than its row in `main_memory`.
-        for each in _TABLES if table == "main_memory" else (table,):
+        for affected in _TABLES if table == "main_memory" else (table,):
             self._writer.executemany(
-                f"DELETE FROM {each} WHERE key = ?",  # noqa: S608 - constants
+                f"DELETE FROM {affected} WHERE key = ?",  # noqa: S608 - constants
                 [row[:1] for row in rows],
             )
         return len(rows)
@@ -503,19 +534,19 @@ class SqliteFile:
                 self._writer.execute("ROLLBACK")
             code = getattr(e, "sqlite_errorcode", None)
             if code == sqlite3.SQLITE_FULL:
-                raise StoreUnavailable("the disk is full", late=False) from e
+                raise StoreUnavailableError("the disk is full", may_take_effect=False) from e
             if code == sqlite3.SQLITE_IOERR_WRITE:  # Unlike a failed sync, this is definite.
-                raise StoreUnavailable(
-                    "cannot write to the disk, possibly because of a quota", late=False
+                raise StoreUnavailableError(
+                    "cannot write to the disk, possibly because of a quota", may_take_effect=False
                 ) from e
             raise
 
     def _select(self, query: str, values: Sequence[object]) -> Iterator[Any]:
-        for start in range(0, len(values), _BATCH):
-            part = values[start : start + _BATCH]
-            yield from self._reader.execute(f"{query} ({_marks(part)})", part)
+        for start in range(0, len(values), _MAX_PARAMETERS):
+            chunk = values[start : start + _MAX_PARAMETERS]
+            yield from self._reader.execute(f"{query} ({_placeholders(chunk)})", chunk)
 
-    def _owed_next_ms(self) -> int:
+    def _query_next_retry_ms(self) -> int:
         return self._count("SELECT coalesce(min(again_ms), 1 << 62) FROM owed")
 
     def _count(self, query: str) -> int:
@@ -528,13 +559,15 @@ class SqliteFile:
         self._reader.close()
 
 
-def _owed(row: tuple[Any, ...]) -> tuple[str, Owed]:
-    key, taken, tries, again_ms, sent, value, version, expires_ms = row
+def _decode_pending_row(row: tuple[Any, ...]) -> tuple[str, PendingWriteBack]:
+    key, accepted, tries, retry_at_ms, sent, value, version, expires_ms = row
     record = Record(value, version, expires_ms)
-    return key, Owed(record, bool(taken), tries, again_ms, _sent.decode(sent))
+    return key, PendingWriteBack(
+        record, bool(accepted), tries, retry_at_ms, _sent_decoder.decode(sent)
+    )
 
 
-def _marks(values: Sequence[object]) -> str:
+def _placeholders(values: Sequence[object]) -> str:
     return ",".join("?" * len(values))
 
 
@@ -548,38 +581,40 @@ class FileStore:
         self._reader = reader
         self._writer = writer
 
-    async def _read(self, work: Callable[..., T], *arguments: object) -> T:
+    async def _read(self, function: Callable[..., T], *args: object) -> T:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._reader, partial(work, *arguments))
+        return await loop.run_in_executor(self._reader, partial(function, *args))
 
-    async def _write(self, work: Callable[..., T], *arguments: object) -> T:
+    async def _write(self, function: Callable[..., T], *args: object) -> T:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._writer, partial(work, *arguments))
+        return await loop.run_in_executor(self._writer, partial(function, *args))
 
     async def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
         return await self._read(self._file.has, key)
 
-    async def page(self, after: str, theirs: Callable[[str], bool]) -> tuple[bytes, str | None]:
+    async def page(
+        self, after: str, should_include: Callable[[str], bool]
+    ) -> tuple[bytes, str | None]:
         """Export the page of rows that follows the cursor `after`."""
-        return await self._read(self._file.page, after, theirs)
+        return await self._read(self._file.page, after, should_include)
 
-    async def take_in(self, rows: bytes) -> None:
+    async def import_page(self, rows: bytes) -> None:
         """Store an exported page, skipping keys that already have a record."""
-        await self._write(self._file.take_in, rows)
+        await self._write(self._file.import_page, rows)
 
-    async def keep_only(self, mine: Callable[[str], bool]) -> None:
+    async def keep_only(self, should_keep: Callable[[str], bool]) -> None:
         """Delete every key for which `should_keep` returns False."""
-        await self._write(self._file.keep_only, mine)
+        await self._write(self._file.keep_only, should_keep)
 
-    async def begin_versions_at(self, version: int) -> None:
+    async def set_version_floor(self, version: int) -> None:
         """Make keys without a record start above `version`."""
-        await self._write(self._file.begin_versions_at, version)
+        await self._write(self._file.set_version_floor, version)
 
     async def stop(self) -> None:
         """Do nothing, because there are no network connections."""
 
-    def restored(self) -> Restored:
+    def restored(self) -> RestoredState:
         """Return the saved deduplication state."""
         return self._file.restored()
 
@@ -591,13 +626,13 @@ class FileStore:
 class SqliteStore(FileStore):
     """A `Store` that keeps all of its data in the node's own SQLite file."""
 
-    trouble, owed, lags, due = "", 0, False, False
+    outage_reason, pending_count, is_lagging, needs_save = "", 0, False, False
     warnings: Sequence[str] = ()
 
-    async def load(self, keys: Sequence[str]) -> Sequence[Loaded]:
+    async def load(self, keys: Sequence[str]) -> Sequence[LoadResult]:
         """Return the records of `keys`."""
         return await self._read(self._file.load, keys)
 
-    async def save(self, saving: Saving) -> None:
+    async def save(self, batch: SaveBatch) -> None:
         """Store `batch` in one durable transaction."""
-        await self._write(partial(self._file.save, tidy_all=True), saving)
+        await self._write(partial(self._file.save, collect_all=True), batch)

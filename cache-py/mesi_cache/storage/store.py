@@ -23,15 +23,15 @@ T = TypeVar("T")
 AppliedRow = tuple[str, int, int, Outcome | None]
 
 BUCKETS = 1 << 20
-MOST_TOMBSTONES = 10_000
-SWEEP = 1_000  # Maximum number of rows that one save removes.
-OVERDUE_MS = 60_000  # Values that expired this long ago are removed in the background.
-PAGE = 1_000  # Maximum number of keys in a handover page.
+MAX_TOMBSTONES = 10_000
+SWEEP_BATCH_SIZE = 1_000  # Maximum number of rows that one save removes.
+EXPIRY_GRACE_MS = 60_000  # Values that expired this long ago are removed in the background.
+PAGE_SIZE = 1_000  # Maximum number of keys in a handover page.
 PAGE_BYTES = 1 << 20  # A page ends at this size, because oversized peer messages are dropped.
-RESERVED = "\x00"  # Prefix of internal keys. Clients cannot use this character.
+RESERVED_PREFIX = "\x00"  # Prefix of internal keys. Clients cannot use this character.
 
 
-_page = msgspec.msgpack.Decoder(tuple[int, dict[int, int], list[tuple[str, Record]]])
+_page_decoder = msgspec.msgpack.Decoder(tuple[int, dict[int, int], list[tuple[str, Record]]])
 
 
 def bucket(key: str) -> int:
@@ -39,55 +39,55 @@ def bucket(key: str) -> int:
     return crc32(key.encode()) & (BUCKETS - 1)
 
 
-def one_page(rows: Iterable[T], value: Callable[[T], object]) -> tuple[list[T], bool]:
+def take_page(rows: Iterable[T], value: Callable[[T], object]) -> tuple[list[T], bool]:
     """Return the first page of `rows`, and whether more rows may follow."""
     page: list[T] = []
     size = 0
     for row in rows:
         page.append(row)
         size += len(content) if isinstance(content := value(row), bytes) else 0
-        if len(page) >= PAGE or size >= PAGE_BYTES:
+        if len(page) >= PAGE_SIZE or size >= PAGE_BYTES:
             return page, True
     return page, False
 
 
-class StoreUnavailable(Exception):
+class StoreUnavailableError(Exception):
     """A temporary failure of the backing store. The operation will be retried.
 
     If `may_take_effect` is true, the failed operation may still be applied later.
     """
 
-    def __init__(self, reason: str, *, late: bool = True) -> None:
+    def __init__(self, reason: str, *, may_take_effect: bool = True) -> None:
         super().__init__(reason)
-        self.late = late
+        self.may_take_effect = may_take_effect
 
 
 @dataclass(frozen=True, slots=True)
-class Saving:
+class SaveBatch:
     """The data of one write-back. `wall_ms` is the time of the write-back."""
 
     records: Sequence[tuple[str, Record]]
     applied: Sequence[AppliedRow]  # The complete table.
-    retries: Sequence[IdempotencyRow]  # Only the rows added since the last save.
+    idempotency_rows: Sequence[IdempotencyRow]  # Only the rows added since the last save.
     wall_ms: float
 
 
 @dataclass(frozen=True, slots=True)
-class Restored:
+class RestoredState:
     """The deduplication state that a home recovers after a restart."""
 
     applied: list[AppliedRow] = field(default_factory=list)
-    retries: list[IdempotencyRow] = field(default_factory=list)
+    idempotency_rows: list[IdempotencyRow] = field(default_factory=list)
 
 
-Loaded = Record | None | StoreUnavailable
+LoadResult = Record | None | StoreUnavailableError
 
 
 class Store(Protocol):
     """A backing store. Its methods run on the event loop, and only one `save` at a time."""
 
     @property
-    def trouble(self) -> str:
+    def outage_reason(self) -> str:
         """The reason why the store is unavailable, or "" if it is available."""
 
     @property
@@ -95,21 +95,21 @@ class Store(Protocol):
         """Descriptions of settings or failures that weaken the store's durability."""
 
     @property
-    def owed(self) -> int:
+    def pending_count(self) -> int:
         """The number of keys that are stored locally until the origin accepts them."""
 
     @property
-    def lags(self) -> bool:
+    def is_lagging(self) -> bool:
         """Whether a recently saved record has not reached the origin yet."""
 
     @property
-    def due(self) -> bool:
+    def needs_save(self) -> bool:
         """Whether `save` has work to do even if nothing was written."""
 
-    async def load(self, keys: Sequence[str]) -> Sequence[Loaded]:
+    async def load(self, keys: Sequence[str]) -> Sequence[LoadResult]:
         """Return the records of `keys`, with None for keys that never existed."""
 
-    async def save(self, saving: Saving) -> None:
+    async def save(self, batch: SaveBatch) -> None:
         """Store `batch` durably, and retry earlier writes that are still pending.
 
         Raises:
@@ -119,7 +119,9 @@ class Store(Protocol):
     async def has(self, key: str) -> bool:
         """Return whether the store has a record or a tombstone for `key`."""
 
-    async def page(self, after: str, theirs: Callable[[str], bool]) -> tuple[bytes, str | None]:
+    async def page(
+        self, after: str, should_include: Callable[[str], bool]
+    ) -> tuple[bytes, str | None]:
         """Export a page of rows for a handover.
 
         Args:
@@ -131,19 +133,19 @@ class Store(Protocol):
             cursor is None after the last page.
         """
 
-    async def take_in(self, rows: bytes) -> None:
+    async def import_page(self, rows: bytes) -> None:
         """Store an exported page durably, skipping keys that already have a record."""
 
-    async def keep_only(self, mine: Callable[[str], bool]) -> None:
+    async def keep_only(self, should_keep: Callable[[str], bool]) -> None:
         """Delete every key for which `should_keep` returns False."""
 
-    async def begin_versions_at(self, version: int) -> None:
+    async def set_version_floor(self, version: int) -> None:
         """Make keys without a record start above `version`."""
 
     async def stop(self) -> None:
         """Close network connections."""
 
-    def restored(self) -> Restored:
+    def restored(self) -> RestoredState:
         """Return the deduplication state that was saved before the restart."""
 
     def close(self) -> None:
@@ -153,7 +155,7 @@ class Store(Protocol):
 class MemoryStore:
     """A `Store` that keeps its data only in memory."""
 
-    trouble, owed, lags, due = "", 0, False, False
+    outage_reason, pending_count, is_lagging, needs_save = "", 0, False, False
     warnings: Sequence[str] = ()
 
     def __init__(self) -> None:
@@ -163,62 +165,64 @@ class MemoryStore:
         self._tombstones: dict[str, None] = {}
         self._deadlines: list[tuple[int, str]] = []
 
-    def now(self, key: str) -> Record | None:
+    def get(self, key: str) -> Record | None:
         """Return the record of `key` synchronously."""
         record = self._records.get(key)
         if record is None and (floor := max(self._base, self._floors.get(bucket(key), 0))):
             return Record(None, floor)
         return record
 
-    async def load(self, keys: Sequence[str]) -> Sequence[Loaded]:
+    async def load(self, keys: Sequence[str]) -> Sequence[LoadResult]:
         """Return the records of `keys`."""
-        return [self.now(key) for key in keys]
+        return [self.get(key) for key in keys]
 
-    async def save(self, saving: Saving) -> None:
+    async def save(self, batch: SaveBatch) -> None:
         """Store `batch`, and remove expired values and excess tombstones."""
-        for key, record in saving.records:
+        for key, record in batch.records:
             self._records[key] = record
             self._tombstones.pop(key, None)
             if record.value is None:
                 self._tombstones[key] = None
             elif record.expires_ms:
                 heapq.heappush(self._deadlines, (record.expires_ms, key))
-        before_ms = saving.wall_ms - OVERDUE_MS
+        before_ms = batch.wall_ms - EXPIRY_GRACE_MS
         while self._deadlines and self._deadlines[0][0] < before_ms:
             expires_ms, key = heapq.heappop(self._deadlines)
             found = self._records.get(key)
             if found is not None and found.expires_ms == expires_ms:
                 self._remove(key)
-        while len(self._tombstones) > MOST_TOMBSTONES:
+        while len(self._tombstones) > MAX_TOMBSTONES:
             self._remove(next(iter(self._tombstones)))
 
     async def has(self, key: str) -> bool:
         """Return whether there is a record or a tombstone for `key`."""
         return key in self._records
 
-    async def page(self, after: str, theirs: Callable[[str], bool]) -> tuple[bytes, str | None]:
+    async def page(
+        self, after: str, should_include: Callable[[str], bool]
+    ) -> tuple[bytes, str | None]:
         """Export the page of rows that follows the cursor `after`."""
-        keys = sorted(key for key in self._records if key > after and theirs(key))
-        rows, more = one_page(((k, self._records[k]) for k in keys), lambda row: row[1].value)
+        keys = sorted(key for key in self._records if key > after and should_include(key))
+        rows, more = take_page(((k, self._records[k]) for k in keys), lambda row: row[1].value)
         content = msgspec.msgpack.encode((self._base, self._floors, rows))
         return content, rows[-1][0] if more else None
 
-    async def take_in(self, rows: bytes) -> None:
+    async def import_page(self, rows: bytes) -> None:
         """Store an exported page, skipping keys that already have a record."""
-        base, floors, records = _page.decode(rows)
+        base, floors, records = _page_decoder.decode(rows)
         self._base = max(self._base, base)
-        for each, version in floors.items():
-            self._floors[each] = max(version, self._floors.get(each, 0))
+        for bucket_number, version in floors.items():
+            self._floors[bucket_number] = max(version, self._floors.get(bucket_number, 0))
         new = [(key, record) for key, record in records if key not in self._records]
-        await self.save(Saving(new, [], [], 0))
+        await self.save(SaveBatch(new, [], [], 0))
 
-    async def keep_only(self, mine: Callable[[str], bool]) -> None:
+    async def keep_only(self, should_keep: Callable[[str], bool]) -> None:
         """Delete every key for which `should_keep` returns False."""
-        for key in [key for key in self._records if not mine(key)]:
+        for key in [key for key in self._records if not should_keep(key)]:
             del self._records[key]
             self._tombstones.pop(key, None)
 
-    async def begin_versions_at(self, version: int) -> None:
+    async def set_version_floor(self, version: int) -> None:
         """Make keys without a record start above `version`."""
         self._base = version
 
@@ -231,9 +235,9 @@ class MemoryStore:
         """Do nothing, because there are no connections."""
         pass
 
-    def restored(self) -> Restored:
+    def restored(self) -> RestoredState:
         """Return an empty state, because nothing survives a restart."""
-        return Restored()
+        return RestoredState()
 
     def close(self) -> None:
         """Do nothing, because there are no files."""

@@ -18,12 +18,12 @@ import msgspec
 
 from mesi_cache.config import ConfigError
 from mesi_cache.core.step import LogEntry
-from mesi_cache.storage.disk_reserve import FULL, NO_ROOM, Reserve
+from mesi_cache.storage.disk_reserve import DISK_FULL, NO_SPACE_ERRNOS, DiskReserve
 from mesi_cache.vendor.nodekit.system import files
 
 log = logging.getLogger(__name__)
 
-_HEADER = 8
+_HEADER_BYTES = 8
 _decoder = msgspec.msgpack.Decoder(LogEntry)
 _encoder = msgspec.msgpack.Encoder()
 
@@ -37,11 +37,11 @@ class WriteLog:
 
     def __init__(self, directory: Path, number: int) -> None:
         self._directory = directory
-        self.reserve = Reserve.to_go_on(directory)
+        self.reserve = DiskReserve.for_writes(directory)
         self._number = number
         self._file = self._create(number)
         self._next: FileIO | None = None
-        self._ended: list[FileIO] = []  # Rotated segments that still need a final sync.
+        self._unsynced: list[FileIO] = []  # Rotated segments that still need a final sync.
         self._unwritten = bytearray()  # Data that did not fit on the full disk.
         self.size = 0  # Size of the current segment.
 
@@ -60,18 +60,18 @@ class WriteLog:
             ConfigError: `strict` is true and a segment is corrupt.
         """
         segments = sorted(directory.glob("log-*.bin"))
-        lines: list[LogEntry] = []
+        entries: list[LogEntry] = []
         for path in segments:
-            lines.extend(_read(path, strict=strict))
+            entries.extend(_read(path, strict=strict))
             # Recovered entries will be served, so make sure that they are durable.
             _sync_file(path)
         last = int(segments[-1].stem.removeprefix("log-")) if segments else 0
         write_log = cls(directory, last + 1)
-        if not lines:
+        if not entries:
             write_log.drop(last)
-        return write_log, lines
+        return write_log, entries
 
-    def append(self, lines: Iterable[LogEntry]) -> None:
+    def append(self, entries: Iterable[LogEntry]) -> None:
         """Write `entries` to the operating system, without syncing.
 
         If the disk is full, the remainder is buffered until `flush_backlog` succeeds.
@@ -80,8 +80,8 @@ class WriteLog:
             OSError: The write failed for another reason.
         """
         frames = bytearray()
-        for line in lines:
-            payload = _encoder.encode(line)
+        for entry in entries:
+            payload = _encoder.encode(entry)
             frames += len(payload).to_bytes(4, "little")
             frames += zlib.crc32(payload).to_bytes(4, "little")
             frames += payload
@@ -97,19 +97,19 @@ class WriteLog:
             try:
                 view = view[self._file.write(view) :]
             except OSError as e:
-                if e.errno not in NO_ROOM:
+                if e.errno not in NO_SPACE_ERRNOS:
                     raise
-                if not self.reserve.take():
+                if not self.reserve.release():
                     self._unwritten = bytearray(view)
                     return
-                log.warning("%s: rejecting writes until space is available", FULL)
+                log.warning("%s: rejecting writes until space is available", DISK_FULL)
 
     @property
-    def is_behind(self) -> bool:
+    def has_backlog(self) -> bool:
         """Whether some entries could not be written because the disk is full."""
         return bool(self._unwritten)
 
-    def catch_up(self) -> bool:
+    def flush_backlog(self) -> bool:
         """Try to write the buffered entries. Return False if the disk is still full."""
         unwritten, self._unwritten = self._unwritten, bytearray()
         self._write(unwritten)
@@ -117,12 +117,12 @@ class WriteLog:
 
     def sync(self) -> None:
         """Make everything that was appended so far durable, in all segments."""
-        file, ended = self._file, self._ended[:]
-        for each in ended:
-            files.sync(each.fileno())
-            each.close()
-        del self._ended[: len(ended)]
-        if file not in ended:  # The event loop may have rotated since `file` was read.
+        file, rotated = self._file, self._unsynced[:]
+        for segment in rotated:
+            files.sync(segment.fileno())
+            segment.close()
+        del self._unsynced[: len(rotated)]
+        if file not in rotated:  # The event loop may have rotated since `file` was read.
             files.sync(file.fileno())
 
     def prepare(self) -> None:
@@ -131,7 +131,7 @@ class WriteLog:
             self._next = self._create(self._number + 1)
 
     @property
-    def ended(self) -> int:
+    def previous_segment(self) -> int:
         """The number of the segment that precedes the current one."""
         return self._number - 1
 
@@ -139,24 +139,24 @@ class WriteLog:
         """Switch to the segment that `prepare` created."""
         if self._next is None:
             raise ValueError("call prepare() before rotate()")
-        self._ended.append(self._file)
+        self._unsynced.append(self._file)
         self._file, self._next = self._next, None
         self._number += 1
         self.size = 0
 
-    def drop(self, upto: int) -> None:
+    def drop(self, last_segment: int) -> None:
         """Delete all segments up to and including `last_segment`, which must be synced.
 
         The oldest segment is deleted first. Otherwise a crash could leave an old segment without
         its successors, and recovery would restore outdated records.
         """
         for path in sorted(self._directory.glob("log-*.bin")):
-            if int(path.stem.removeprefix("log-")) <= upto:
+            if int(path.stem.removeprefix("log-")) <= last_segment:
                 files.unlink(path)
 
     def close(self) -> None:
         """Close all segment files."""
-        for file in (*self._ended, self._file):
+        for file in (*self._unsynced, self._file):
             file.close()
         if self._next is not None:
             self._next.close()
@@ -180,33 +180,35 @@ def _sync_file(path: Path) -> None:
 
 def _read(path: Path, *, strict: bool) -> list[LogEntry]:
     data = path.read_bytes()
-    lines: list[LogEntry] = []
+    entries: list[LogEntry] = []
     end = 0
-    for line, end in _frames(data, 0):  # noqa: B007 - used after the loop
-        lines.append(line)
+    for entry, end in _frames(data, 0):  # noqa: B007 - used after the loop
+        entries.append(entry)
     if end < len(data):
         rest = len(data) - end
-        if strict and any(True for at in range(end + 1, len(data)) for _ in _frames(data, at)):
+        if strict and any(
+            True for offset in range(end + 1, len(data)) for _ in _frames(data, offset)
+        ):
             raise ConfigError(
                 f"{path} is damaged at byte {end}: valid records follow a corrupt one"
             )
         log.warning("%s: discarded %d bytes of an incomplete record", path.name, rest)
-    return lines
+    return entries
 
 
-def _frames(data: bytes, at: int) -> Iterator[tuple[LogEntry, int]]:
+def _frames(data: bytes, offset: int) -> Iterator[tuple[LogEntry, int]]:
     """Yield each valid frame from `offset` on, with its end offset. Stop at an invalid one."""
-    while at + _HEADER <= len(data):
-        length = int.from_bytes(data[at : at + 4], "little")
-        end = at + _HEADER + length
-        payload = data[at + _HEADER : end]
+    while offset + _HEADER_BYTES <= len(data):
+        length = int.from_bytes(data[offset : offset + 4], "little")
+        end = offset + _HEADER_BYTES + length
+        payload = data[offset + _HEADER_BYTES : end]
         if not length or end > len(data):
             return
-        if zlib.crc32(payload) != int.from_bytes(data[at + 4 : at + 8], "little"):
+        if zlib.crc32(payload) != int.from_bytes(data[offset + 4 : offset + 8], "little"):
             return
         try:
-            line = _decoder.decode(payload)
+            entry = _decoder.decode(payload)
         except msgspec.MsgspecError:
             return
-        yield line, end
-        at = end
+        yield entry, end
+        offset = end

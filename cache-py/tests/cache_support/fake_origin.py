@@ -4,8 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from mesi_cache.storage.origins import Change, Held, Refused, Taken, digest
-from mesi_cache.storage.store import StoreUnavailable
+from mesi_cache.storage.origins import (
+    OriginValue,
+    OriginWrite,
+    PutResult,
+    WriteRejectedError,
+    digest,
+)
+from mesi_cache.storage.store import StoreUnavailableError
 
 
 class FakeOrigin:
@@ -18,10 +24,10 @@ class FakeOrigin:
         self.read_only = False
         self.bad: set[str] = set()  # keys that cannot be written
         self.slow = False  # what is written takes effect when `arrive` is called, unanswered
-        self.late: list[Change] = []
+        self.late: list[OriginWrite] = []
         self.homes: set[str] | None = None  # a store that remembers who was there has a set here
         self.warnings: Sequence[str] = ()
-        self.keep_ms = 0.0
+        self.loss_window_ms = 0.0
         self.marked = 0
         self.asked: list[str] = []
         self.written: list[str] = []
@@ -37,49 +43,49 @@ class FakeOrigin:
     async def mark(self, home: str) -> int:
         return self.marked
 
-    async def set_mark(self, home: str, mark: int) -> None:
+    async def set_marker(self, home: str, mark: int) -> None:
         self.marked = mark
 
     async def check(self) -> None:
         if self.away:
-            raise StoreUnavailable("away")
+            raise StoreUnavailableError("away")
 
-    async def get(self, keys: Sequence[str]) -> list[Held | StoreUnavailable | None]:
+    async def get(self, keys: Sequence[str]) -> list[OriginValue | StoreUnavailableError | None]:
         self.asked.extend(keys)
         if self.away:
-            return [StoreUnavailable("away")] * len(keys)
+            return [StoreUnavailableError("away")] * len(keys)
         return [self._held(key) for key in keys]
 
-    def _held(self, key: str) -> Held | None:
+    def _held(self, key: str) -> OriginValue | None:
         value = self.values.get(key)
         if value is None:
             return None
-        return Held(value, None if self.left_ms is None else self.left_ms.get(key, 0))
+        return OriginValue(value, None if self.left_ms is None else self.left_ms.get(key, 0))
 
-    async def put(self, changes: Sequence[Change]) -> list[Taken]:
+    async def put(self, changes: Sequence[OriginWrite]) -> list[PutResult]:
         return [self._put(change) for change in changes]
 
-    def _put(self, change: Change) -> Taken:
+    def _put(self, change: OriginWrite) -> PutResult:
         self.written.append(change.key)
         if self.away or change.key in self.bad:
-            return StoreUnavailable("away", late=False)
+            return StoreUnavailableError("away", may_take_effect=False)
         if self.read_only:
-            return Refused("405")
+            return WriteRejectedError("405")
         if self.slow:
             self.late.append(change)
-            return StoreUnavailable("no answer")
+            return StoreUnavailableError("no answer")
         self._change(change)
         return None
 
-    def _change(self, change: Change) -> None:
+    def _change(self, change: OriginWrite) -> None:
         there = digest(self.values.get(change.key))
-        if change.only is not None and there not in change.only:
+        if change.only_digests is not None and there not in change.only_digests:
             return
         self.values.pop(change.key, None)
         if change.value is not None:
             self.values[change.key] = change.value
         if self.left_ms is not None:
-            self.left_ms[change.key] = change.left_ms
+            self.left_ms[change.key] = change.ttl_ms
 
     def arrive(self) -> None:
         """What was thought to have failed happens after all."""

@@ -22,15 +22,15 @@ class HttpOriginServer:
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
-        self.trouble = 0
+        self.outage_reason = 0
         self.read_only = False
         self.gets = 0
         self.url = ""
 
     async def handle(self, request: web.Request) -> web.Response:
         key = request.match_info["key"]
-        if self.trouble:
-            return web.Response(status=self.trouble)
+        if self.outage_reason:
+            return web.Response(status=self.outage_reason)
         if request.method == "GET":
             self.gets += 1
             value = self.values.get(key)

@@ -111,7 +111,7 @@ async def test_write_through_has_stored_what_it_has_answered(
         for number in range(5):
             await (a, b)[number % 2].set(key, number)
             assert origin.values[key] == b"%d" % number
-        origin.trouble = 503
+        origin.outage_reason = 503
         async with asyncio.timeout(20):
             with pytest.raises(CacheUnavailable) as failed:
                 await a.set(key, 9)  # at its home, so everything about it waits there
@@ -119,7 +119,7 @@ async def test_write_through_has_stored_what_it_has_answered(
         with pytest.raises(CacheUnavailable) as failed:  # not the old value, not the new one
             await b.read("another")
         assert failed.value.definite is True
-        origin.trouble = 0
+        origin.outage_reason = 0
 
         async def works_again() -> bool:
             try:
@@ -161,9 +161,9 @@ async def test_what_the_log_holds_is_not_lost_when_the_policy_becomes_unsafe(
 
 
 async def _never(_: object) -> None:
-    from mesi_cache.storage.store import StoreUnavailable
+    from mesi_cache.storage.store import StoreUnavailableError
 
-    raise StoreUnavailable("not now")
+    raise StoreUnavailableError("not now")
 
 
 @needs_redis

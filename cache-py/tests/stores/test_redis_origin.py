@@ -14,7 +14,7 @@ from mesi_cache.core.records import Record
 from mesi_cache.storage.origin_store import OriginStore
 from mesi_cache.storage.redis_origin import RedisOrigin
 from mesi_cache.storage.sqlite_store import SqliteFile
-from mesi_cache.storage.store import OVERDUE_MS, Loaded, Saving, StoreUnavailable
+from mesi_cache.storage.store import EXPIRY_GRACE_MS, LoadResult, SaveBatch, StoreUnavailableError
 
 pytestmark = needs_redis
 
@@ -36,14 +36,16 @@ Threads = tuple[ThreadPoolExecutor, ThreadPoolExecutor]
 
 def _open(path: Path, url: str, threads: Threads, *, careful: bool = False) -> OriginStore:
     file = SqliteFile(path, "me", "redis")
-    return OriginStore(RedisOrigin(url, 1000), file, *threads, owner="me", careful=careful)
+    return OriginStore(
+        RedisOrigin(url, 1000), file, *threads, owner="me", keep_until_durable=careful
+    )
 
 
 async def _save(kept: OriginStore, *records: tuple[str, Record], wall_ms: float = 0.0) -> None:
-    await kept.save(Saving(records, [], [], wall_ms or time.time() * 1000))
+    await kept.save(SaveBatch(records, [], [], wall_ms or time.time() * 1000))
 
 
-async def _one(kept: OriginStore, key: str) -> Loaded:
+async def _one(kept: OriginStore, key: str) -> LoadResult:
     return (await kept.load([key]))[0]
 
 
@@ -60,15 +62,15 @@ async def test_deadlines_live_in_redis_and_others_values_outlive_ours(
     assert isinstance(record, Record)
     assert abs(record.expires_ms - soon_ms) < 5_000
     await redis_command(port, "SET", "mesi_cache:k", '"theirs"')
-    await _save(kept, ("k", Record(None, 2, soon_ms)), wall_ms=soon_ms + OVERDUE_MS + 1)
+    await _save(kept, ("k", Record(None, 2, soon_ms)), wall_ms=soon_ms + EXPIRY_GRACE_MS + 1)
     assert await redis_command(port, "GET", "mesi_cache:k") == b'$8\r\n"theirs"\r\n'
     for key, theirs in (("same", "1"), ("bytes", b"\xff")):
         await _save(kept, (key, Record(b"1", 1, soon_ms)))
         await kept._origin._client.set(f"mesi_cache:{key}", theirs)  # type: ignore[attr-defined]  # Redis's
         await _save(kept, (key, Record(None, 2, soon_ms)), wall_ms=soon_ms + 1)
         assert await redis_command(port, "EXISTS", f"mesi_cache:{key}") == b":1\r\n"
-    assert kept.owed == 0
-    kept._file.of_first_release = True
+    assert kept.pending_count == 0
+    kept._file.is_first_release = True
     await _save(kept, ("mine", Record(b"1", 1, soon_ms)))
     await redis_command(port, "PERSIST", "mesi_cache:mine")  # as the first release left it
     assert await _one(kept, "mine") == Record(b"1", 1, soon_ms)
@@ -84,9 +86,9 @@ async def test_a_key_of_another_type_is_neither_absent_nor_overwritten(
     kept = _open(tmp_path / "m.db", f"redis://127.0.0.1:{port}", threads)
     await redis_command(port, "RPUSH", "mesi_cache:list", "a")
     record = await _one(kept, "list")
-    assert isinstance(record, StoreUnavailable)
+    assert isinstance(record, StoreUnavailableError)
     assert "something else than text" in str(record)
-    assert kept.trouble == ""
+    assert kept.outage_reason == ""
     await _save(kept, ("list", Record(b"1", 1)), ("k", Record(b"1", 1)))
     assert await redis_command(port, "TYPE", "mesi_cache:list") == b"+list\r\n"
     assert await redis_command(port, "GET", "mesi_cache:k") == b"$1\r\n1\r\n"
@@ -112,9 +114,9 @@ async def test_why_it_fails_and_what_it_may_lose_is_said(
         await redis_command(port, "CONFIG", "SET", name, value)
     await redis_command(port, "CONFIG", "SET", "requirepass", "secret")
     kept = _open(tmp_path / "n.db", f"redis://:wrong@127.0.0.1:{port}", threads)
-    assert isinstance(await _one(kept, "k"), StoreUnavailable)
-    assert "WRONGPASS" in kept.trouble or "invalid" in kept.trouble
-    assert "wrong" not in kept.trouble
+    assert isinstance(await _one(kept, "k"), StoreUnavailableError)
+    assert "WRONGPASS" in kept.outage_reason or "invalid" in kept.outage_reason
+    assert "wrong" not in kept.outage_reason
     await kept.stop()
     kept.close()
     kept = _open(tmp_path / "o.db", f"redis://:secret@127.0.0.1:{port}", threads)

@@ -38,7 +38,7 @@ from mesi_cache.storage.data_dir import open_directory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.origin_store import OriginStore
 from mesi_cache.storage.sqlite_store import SqliteFile
-from mesi_cache.storage.store import Loaded
+from mesi_cache.storage.store import LoadResult
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 URLS = [f"http://127.0.0.1:{port}" for port in (21300, 21301, 21302)]
@@ -83,22 +83,24 @@ def _members(settings: Config) -> tuple[str, Placement]:
     return kept["me"], Placement(sorted(kept["joined_at"]))
 
 
-async def _records(settings: Config, keys: Sequence[str]) -> tuple[MainMemory, dict[str, Loaded]]:
+async def _records(
+    settings: Config, keys: Sequence[str]
+) -> tuple[MainMemory, dict[str, LoadResult]]:
     """What a node that starts with `settings` has of `keys`."""
     directory = open_directory(settings.data_dir, identity(settings))
     memory = MainMemory.open(settings)
-    found: dict[str, Loaded] = {}
+    found: dict[str, LoadResult] = {}
     came = asyncio.Event()
 
-    def loaded(records: Sequence[tuple[str, Loaded]]) -> None:
+    def loaded(records: Sequence[tuple[str, LoadResult]]) -> None:
         found.update(records)
         came.set()
 
     memory.start(
-        on_settled=lambda: None,
+        on_committed=lambda: None,
         on_loaded=loaded,
         applied_rows=list,
-        failed=lambda error: pytest.fail(str(error)),
+        on_failure=lambda error: pytest.fail(str(error)),
     )
     found.update(memory.load(keys))
     async with asyncio.timeout(20):
@@ -111,7 +113,7 @@ async def _records(settings: Config, keys: Sequence[str]) -> tuple[MainMemory, d
     return memory, found
 
 
-def _check(record: Loaded, version: int, value: object, *, lasting: bool) -> None:
+def _check(record: LoadResult, version: int, value: object, *, lasting: bool) -> None:
     assert isinstance(record, Record)
     assert record.version == version
     assert (None if record.value is None else json.loads(record.value)) == value
@@ -135,7 +137,7 @@ async def test_what_clients_of_three_nodes_were_told_is_all_there(stored: Path) 
         memory, found = await _records(settings, mine)
         assert first_number(memory.epoch) > 3 << 40  # its last life's numbers were below that
         assert memory.lease_wait_ms == 2000
-        remembered |= {name: (print, o) for name, print, _, o in memory.restored.retries}
+        remembered |= {name: (print, o) for name, print, _, o in memory.restored.idempotency_rows}
         for key in mine:
             checked += 1
             if key in names:  # who has claimed the name; an hour later it may be had again
@@ -172,10 +174,10 @@ async def test_stored_marks_tell_that_a_store_has_gone_back(tmp_path: Path) -> N
         archive.extractall(tmp_path, filter="data")
     snapshot = json.loads((tmp_path / "snapshot.json").read_text("utf-8"))
     origin = FakeOrigin({key: value.encode() for key, value in snapshot["values"].items()})
-    origin.marked, origin.keep_ms = snapshot["mark"], float("inf")
+    origin.marked, origin.loss_window_ms = snapshot["mark"], float("inf")
     file = SqliteFile(tmp_path / "memory.db", "me", "fake")
     with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other:
-        kept = OriginStore(origin, file, one, other, careful=True)
+        kept = OriginStore(origin, file, one, other, keep_until_durable=True)
         found = await kept.load(["k", "gone", "same"])
     kept.close()
     assert found == [Record(b"2.50", 2), Record(None, 2), Record(b"1", 1)]

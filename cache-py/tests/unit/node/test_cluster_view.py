@@ -23,7 +23,7 @@ def test_a_busy_cluster_tells_so_many_lines_and_how_many_more_there_were() -> No
     digest = Digest()
     for number in range(MOST_CHANGES + 25):
         digest.note("nodeA", f"k{number}", "I", "M")
-    digest.take_in(Seen((Changed("nodeB", "k0", "M", "I"),), 10, None))
+    digest.import_page(Seen((Changed("nodeB", "k0", "M", "I"),), 10, None))
     changes, more = digest.take()
     assert (len(changes), more) == (MOST_CHANGES, 36)
 

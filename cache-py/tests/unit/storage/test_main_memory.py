@@ -21,7 +21,7 @@ from mesi_cache.core.step import LogEntry
 from mesi_cache.storage import main_memory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.sqlite_store import SqliteFile
-from mesi_cache.storage.store import Loaded
+from mesi_cache.storage.store import LoadResult
 from mesi_cache.storage.write_log import WriteLog
 from mesi_cache.vendor.nodekit.system import files
 
@@ -46,20 +46,20 @@ class Running:
     def __init__(self, settings: Config) -> None:
         self.memory = MainMemory.open(settings)
         self.settled = asyncio.Event()
-        self.loaded: dict[str, Loaded] = {}
+        self.loaded: dict[str, LoadResult] = {}
         self.arrived = asyncio.Event()
         self.memory.start(
-            on_settled=self.settled.set,
+            on_committed=self.settled.set,
             on_loaded=self._on_loaded,
             applied_rows=lambda: [("a", 1, 2, Outcome("done", 2))],
-            failed=lambda error: pytest.fail(str(error)),
+            on_failure=lambda error: pytest.fail(str(error)),
         )
 
-    def _on_loaded(self, records: Sequence[tuple[str, Loaded]]) -> None:
+    def _on_loaded(self, records: Sequence[tuple[str, LoadResult]]) -> None:
         self.loaded.update(records)
         self.arrived.set()
 
-    async def load(self, key: str) -> Loaded:
+    async def load(self, key: str) -> LoadResult:
         self.arrived.clear()
         known = dict(self.memory.load([key]))
         if key in known:
@@ -119,7 +119,7 @@ def test_damage_before_good_records_is_refused_where_everything_was_synced(tmp_p
 async def test_what_was_appended_survives_a_crash_before_any_sync(tmp_path: Path) -> None:
     settings = _config(tmp_path, "--flush_ms=60000")
     first = Running(settings)
-    assert first.memory.append([_line(1), _line(2)]) <= first.memory.settled
+    assert first.memory.append([_line(1), _line(2)]) <= first.memory.committed
     await first.crash()
     second = Running(settings)
     assert second.memory.epoch > first.memory.epoch
@@ -167,9 +167,9 @@ async def test_what_was_stored_or_read_lately_is_known_at_once_and_is_the_newest
 async def test_with_fsync_always_nothing_is_told_before_it_is_durable(tmp_path: Path) -> None:
     running = Running(_config(tmp_path, "--fsync=always"))
     position = running.memory.append([_line(1)])
-    assert running.memory.settled < position
+    assert running.memory.committed < position
     await asyncio.wait_for(running.settled.wait(), 20)
-    assert running.memory.settled >= position
+    assert running.memory.committed >= position
     await running.crash()
 
 
@@ -185,7 +185,7 @@ async def test_with_fsync_always_each_change_is_synced_in_whichever_segment_it_i
 
     def fsync(fd: int) -> None:
         # In this order, and only now: the loop appends and rotates meanwhile.
-        segments = [each for each in (log._file, *log._ended) if not each.closed]
+        segments = [each for each in (log._file, *log._unsynced) if not each.closed]
         covered = {each.name: os.fstat(fd).st_size for each in segments if each.fileno() == fd}
         real_fsync(fd)
         durable.update(covered)
@@ -198,7 +198,7 @@ async def test_with_fsync_always_each_change_is_synced_in_whichever_segment_it_i
             number += 1
             position = memory.append([_line(number)])
             told.append((position, log._file.name, os.fstat(log._file.fileno()).st_size))
-        while told and told[0][0] <= memory.settled:
+        while told and told[0][0] <= memory.committed:
             _, segment, end = told.popleft()
             assert durable.get(segment, 0) >= end
         await asyncio.sleep(0)
@@ -208,7 +208,7 @@ async def test_with_fsync_always_each_change_is_synced_in_whichever_segment_it_i
 async def test_write_through_stores_before_it_tells(tmp_path: Path) -> None:
     running = Running(_config(tmp_path, "--write_policy=through"))
     position = running.memory.append([_line(1)])
-    assert running.memory.settled < position
+    assert running.memory.committed < position
     await asyncio.wait_for(running.settled.wait(), 20)
     assert await running.memory._store.load(["k"]) == [Record(b"1", 1)]
     await running.crash()
@@ -232,7 +232,7 @@ def test_a_longer_lease_of_an_earlier_life_is_waited_for_until_it_is_over(tmp_pa
     second.close()
     third = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
     assert third.lease_wait_ms == 5000  # the second may not have lived long enough
-    asyncio.run(third.forget_lease())
+    asyncio.run(third.reset_longest_lease())
     third.close()
     fourth = MainMemory.open(_config(tmp_path, "--lease_ms=1000"))
     assert fourth.lease_wait_ms == 1000
@@ -265,12 +265,12 @@ async def test_a_named_change_is_remembered_whether_it_is_in_the_log_or_stored(
     first.memory.append([line])
     await first.crash()
     second = Running(settings)  # from the log
-    assert second.memory.restored.retries == [row]
+    assert second.memory.restored.idempotency_rows == [row]
     await second.memory.stop()
     second.memory.close()
     assert _log_bytes(tmp_path) == 0
     third = Running(settings)  # from the store
-    assert third.memory.restored.retries == [row]
+    assert third.memory.restored.idempotency_rows == [row]
     assert await third.load("k") == record
     await third.crash()
 
@@ -285,7 +285,7 @@ def test_a_rotation_while_sync_looks_at_the_segments_is_no_error(tmp_path: Path)
 
     log.append([_line(1)])
     log.prepare()
-    log._ended = RotatesWhenRead()
+    log._unsynced = RotatesWhenRead()
     log.sync()
     log.close()
     again, lines = WriteLog.recover(tmp_path, strict=True)
@@ -341,7 +341,12 @@ async def test_a_death_at_any_step_of_a_checkpoint_loses_nothing_and_brings_noth
         again = Running(settings)
         assert await again.load("k") == Record(b"3", 3)
         assert await again.load("other") == Record(b"1", 1)
-        assert again.memory.restored.retries[-1] == ("mine", once.fingerprint, until_ms, refused)
+        assert again.memory.restored.idempotency_rows[-1] == (
+            "mine",
+            once.fingerprint,
+            until_ms,
+            refused,
+        )
         await again.crash()
 
 
@@ -356,7 +361,7 @@ class SmallDisk:
         memory._log._file = self  # type: ignore[assignment]
 
     def write(self, data: memoryview) -> int:
-        room = self.room + (0 if self._reserve.is_there else self._more)
+        room = self.room + (0 if self._reserve.is_allocated else self._more)
         if room <= 0:
             raise OSError(next(self._errors), "no room")
         written = self._file.write(data[:room])
@@ -380,23 +385,23 @@ async def test_a_full_disk_ends_what_was_begun_and_takes_nothing_new_until_there
 
     async def told(position: int) -> None:
         for _ in range(10_000):
-            if memory.settled >= position:
+            if memory.committed >= position:
                 return
             await asyncio.sleep(0.001)
         pytest.fail(f"{position} is not settled")
 
     await told(memory.append([_line(1)]))
-    assert (memory.no_room, memory.warnings) == ("", [])
+    assert (memory.write_block_reason, memory.warnings) == ("", [])
     await told(memory.append([_line(2)]))  # what is in reserve is enough
-    assert "disk is full" in memory.no_room
+    assert "disk is full" in memory.write_block_reason
     assert "disk is full" in memory.warnings[0]
     last = memory.append([_line(3)])  # was under way; now even that is used up
     await asyncio.sleep(0.05)
-    assert memory.settled == last - 1
+    assert memory.committed == last - 1
     disk.room = 1 << 20
     await told(last)
     await node.crash()
     memory = MainMemory.open(_config(tmp_path, flag))
     assert memory.load(["k"]) == [("k", Record(b"3", 3))]
-    assert memory.no_room == ""
+    assert memory.write_block_reason == ""
     memory.close()

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesi_cache.core.records import Record
-from mesi_cache.storage.read_cache import OVERHEAD_BYTES, Recent
+from mesi_cache.storage.read_cache import OVERHEAD_BYTES, ReadCache
 
 MOST = 40 * OVERHEAD_BYTES
 
@@ -20,7 +20,7 @@ MOST = 40 * OVERHEAD_BYTES
 def test_what_is_found_is_what_was_put_last_and_the_bound_holds(
     puts: list[tuple[str, int | None]],
 ) -> None:
-    recent, newest = Recent(MOST), dict[str, Record]()
+    recent, newest = ReadCache(MOST), dict[str, Record]()
     for version, (key, size) in enumerate(puts):
         newest[key] = Record(None if size is None else b"x" * size, version)
         recent.put(key, newest[key])
@@ -31,7 +31,7 @@ def test_what_is_found_is_what_was_put_last_and_the_bound_holds(
 
 
 def test_the_least_recently_used_goes_first() -> None:
-    recent = Recent(MOST)
+    recent = ReadCache(MOST)
     for number in range(39):
         recent.put(f"k{number:02}", Record(b"", number))
     assert recent.get("k00") == Record(b"", 0)
@@ -42,7 +42,7 @@ def test_the_least_recently_used_goes_first() -> None:
 
 
 def test_one_that_is_too_large_does_not_leave_its_predecessor() -> None:
-    recent = Recent(MOST)
+    recent = ReadCache(MOST)
     recent.put("a", Record(b"1", 1))
     recent.put("a", Record(b"x" * MOST, 2))
     assert recent.get("a") is None
@@ -50,6 +50,6 @@ def test_one_that_is_too_large_does_not_leave_its_predecessor() -> None:
 
 
 def test_without_room_nothing_is_kept() -> None:
-    recent = Recent(0)
+    recent = ReadCache(0)
     recent.put("a", Record(b"1", 1))
     assert recent.get("a") is None

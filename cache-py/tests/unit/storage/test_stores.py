@@ -19,12 +19,12 @@ from mesi_cache.storage import sqlite_store, store
 from mesi_cache.storage.origin_store import OriginStore
 from mesi_cache.storage.sqlite_store import SqliteFile, SqliteStore
 from mesi_cache.storage.store import (
-    OVERDUE_MS,
-    Loaded,
+    EXPIRY_GRACE_MS,
+    LoadResult,
     MemoryStore,
-    Saving,
+    SaveBatch,
     Store,
-    StoreUnavailable,
+    StoreUnavailableError,
 )
 
 NOW_MS = 1_700_000_000_000.0
@@ -51,18 +51,18 @@ async def kept(
 
 
 async def save(into: Store, *records: tuple[str, Record], wall_ms: float = NOW_MS) -> None:
-    await into.save(Saving(records, [], [], wall_ms))
+    await into.save(SaveBatch(records, [], [], wall_ms))
 
 
-async def one(of: Store, key: str) -> Loaded:
+async def one(of: Store, key: str) -> LoadResult:
     return (await of.load([key]))[0]
 
 
 async def test_tombstones_go_and_their_versions_never_come_again(
     kept: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "MOST_TOMBSTONES", 10)
-    monkeypatch.setattr(sqlite_store, "MOST_TOMBSTONES", 10)
+    monkeypatch.setattr(store, "MAX_TOMBSTONES", 10)
+    monkeypatch.setattr(sqlite_store, "MAX_TOMBSTONES", 10)
     keys = [f"k{number}" for number in range(150)]
     for number, key in enumerate(keys):
         await save(kept, (key, Record(None, number + 1)), ("alive", Record(b"1", number + 1)))
@@ -86,9 +86,9 @@ async def test_a_value_whose_time_is_long_over_is_removed_and_its_version_stays_
 ) -> None:
     expires_ms = int(NOW_MS) + 1000
     await save(kept, ("short", Record(b"1", 7, expires_ms)), ("ever", Record(b"1", 1)))
-    await save(kept, wall_ms=expires_ms + OVERDUE_MS - 1)
+    await save(kept, wall_ms=expires_ms + EXPIRY_GRACE_MS - 1)
     assert await one(kept, "short") == Record(b"1", 7, expires_ms)  # the home may still log it
-    await save(kept, wall_ms=expires_ms + OVERDUE_MS + 1)
+    await save(kept, wall_ms=expires_ms + EXPIRY_GRACE_MS + 1)
     assert await one(kept, "short") == Record(None, 7)
     assert await one(kept, "ever") == Record(b"1", 1)
 
@@ -97,7 +97,7 @@ async def test_a_value_written_again_is_not_removed_for_its_old_deadline(kept: S
     expires_ms = int(NOW_MS) + 1000
     await save(kept, ("k", Record(b"1", 1, expires_ms)))
     await save(kept, ("k", Record(b"2", 2)))
-    await save(kept, wall_ms=expires_ms + OVERDUE_MS + 1)
+    await save(kept, wall_ms=expires_ms + EXPIRY_GRACE_MS + 1)
     assert await one(kept, "k") == Record(b"2", 2)
 
 
@@ -115,10 +115,10 @@ async def test_names_of_changes_are_kept_until_their_time_is_over(
 ) -> None:
     file = SqliteFile(tmp_path / "m.db", "me", "sqlite")
     rows = [(f"n{number}", "print", int(NOW_MS) + number, Outcome("done", 1)) for number in (5, 9)]
-    await SqliteStore(file, *threads).save(Saving([], [], rows, NOW_MS))
-    assert file.restored().retries == rows
-    await SqliteStore(file, *threads).save(Saving([], [], [], NOW_MS + 6))
-    assert file.restored().retries == rows[1:]
+    await SqliteStore(file, *threads).save(SaveBatch([], [], rows, NOW_MS))
+    assert file.restored().idempotency_rows == rows
+    await SqliteStore(file, *threads).save(SaveBatch([], [], [], NOW_MS + 6))
+    assert file.restored().idempotency_rows == rows[1:]
     file.close()
 
 
@@ -137,7 +137,7 @@ async def _hand_over(source: Store, target: Store, *keys: str) -> int:
     pages = 0
     while after is not None:
         rows, after = await source.page(after, lambda key: key in keys)
-        await target.take_in(rows)
+        await target.import_page(rows)
         pages += 1
     return pages
 
@@ -152,7 +152,7 @@ async def test_what_is_handed_over_arrives_whole_and_overwrites_nothing_newer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(store, limit, 3)
-    monkeypatch.setattr(sqlite_store, "PAGE", 3)
+    monkeypatch.setattr(sqlite_store, "PAGE_SIZE", 3)
     origin = FakeOrigin()
 
     def opened(name: str) -> Store:
@@ -169,7 +169,7 @@ async def test_what_is_handed_over_arrives_whole_and_overwrites_nothing_newer(
     records["gone"] = Record(None, 9)
     await save(old, *records.items(), ("others", Record(b"1", 1)))
     await save(new, ("k3", Record(b'"newer"', 7)))  # it was asked for, and changed, meanwhile
-    await old.begin_versions_at(50)
+    await old.set_version_floor(50)
     assert await _hand_over(old, new, *records) >= 3
     origin.bad = set()
     await save(new, wall_ms=NOW_MS + 60_000)
@@ -233,13 +233,13 @@ async def test_while_an_origin_is_away_nothing_is_read_old_and_what_is_written_i
     origin.away = True
     await save(kept, ("k", Record(b"2", 2)))
     assert await one(kept, "k") == Record(b"2", 2)
-    assert isinstance(await one(kept, "unread"), StoreUnavailable)
-    assert (kept.trouble, kept.owed, origin.values["k"]) == ("away", 1, b"1")
+    assert isinstance(await one(kept, "unread"), StoreUnavailableError)
+    assert (kept.outage_reason, kept.pending_count, origin.values["k"]) == ("away", 1, b"1")
     await save(kept, ("later", Record(b"3", 1)))  # by now it is known to be away
     origin.away = False
     await save(kept, wall_ms=NOW_MS + 1_000)
     assert origin.values["later"] == b"3"
-    assert (kept.trouble, kept.owed, origin.values["k"]) == ("", 0, b"2")
+    assert (kept.outage_reason, kept.pending_count, origin.values["k"]) == ("", 0, b"2")
     assert await one(kept, "k") == Record(b"2", 2)
 
 
@@ -253,11 +253,11 @@ async def test_one_bad_key_waits_alone_and_no_other_is_written_again(
         await save(kept, (f"k{second}", Record(b"1", 1)), wall_ms=NOW_MS + 1_000 * second)
     assert origin.written.count("good") == origin.written.count("k1") == 1
     assert 3 <= origin.written.count("bad") <= 5  # less and less often
-    assert (kept.trouble, kept.owed) == ("", 1)
+    assert (kept.outage_reason, kept.pending_count) == ("", 1)
     assert await one(kept, "bad") == Record(b"1", 1)
     origin.bad.clear()
     await save(kept, wall_ms=NOW_MS + 60_000)
-    assert (kept.owed, origin.values["bad"]) == (0, b"1")
+    assert (kept.pending_count, origin.values["bad"]) == (0, b"1")
 
 
 # --- changes whose answer never came --------------------------------------------------------------
@@ -353,7 +353,7 @@ async def test_what_is_wrong_with_an_origin_is_said_before_anybody_asks_for_it(
     monkeypatch.setattr(origin, "meet", AsyncMock(return_value=False))  # as by HTTP
     origin.away = True
     await save(kept)
-    assert kept.trouble == "away"
+    assert kept.outage_reason == "away"
     origin.away, origin.bad = False, {"k"}
     await save(kept, ("k", Record(b"1", 1)))
     assert kept.warnings == ["changes wait for the store: away"]
@@ -372,7 +372,7 @@ async def test_a_deadline_removes_what_was_written_here_and_nothing_else(
     origin.values |= {"asked": b'"theirs"', "unasked": b'"theirs"'}
     ran_out = Record(None, 2, expires_ms)  # what the home logs when somebody asks
     await save(kept, ("asked", ran_out), ("mine", ran_out), wall_ms=expires_ms + 1)
-    await save(kept, wall_ms=expires_ms + OVERDUE_MS + 1)
+    await save(kept, wall_ms=expires_ms + EXPIRY_GRACE_MS + 1)
     assert origin.values == {"asked": b'"theirs"', "unasked": b'"theirs"'}
     for name, version in (("asked", 3), ("unasked", 2)):
         assert await one(kept, name) == Record(b'"theirs"', version)
@@ -421,9 +421,9 @@ async def test_what_a_store_may_forget_is_kept_here_too_when_nothing_may_be_lost
     tmp_path: Path, threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor]
 ) -> None:
     origin, file = FakeOrigin(), SqliteFile(tmp_path / "m.db", "me", "fake")
-    kept = OriginStore(origin, file, *threads, careful=True)
+    kept = OriginStore(origin, file, *threads, keep_until_durable=True)
     for keep_ms in (5_000.0, float("inf")):
-        origin.keep_ms = keep_ms
+        origin.loss_window_ms = keep_ms
         await save(kept, ("k", Record(b"1", 1)), ("other", Record(b"1", 1)))
         origin.values.clear()  # it was killed, or its memory was full
         origin.values["other"] = b'"theirs"'
@@ -444,15 +444,17 @@ async def test_a_store_that_comes_back_with_older_data_undoes_nothing(
     threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor],
 ) -> None:
     origin, file = FakeOrigin(), SqliteFile(tmp_path / "m.db", "me", "fake")
-    origin.keep_ms = keep_ms
-    kept = OriginStore(origin, file, *threads, careful=True)
+    origin.loss_window_ms = keep_ms
+    kept = OriginStore(origin, file, *threads, keep_until_durable=True)
     await save(kept, *((key, Record(b"1", 1)) for key in ("k", "gone", "shared")))
     origin.values["shared"] = b'"theirs"'
     snapshot = dict(origin.values), origin.marked
     await save(kept, ("k", Record(b"2", 2)), ("gone", Record(None, 2)), wall_ms=NOW_MS + 6_000)
     kept.close()
     origin.values, origin.marked = snapshot
-    kept = OriginStore(origin, SqliteFile(tmp_path / "m.db", "me", "fake"), *threads, careful=True)
+    kept = OriginStore(
+        origin, SqliteFile(tmp_path / "m.db", "me", "fake"), *threads, keep_until_durable=True
+    )
     if first == "read":
         assert await kept.load(["k", "gone"]) == [Record(b"2", 2), Record(None, 2)]
     await save(kept, ("new", Record(b"1", 1)), wall_ms=NOW_MS + 7_000)
@@ -465,10 +467,10 @@ async def test_what_is_kept_for_a_forgetful_store_goes_when_it_is_dead(
     threads: tuple[ThreadPoolExecutor, ThreadPoolExecutor],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sqlite_store, "MOST_TOMBSTONES", 0)
+    monkeypatch.setattr(sqlite_store, "MAX_TOMBSTONES", 0)
     origin, file = FakeOrigin({"gone": b"1"}), SqliteFile(tmp_path / "m.db", "me", "fake")
-    origin.keep_ms = float("inf")
-    kept = OriginStore(origin, file, *threads, careful=True)
+    origin.loss_window_ms = float("inf")
+    kept = OriginStore(origin, file, *threads, keep_until_durable=True)
     assert await one(kept, "gone") == Record(b"1", 1)
     await save(kept, ("gone", Record(None, 5)), ("short", Record(b"1", 1, 1)))
     assert not await kept.has("gone")
@@ -500,7 +502,7 @@ async def test_an_overdue_value_is_removed_at_the_origin(
 ) -> None:
     kept, origin = far
     await save(kept, ("k", Record(b"1", 3, int(NOW_MS))), ("new", Record(b"1", 1, int(NOW_MS))))
-    late_ms = NOW_MS + OVERDUE_MS + 1
+    late_ms = NOW_MS + EXPIRY_GRACE_MS + 1
     await save(kept, ("new", Record(b"2", 2)), wall_ms=late_ms)
     assert origin.values == {"new": b"2"}
     assert await one(kept, "k") == Record(None, 3)
@@ -509,7 +511,7 @@ async def test_an_overdue_value_is_removed_at_the_origin(
 async def test_what_is_forgotten_of_versions_is_bounded_and_never_comes_again(
     far: tuple[OriginStore, FakeOrigin], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sqlite_store, "MOST_KNOWN", 15)
+    monkeypatch.setattr(sqlite_store, "MAX_ORIGIN_VERSIONS", 15)
     kept, origin = far
     for number in range(80):
         await save(kept, (f"k{number}", Record(b"1", 5)))
@@ -527,14 +529,14 @@ def test_a_quota_fails_the_save_and_not_the_node(tmp_path: Path) -> None:
     resource = pytest.importorskip("resource")
     file = SqliteFile(tmp_path / "memory.db", "me", "sqlite")
     record = Record(b"1" * 2_000_000, 1)
-    saving = Saving([("k", record)], [], [], NOW_MS)
+    saving = SaveBatch([("k", record)], [], [], NOW_MS)
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1_000_000, before[1]))
     try:
-        with pytest.raises(StoreUnavailable):
-            file.save(saving, tidy_all=True)
+        with pytest.raises(StoreUnavailableError):
+            file.save(saving, collect_all=True)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
-    file.save(saving, tidy_all=True)
+    file.save(saving, collect_all=True)
     assert file.load(["k"]) == [record]
     file.close()
