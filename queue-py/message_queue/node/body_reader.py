@@ -225,7 +225,7 @@ class ReadAhead:
             self._idle.set()
 
     def _fill(self, queue: str, puts: StoredPuts) -> None:
-        """Hand the fetched bodies to the backlog, in runs of consecutive LSNs with equal metadata."""
+        """Store fetched bodies in the backlog, in consecutive runs with equal metadata."""
         queues = self._reader.machine.queues
         first, raw_meta, bodies = 0, b"", list[bytes]()
         for lsn in [*sorted(puts), 0]:
@@ -247,8 +247,8 @@ def _batch_slices(batch: InFlightBatch, puts: StoredPuts) -> list[Slice]:
     """Split a batch into slices, one for each run of messages that share their metadata."""
     slices: list[Slice] = []
     first = batch.first
-    of_each = (puts[lsn] for lsn in range(first, first + batch.count))
-    for raw_meta, group in groupby(of_each, lambda item: item[0]):
+    batch_puts = (puts[lsn] for lsn in range(first, first + batch.count))
+    for raw_meta, group in groupby(batch_puts, lambda item: item[0]):
         bodies = [body for _, body in group]
         meta = _decode_message_meta(raw_meta)
         slices.append(

@@ -64,7 +64,7 @@ class JoinRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     position: int = -1
 
 
-_seat_decoder = msgspec.json.Decoder(RingAssignment)
+_assignment_decoder = msgspec.json.Decoder(RingAssignment)
 _request_decoder = msgspec.json.Decoder(JoinRequest)
 
 
@@ -196,7 +196,7 @@ async def send_join_request(
             content = await response.content.read(MAX_JOIN_RESPONSE_BYTES)
             if response.status != 200:
                 return f"{response.status} {content[:200].decode('utf-8', 'replace')}"
-            assignment = _seat_decoder.decode(content)
+            assignment = _assignment_decoder.decode(content)
             return (
                 assignment
                 if plausible_ring(assignment.ring)
@@ -231,4 +231,4 @@ def route(
         else:
             call.respond(result.body, result.status)
 
-    return Route("POST", JOIN_PATH, join, "Let a node into the ring", None)
+    return Route("POST", JOIN_PATH, join, "Admit a node to the ring", None)

@@ -130,7 +130,7 @@ class ClusterMembership:
         return urls
 
     def _preferred_url(self, position: int, url: str) -> str:
-        """Return the node's URL from `--peers` if that flag lists the initial members, else `url`."""
+        """Return the URL from `--peers` if that flag lists the initial members, else `url`."""
         config = self._node.config
         founders = self._assignment.ring.founders
         if (
@@ -185,7 +185,7 @@ class ClusterMembership:
             self._try_address(hello.position, hello.addr)
 
     def _try_address(self, position: int, addr: str) -> None:
-        """Try to reach a disconnected member at `addr`, alternating with its address in `--peers`."""
+        """Try to reach a disconnected member at `addr` and at its `--peers` address in turn."""
         node = self._node
         if position in nodes(self.ring) and position not in node.links.connected:
             url = f"{node.config.check_cluster_secret}://{addr}"

@@ -1,4 +1,4 @@
-"""The leader of one partition, which connects its `PartitionMachine` to clients, disk and timers."""
+"""A partition's leader, which connects its delivery machine to clients, disk and timers."""
 
 from __future__ import annotations
 

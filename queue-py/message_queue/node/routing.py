@@ -140,23 +140,23 @@ class PendingOperation(Struct, eq=False):
     """The response callback, or None after the response was sent or the client disconnected."""
     forward: bool
     ordered: bool
-    began_s: float
+    started_s: float
     wait_s: float = 0.0
     """The duration of a long poll."""
-    tried_s: float = 0.0
-    give_up_s: float = 0.0
+    last_attempt_s: float = 0.0
+    leader_deadline_s: float = 0.0
     """When to stop waiting for a leader. Zero until the first retry."""
     leader: int | None = None
     """The leader at the time of the last attempt."""
-    away: int | None = None
+    forwarded_to: int | None = None
     """For an ordered operation in flight, the node to which it was forwarded."""
     undo: Cancel | None = None
     timer: asyncio.TimerHandle | None = None
 
     def reply(self, response: Answer | None) -> None:
         """Handle the result of an attempt. None means that it had no effect and must be retried."""
-        if self.away is not None:
-            self.router.on_forward_finished(self, self.away, rejected=response is None)
+        if self.forwarded_to is not None:
+            self.router.on_forward_finished(self, self.forwarded_to, rejected=response is None)
         done = self.done
         if done is None:
             return
@@ -169,7 +169,7 @@ class PendingOperation(Struct, eq=False):
         done(response)
 
     def cancel(self) -> None:
-        """Cancel the operation and undo its leases, because the client will not see the response."""
+        """Cancel the operation and undo its leases. The client will not see the response."""
         undo, self.undo, self.done = self.undo, None, None
         if self.timer is not None:
             self.timer.cancel()
@@ -177,7 +177,7 @@ class PendingOperation(Struct, eq=False):
             undo()
 
     def __lt__(self, other: PendingOperation) -> bool:
-        return (self.give_up_s, self.number) < (other.give_up_s, other.number)
+        return (self.leader_deadline_s, self.number) < (other.leader_deadline_s, other.number)
 
 
 class Router:
@@ -278,7 +278,7 @@ class Router:
     def _forward(self, pending: PendingOperation, position: int) -> None:
         order = 0
         if pending.ordered:
-            pending.away = position
+            pending.forwarded_to = position
             self._ordered_in_flight.setdefault(pending.partition, [position, 0])[1] += 1
             target = position, pending.partition
             order = ANEW if target in self._needs_restart else IN_ORDER
@@ -292,23 +292,23 @@ class Router:
 
         A first local attempt does not need one, because the leader enforces its own timeout.
         """
-        deadline_s = pending.began_s + pending.wait_s + RESPONSE_TIMEOUT_S + self._extra_timeout_s
+        deadline_s = pending.started_s + pending.wait_s + RESPONSE_TIMEOUT_S + self._extra_timeout_s
         pending.timer = pending.timer or self._loop.call_at(deadline_s, self._expire, pending)
 
     def _expire(self, pending: PendingOperation) -> None:
         if (
             type(pending.op) is Purge
             and self._node.leader(pending.partition) == pending.leader
-            and self._loop.time() < pending.began_s + PURGE_TIMEOUT_S
+            and self._loop.time() < pending.started_s + PURGE_TIMEOUT_S
         ):
             pending.timer = self._loop.call_later(RETRY_S, self._expire, pending)
             return
-        pending.reply(_TIMED_OUT if pending.give_up_s else NO_RESPONSE)
+        pending.reply(_TIMED_OUT if pending.leader_deadline_s else NO_RESPONSE)
         pending.cancel()
 
     def on_forward_finished(self, pending: PendingOperation, position: int, rejected: bool) -> None:
         """Record that an ordered operation is no longer in flight to the node at `position`."""
-        pending.away = None
+        pending.forwarded_to = None
         if rejected:
             self._needs_restart.add((position, pending.partition))
         in_flight = self._ordered_in_flight[pending.partition]
@@ -335,11 +335,14 @@ class Router:
             pending.reply(certain_refusal(reason or "No quorum"))
             return
         now_s = self._loop.time()
-        if pending.wait_s and now_s - (pending.tried_s or pending.began_s) > LEADER_WAIT_S / 2:
+        if (
+            pending.wait_s
+            and now_s - (pending.last_attempt_s or pending.started_s) > LEADER_WAIT_S / 2
+        ):
             # The long poll had a leader until now, so it gets a new deadline.
-            pending.give_up_s = now_s + LEADER_WAIT_S
-        elif not pending.give_up_s:
-            pending.give_up_s = pending.began_s + LEADER_WAIT_S
+            pending.leader_deadline_s = now_s + LEADER_WAIT_S
+        elif not pending.leader_deadline_s:
+            pending.leader_deadline_s = pending.started_s + LEADER_WAIT_S
         self._waiting_count += 1
         self._waiting_bytes += size
         key = pending.partition, pending.ordered
@@ -364,7 +367,7 @@ class Router:
 
     def _reject_expired(self, waiting: list[PendingOperation]) -> None:
         reason, now_s = self._node.rejection_reason(), self._loop.time()
-        while waiting and (reason or waiting[0].give_up_s <= now_s):
+        while waiting and (reason or waiting[0].leader_deadline_s <= now_s):
             pending = self._pop(waiting)
             no_leader = "No quorum" if pending.forward else "No owner elected"
             missing = [] if reason else self._node.unreachable_members()
@@ -379,9 +382,9 @@ class Router:
             remaining = len(waiting)
             if pending.done is None:
                 continue
-            pending.tried_s = self._loop.time()
+            pending.last_attempt_s = self._loop.time()
             if pending.wait_s:  # A long poll continues with its remaining time.
-                remaining_s = max(0.0, pending.began_s + pending.wait_s - pending.tried_s)
+                remaining_s = max(0.0, pending.started_s + pending.wait_s - pending.last_attempt_s)
                 pending.op = replace(pending.op, wait_ms=int(remaining_s * 1000))
             self._set_deadline(pending)
             self._start(pending)

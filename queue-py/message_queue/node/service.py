@@ -222,7 +222,7 @@ class NodeService:
         self._node.links.measure(self._node.metrics)
         return self._node.metrics
 
-    def not_ready_because(self) -> str | None:
+    def not_ready_reason(self) -> str | None:
         """Return the reason why this node is not ready, or None if it is ready."""
         if self._node.stopping:
             return "stopping"

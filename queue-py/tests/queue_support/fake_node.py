@@ -58,7 +58,7 @@ class FakeNode:
 
     # ── as the api knows it ─────────────────────────────────────────────────────────────────────
 
-    async def ask(self, operation: Operation, forward: bool = True) -> Answer:
+    async def execute(self, operation: Operation, forward: bool = True) -> Answer:
         return (await self._route(operation, forward)).answer
 
     async def consume(self, operation: Consume, forward: bool = True) -> Delivered:

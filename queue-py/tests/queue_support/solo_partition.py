@@ -141,7 +141,7 @@ class SoloNode:
     def may_serve(self, partition: int) -> bool:
         return partition in self.leaders
 
-    def time_matters(self, leader: PartitionLeader) -> None:
+    def schedule_ticks(self, leader: PartitionLeader) -> None:
         pass
 
     def report_damage(self, partition: int, lost: Spans) -> None:
@@ -151,7 +151,7 @@ class SoloNode:
         task = asyncio.create_task(work)
         self.tasks.add(task)
 
-    async def ask(self, operation: Operation) -> Answer:
+    async def execute(self, operation: Operation) -> Answer:
         refused = self.refuse(operation)
         if refused is not None:
             return refused
@@ -219,14 +219,14 @@ async def until(condition: Callable[[], bool]) -> None:
 
 async def fill(node: SoloNode, queue: str, count: int, **fields: Any) -> list[str]:
     messages = tuple(NewMessage(b"%d" % n, b'{"n":%d}' % n, **fields) for n in range(count))
-    answer = await node.ask(Produce(queue, messages, batch=True))
+    answer = await node.execute(Produce(queue, messages, batch=True))
     assert answer.status == 201, answer
     ids: list[str] = msgspec.json.decode(answer.body)["ids"]
     return ids
 
 
 async def consume(node: SoloNode, queue: str, most: int) -> list[dict[str, Any]]:
-    answer = await node.ask(Consume(queue, most, batch=True))
+    answer = await node.execute(Consume(queue, most, batch=True))
     found: list[dict[str, Any]] = (
         msgspec.json.decode(answer.body)["messages"] if answer.body else []
     )
@@ -235,7 +235,7 @@ async def consume(node: SoloNode, queue: str, most: int) -> list[dict[str, Any]]
 
 async def exhaust(node: SoloNode, queue: str, count: int) -> None:
     """Deliver once, give back: with one delivery allowed, they are dead letters."""
-    await node.ask(Configure(queue, b'{"max_deliveries":1}'))
+    await node.execute(Configure(queue, b'{"max_deliveries":1}'))
     leader = await node.leader(queue)
     for message in await consume(node, queue, count):
         name = parse_id(message["id"])

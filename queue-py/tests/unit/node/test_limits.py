@@ -163,6 +163,6 @@ print((getrusage(RUSAGE_SELF).ru_minflt - before) * getpagesize() >> 20)
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc is told")
 def test_the_buffers_of_one_batch_serve_the_next() -> None:
-    service = Path(__file__).parents[2]
+    service = Path(__file__).parents[3]
     fresh_mib = subprocess.check_output([sys.executable, "-c", BUFFERS], cwd=service, timeout=60)
     assert int(fresh_mib) < 40  # of 400

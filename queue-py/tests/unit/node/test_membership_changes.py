@@ -32,7 +32,7 @@ class Around(SimpleNamespace):
             addresses={0: "a:1", 1: "b:1", 2: "c:1"},
             ids={},
             replicator=SimpleNamespace(ring=ring),
-            wake=lambda: None,
+            notify_change=lambda: None,
             tasks=[],
         )
 
@@ -54,7 +54,7 @@ async def test_who_was_told_of_a_change_waits_until_its_ring_is_here(tmp_path: P
         if looks == 3:
             around.replicator.ring = replace(FOUNDING, version=4)
 
-    around.changes = changes
+    around.wait_for_change = changes
     membership = ClusterMembership(around, RingAssignment(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
     assert await membership.wait_for_ring(Answer(202, b'{"version":4}'))
     assert looks == 3

@@ -103,7 +103,7 @@ async def test_a_purge_ends_what_lies_only_on_disk_for_the_next_owner_too(node: 
     node.leaders[partition_of("q")].machine.keep_bodies = node.memory.keep_bodies = False
     await fill(node, "q", 300)
     await fill(node, "q", 5, group_id="g")
-    answer = await node.ask(Purge("q"))
+    answer = await node.execute(Purge("q"))
     assert msgspec.json.decode(answer.body)["messages"] == 305
     assert length(node, "q") == 0
     node.crash()
@@ -180,7 +180,7 @@ async def test_a_move_cut_short_by_a_failover_is_taken_up_and_leaves_one_copy(
 ) -> None:
     await fill(node, "s", 40)
     stored = asyncio.Event()
-    begun = node.ask
+    begun = node.execute
 
     async def cut(operation: Operation) -> Answer:
         answer = await begun(operation)
@@ -189,7 +189,7 @@ async def test_a_move_cut_short_by_a_failover_is_taken_up_and_leaves_one_copy(
             node.crash()  # the letters are stored, their end is not
         return answer
 
-    node.ask = cut  # type: ignore[method-assign]
+    node.execute = cut  # type: ignore[method-assign]
     await exhaust(node, "s", 40)
     await stored.wait()
     # The next owner does not wait for another delivery to fail.
@@ -202,7 +202,7 @@ async def test_a_move_cut_short_by_a_failover_is_taken_up_and_leaves_one_copy(
 async def test_a_clients_dedupe_id_does_not_swallow_a_letter(node: SoloNode) -> None:
     (source_id,) = await fill(node, "s", 1)
     decoy = NewMessage(b'"decoy"', dedupe_id=f"dead/{source_id}")
-    assert (await node.ask(Produce("s.dead", (decoy,)))).status == 201
+    assert (await node.execute(Produce("s.dead", (decoy,)))).status == 201
     await exhaust(node, "s", 1)
     await until(lambda: length(node, "s") == 0)
     assert [m["body"] for m in await consume(node, "s.dead", 9)] == ["decoy", 0]
@@ -212,16 +212,16 @@ async def test_one_redrive_at_a_time_all_letters_and_nothing_else(node: SoloNode
     await fill(node, "s", 250)
     await exhaust(node, "s", 250)
     await until(lambda: length(node, "s") == 0)
-    await node.ask(Produce("s.dead", (NewMessage(b'"stays"'),)))
+    await node.execute(Produce("s.dead", (NewMessage(b'"stays"'),)))
     first, second = await asyncio.gather(
-        node.ask(Redrive("s.dead", "s")), node.ask(Redrive("s.dead", "s"))
+        node.execute(Redrive("s.dead", "s")), node.execute(Redrive("s.dead", "s"))
     )
     assert second.status == 409
     body = msgspec.json.decode(first.body)
     assert (first.status, body["status"], body["messages"]) == (200, "redriven", 250)
     assert sorted(m["body"] for m in await consume(node, "s", 1000)) == list(range(250))
     assert [m["body"] for m in await consume(node, "s.dead", 9)] == ["stays"]
-    some = await node.ask(Redrive("s.dead", "s", 3))
+    some = await node.execute(Redrive("s.dead", "s", 3))
     assert msgspec.json.decode(some.body)["messages"] == 0
 
 
@@ -231,7 +231,7 @@ async def test_a_redrive_cut_short_by_a_failover_is_finished_by_the_next_owner(
     await fill(node, "s", 350)
     await exhaust(node, "s", 350)
     await until(lambda: length(node, "s") == 0)
-    begun, sent = node.ask, 0
+    begun, sent = node.execute, 0
 
     async def cut(operation: Operation) -> Answer:
         nonlocal sent
@@ -242,8 +242,8 @@ async def test_a_redrive_cut_short_by_a_failover_is_finished_by_the_next_owner(
                 node.crash()
         return answer
 
-    node.ask = cut  # type: ignore[method-assign]
-    await node.ask(Redrive("s.dead", "s"))
+    node.execute = cut  # type: ignore[method-assign]
+    await node.execute(Redrive("s.dead", "s"))
     leader = await node.leader("s.dead")
     assert leader.mover.redriving == {"s.dead"}
     await until(lambda: not leader.mover.redriving)
@@ -283,7 +283,7 @@ async def test_a_full_dead_letter_queue_keeps_no_other_queue_waiting(node: SoloN
     await until(lambda: length(node, f"{other}.dead") == 3)
     assert length(node, "s") == 3
     # Who then wants them delivered on instead has them back.
-    await node.ask(Configure("s", b'{"dead_letter":null}'))
+    await node.execute(Configure("s", b'{"dead_letter":null}'))
     got: list[dict[str, Any]] = []
     async with asyncio.timeout(20):
         while len(got) < 3:
@@ -304,13 +304,13 @@ async def test_without_room_messages_are_refused_and_acks_are_taken(
 ) -> None:
     await fill(node, "q", 3)
     once = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
-    assert (await node.ask(once)).status == 201
+    assert (await node.execute(once)).status == 201
     node.store.log.trouble = trouble
     node.memory.full = trouble is None
-    answer = await node.ask(Produce("q", (NewMessage(b"1"),)))
+    answer = await node.execute(Produce("q", (NewMessage(b"1"),)))
     assert answer.status == status
     assert answer.retry_after_s
-    assert (await node.ask(once)).status == 200, "it was stored, whatever there is room for now"
+    assert (await node.execute(once)).status == 200, "it was stored, whatever there is room for now"
     got = await consume(node, "q", 9)
     assert len(got) == 4
     leader = await node.leader("q")
@@ -325,7 +325,7 @@ async def test_without_room_messages_are_refused_and_acks_are_taken(
 async def test_retention_ends_messages_that_lie_only_on_disk(node: SoloNode) -> None:
     leader = await node.leader("q")
     leader.machine.keep_bodies = node.memory.keep_bodies = False
-    await node.ask(Configure("q", b'{"retention_ms":5000}'))
+    await node.execute(Configure("q", b'{"retention_ms":5000}'))
     await fill(node, "q", 600)
     node.now_ms += 4_000
     await fill(node, "q", 10)

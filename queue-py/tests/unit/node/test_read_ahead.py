@@ -59,7 +59,7 @@ async def test_no_more_is_read_ahead_than_there_is_room_for_whatever_most_messag
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     large = NewMessage(b'"' + b"x" * 999_998 + b'"')
     for _ in range(3):
-        await node.ask(Produce("q", (large, large), batch=True))
+        await node.execute(Produce("q", (large, large), batch=True))
     for _ in range(2):
         await fill(node, "q", 1000)
     node.memory.keep_bodies = True

@@ -79,10 +79,10 @@ class Cluster:
     def leader(self, _: int) -> int | None:
         return self.route
 
-    def refuses_all(self) -> str | None:
+    def rejection_reason(self) -> str | None:
         return self.refused
 
-    def missing(self) -> list[str]:
+    def unreachable_members(self) -> list[str]:
         return []
 
     def send(self, to: int, message: NodeMessage) -> bool:
@@ -100,7 +100,7 @@ class Cluster:
             else:
                 self.serving.cancel(HERE, message.number)
 
-    async def changes(self, _: float) -> None:
+    async def wait_for_change(self, _: float) -> None:
         await asyncio.sleep(0)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
