@@ -1,4 +1,4 @@
-"""`python -m message_queue`: the same as the command `message-queue`."""
+"""Entry point for `python -m message_queue`, which is equivalent to the `message-queue` command."""
 
 from message_queue.cli.main import main
 

@@ -1,4 +1,4 @@
-"""What a node of the queue is told when it starts; see `nodekit/config/settings.py`."""
+"""The configuration of a queue node. See `nodekit/config/settings.py` for how it is loaded."""
 
 from __future__ import annotations
 
@@ -32,63 +32,70 @@ from message_queue.vendor.nodekit.config.settings import (
 
 @dataclass(frozen=True, kw_only=True)
 class Config(Node):
-    """`position` is this node's identity in the ring: its place in --peers, or what a joiner is
-    given."""
+    """The settings of a node.
 
-    addr: Address = setting(parse_address, "host:port for clients and peers")
+    `position` identifies the node in the ring. It is the node's index in `--peers`, or the position
+    that it was assigned when it joined.
+    """
+
+    addr: Address = setting(
+        parse_address, "Address (host:port) to listen on for clients and peers."
+    )
     advertise_addr: Address | None = setting(
         parse_advertised_address,
-        "where others reach --addr, if that is elsewhere (NAT, published ports)",
+        "Address at which other machines reach this node, for NAT or published ports.",
         default=None,
         default_text="--addr",
     )
     data_dir: Path = setting(
         readable_file,
-        "where this node keeps its data",
+        "Directory in which this node stores its data.",
         default=None,
         default_text="data/<id>",
         flag="dataDir",
     )
     peers: tuple[Address, ...] = setting(
         parse_addresses,
-        "host:port of every founding node, this one included, in the same order on "
-        "every node; a stored ring overrides it",
+        "Comma-separated addresses of all initial nodes, including this one, in the same order "
+        "on every node. A stored ring overrides this list.",
         default=(),
     )
     join: tuple[Address, ...] = setting(
         parse_addresses,
-        "host:port of any member (or several, by commas): become one too instead "
-        "of founding a cluster",
+        "Comma-separated addresses of existing members. Join their cluster instead of "
+        "bootstrapping a new one.",
         default=(),
     )
     found_with_majority: bool = setting(
         yes_or_no,
-        "found a new cluster after three seconds though some of --peers are missing; "
-        "unsafe if a disk is lost before they come",
+        "Bootstrap a new cluster after three seconds even if some of --peers are missing. This "
+        "is unsafe if a disk is lost before they arrive.",
         default=False,
     )
     replication_factor: int = setting(
         whole(1, 1 << 20),
-        "nodes that hold each message",
+        "Number of nodes that store each message.",
         default=3,
-        default_text="3, or all if fewer",
+        default_text="3, or all nodes if there are fewer",
     )
-    virtual_nodes: int = setting(whole(1, 4096), "points of each node on the ring", default=128)
+    virtual_nodes: int = setting(
+        whole(1, 4096), "Number of points that each node has on the hash ring.", default=128
+    )
     fsync: str = setting(
         one_of("always", "interval", "never"),
-        "when a message counts as stored: synced to disk "
-        "(always), synced within 100 ms, or handed to the kernel",
+        "When a message counts as stored: after it is synced to disk (always), with a sync "
+        "following within 100 ms (interval), or after it is written to the kernel (never).",
         default="always",
     )
     segment_bytes: int = setting(
         whole(64 << 10, 1 << 31),
-        "size of one file of the log",
+        "Size of each log file.",
         default=64 << 20,
         default_text="64 MiB",
     )
     memory_bytes: int = setting(
         positive_int,
-        "bodies beyond this stay on disk only",
+        "Memory limit for messages. Bodies above the limit are kept only on disk.",
         default=128 << 20,
         default_text="128 MiB",
     )
@@ -100,25 +107,31 @@ class Config(Node):
         if self.position >= 0:
             return
         if not (self.peers or self.join):
-            raise ConfigError("one of --peers (a founder) and --join is required")
+            raise ConfigError("pass --peers to bootstrap a cluster, or --join to join one")
         if len(self.peers) > MAX_MEMBERS:
-            raise ConfigError(f"--peers: at most {MAX_MEMBERS} nodes")
+            raise ConfigError(f"--peers: a cluster can have at most {MAX_MEMBERS} nodes")
         if self.peers:
             own = self.addr if self.public_addr not in self.peers else self.public_addr
             if own not in self.peers:
                 hint = " (see --advertise_addr)" if self.public_addr.is_wildcard else ""
                 raise ConfigError(
-                    f"--peers: does not name this node's own address {self.public_addr}{hint}"
+                    f"--peers: must include this node's own address {self.public_addr}{hint}"
                 )
             vars(self)["position"] = self.peers.index(own)
         self.check_exposed("--addr", self.addr)
 
     @property
     def public_addr(self) -> Address:
-        """Where others reach this node."""
+        """The address at which clients and peers reach this node."""
         return self.advertise_addr or self.addr
 
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
-    """Read and validate `argv`; raises ConfigError (bad flag, file, or combination of them)."""
-    return load(Config, argv, environ, "MESSAGE_QUEUE", "One node of a replicated message queue.")
+    """Parse and validate the command line and the environment.
+
+    Raises:
+        ConfigError: A flag, a file, or a combination of them is invalid.
+    """
+    return load(
+        Config, argv, environ, "MESSAGE_QUEUE", "Run one node of a replicated message queue."
+    )

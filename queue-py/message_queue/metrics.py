@@ -1,6 +1,6 @@
-"""Every metric's name in one place.
+"""The node's metrics and their names.
 
-The hot path touches plain integers; Prometheus families are built only when somebody scrapes.
+The hot path only increments plain integers. The Prometheus output is built on each scrape.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ PREFIX = "queue"
 
 @dataclass(slots=True)
 class Metrics:
+    """The counters and latencies of one node."""
+
     requests: int = 0
     errors: int = 0
     produced: int = 0
@@ -30,13 +32,15 @@ class Metrics:
     peer_messages_dropped: int = 0
     peers_connected: int = 0
     changes: int = 0
-    """Stands still while nothing happens to the queues that this node leads."""
+    """Increases whenever a queue that this node leads may have changed. The dashboard polls it."""
     notes: dict[str, int] = field(default_factory=dict)
-    """How often the replication said what (elections, losses, …)."""
+    """The number of notifications of each kind from the replication core, such as elections."""
     stored_ms: Latency = field(default_factory=Latency)
-    """From the leader's side: asked to stored on a majority (produce, ack, settings)."""
+    """The time from the arrival of a produce, ack or settings change at the leader to its commit.
+    """
 
     def as_json(self) -> dict[str, object]:
+        """Return the metrics as a JSON-serializable dictionary."""
         return {
             "requests": self.requests,
             "errors": self.errors,
@@ -56,7 +60,12 @@ class Metrics:
         }
 
     def as_prometheus(self, queues: Sequence[Mapping[str, Any]] = (), led: int = 0) -> bytes:
-        """`queues`: the figures of some of the `led` ones."""
+        """Return the metrics in the Prometheus text format.
+
+        Args:
+            queues: Statistics of the queues that get their own series.
+            led: Total number of queues that this node leads.
+        """
         values = self.as_json() | {
             "queues_led": led,
             "depth": {q["queue"]: {state: q[state] for state in _STATES} for q in queues},

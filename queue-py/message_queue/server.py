@@ -1,6 +1,7 @@
-"""Run one node: bind, start, serve until SIGTERM or Ctrl-C, stop within five seconds, exit code 0.
+"""The life cycle of a node process: bind, start, serve, and shut down.
 
-Exit code 2 and one line on stderr for everything that is wrong before the node serves.
+SIGTERM or Ctrl-C stops the node within five seconds, with exit code 0. An error during startup
+prints one line to stderr and results in exit code 2.
 """
 
 from __future__ import annotations
@@ -42,11 +43,15 @@ STOP_WITHIN_S = 4.5
 ANSWERED_WITHIN_S = 1.0
 EXPLAINED_WITHIN_S = 0.1
 LONG_START_S = 0.2
-"""After that a node that is still reading its log says so to whoever asks."""
+"""If recovery takes longer than this, the node starts responding with 503 and the reason."""
 
 
 def main(argv: Sequence[str]) -> int:
-    """Returns the exit code: 0 stopped when asked, 1 halted by a fault, 2 could not start."""
+    """Run a node and return its exit code.
+
+    The code is 0 after a requested stop, 1 if a fault halted the node, and 2 if the node could not
+    start.
+    """
 
     def configured() -> int:
         config = configuration.parse(argv)
@@ -57,8 +62,9 @@ def main(argv: Sequence[str]) -> int:
 
 
 def run(config: Config) -> int:
+    """Bind the socket, load certificates and tokens, and run the node until it stops."""
     config.check_tokens("--addr", config.addr)
-    # Socket first, directory last: a taken port or a foreign directory leaves no trace.
+    # Bind before touching the data directory, so that a port conflict leaves no files behind.
     with (
         process.bind(config.addr, "--addr") as listening,
         asyncio.Runner(loop_factory=process.loop_factory()) as runner,
@@ -71,7 +77,7 @@ def run(config: Config) -> int:
 async def live(
     config: Config, listening: socket.socket, tls: TlsContexts | None, tokens: Tokens | None
 ) -> int:
-    """From the first explanation of why the node does not serve yet to its end."""
+    """Join the ring if necessary, recover the stored data, and serve. Return the exit code."""
     front = HttpServer(NAME, process.raise_descriptor_limit())
     client_ssl = tls.client if tls else None
 
@@ -81,13 +87,13 @@ async def live(
 
     place = bootstrap.initial_assignment(config)
     if place is None:
-        log.info("asking to be let into the ring")
+        log.info("requesting admission to the ring")
         await explain("waiting to be admitted to the ring")
         place = await bootstrap.wait_for_admission(config, client_ssl, process.stop_requested())
         if place is None:
             await front.stop(EXPLAINED_WITHIN_S)
             return 0
-    # Who joined once has its place from the ring, also when it starts again with --join.
+    # A node that has joined before takes its position from the stored ring, even with --join.
     config = replace(config, position=place.position)
     with closing(open_data_dir(config.data_dir, bootstrap.identity(config, place))) as data_dir:
         make_room_to_start(config.data_dir / "log")
@@ -114,6 +120,7 @@ async def serve(
     tls: TlsContexts | None,
     tokens: Tokens | None,
 ) -> int:
+    """Connect to peers and serve clients until the node stops or halts. Return the exit code."""
     config, client_ssl = node.config, tls.client if tls else None
     links: Links[AnyMessage] = Links(
         Hello(
@@ -143,7 +150,8 @@ async def serve(
     peer_routes = (
         Route("GET", LINK_PATH, links.accept, "Hold a link", None, streams=True),
         bootstrap.route(config.cluster_secret, node.membership.admit),
-        # SQS's clients sign instead of showing a token: where one is asked for they have no way in.
+        # SQS clients sign their requests instead of sending a token, so these routes authenticate
+        # requests themselves.
         *sqs.routes(service, config.check_cluster_secret, tokens),
     )
 
@@ -177,9 +185,11 @@ async def serve(
     node.spawn(node.membership.discover_peers(client_ssl))
     log.info("listening on %s://%s", config.check_cluster_secret, config.addr)
     if config.lacks_tokens(config.addr):
-        log.warning("--addr: whoever reaches %s may use it: see --tokens_file", config.addr)
+        log.warning(
+            "--addr: any client that can reach %s has full access; see --tokens_file", config.addr
+        )
     if config.public_addr.is_wildcard and (config.join or len(config.peers) > 1):
-        log.warning("others cannot dial %s: name this node by --advertise_addr", config.addr)
+        log.warning("other nodes cannot connect to %s; set --advertise_addr", config.addr)
     await asyncio.wait((stop, node.halted), return_when=asyncio.FIRST_COMPLETED)
     log.info("stopping")
     front.close()
@@ -189,10 +199,11 @@ async def serve(
             await node.stop()
             node.events.close()
             await neighbours.close()
-            await links.stop()  # before the front, which waits for its handlers
+            # Stop these first, because the HTTP server waits for their handlers.
+            await links.stop()
             await front.stop(ANSWERED_WITHIN_S)
     except TimeoutError:
-        log.warning("stopped without waiting any longer for open requests")
+        log.warning("shutdown timed out with requests still open")
     stop.cancel()
     log.info("stopped")
     return 1 if node.halted.done() else 0

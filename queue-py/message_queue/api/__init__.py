@@ -1,0 +1,1 @@
+"""The HTTP and WebSocket API: routes, request and response schemas, and streams."""

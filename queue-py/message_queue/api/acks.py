@@ -1,4 +1,8 @@
-"""Acks of HTTP and `/stream`: their ids may belong to several partitions, all asked at once."""
+"""Ack handling that `POST /ack` and `/stream` share.
+
+The IDs in one request can belong to different partitions. This module groups them by partition,
+sends the groups concurrently, and combines the results into one response.
+"""
 
 from __future__ import annotations
 
@@ -40,21 +44,22 @@ SINGLE_ACK: Mapping[int, Answer] = {
 
 
 class PendingAck(msgspec.Struct, eq=False):
-    """On its way, until each of its ids has a status."""
+    """An ack request that is waiting for the status of each of its IDs."""
 
     ids: Sequence[str]
     receipts: Sequence[str | None]
     several: bool
-    """Its client sent a list, and gets one."""
+    """Whether the client sent a list of IDs and expects a list of results."""
     done: Callable[[Answer], None]
-    """Is called once, maybe at once, with the answer of POST /ack."""
+    """Called exactly once with the response, possibly before `settle` returns."""
     statuses: dict[int, int] = {}
-    """By the place of the id."""
-    request_id: str = "of a stream"
+    """The status of each ID, by its index in `ids`."""
+    request_id: str = "on a stream"
     failure: Answer | None = None
-    """Of the first leader that could not say."""
+    """The first error response from a leader, which fails the whole request."""
 
     def settled(self, place: int, status: int) -> None:
+        """Record the status of one ID, and respond once every ID has a status."""
         self.statuses[place] = status
         if len(self.statuses) < len(self.ids):
             return
@@ -71,16 +76,17 @@ class PendingAck(msgspec.Struct, eq=False):
 
 
 _Share = tuple[list[int], list[str | None], list[tuple[PendingAck, int]]]
-"""What one partition is asked: LSNs, receipts, and whose id each is."""
+"""The acks for one partition: LSNs, receipts, and the request and index that each belongs to."""
 
 
 def settle(
     acks: list[PendingAck], service: Service, metrics: Metrics, forward: bool = True
 ) -> None:
-    """Acks that came together go to each partition together."""
+    """Send acks to their leaders, combining those for the same partition into one operation."""
     ack = acks[0]
     if len(acks) == len(ack.ids) == 1 and (name := parse_id(ack.ids[0])) and name[0] < PARTITIONS:
-        operation = Settle(name[0], (name[1],), (ack.receipts[0],))  # most are: nothing to sort
+        # Fast path for the common case of a single ID, which needs no grouping.
+        operation = Settle(name[0], (name[1],), (ack.receipts[0],))
         service.begin(operation, partial(_settled_one, ack, metrics), forward)
         return
     shares: dict[int, _Share] = defaultdict(lambda: ([], [], []))
@@ -112,7 +118,10 @@ def _settled_one(ack: PendingAck, metrics: Metrics, reply: Answer) -> None:
 
 
 def _settled(places: list[tuple[PendingAck, int]], metrics: Metrics, reply: Answer) -> None:
-    """Never raises: the leader is in the middle of telling its answers."""
+    """Distribute a leader's results to the requests.
+
+    This must not raise, because the leader calls it while it completes a whole batch.
+    """
     if reply.status == 200:
         try:
             statuses = results_decoder.decode(reply.body).statuses
@@ -130,29 +139,36 @@ def _settled(places: list[tuple[PendingAck, int]], metrics: Metrics, reply: Answ
 
 
 def by_ids(item: AckItem, done: Callable[[Answer], None]) -> PendingAck:
-    """What an ack of a stream asks for that names its messages. Raises ApiError 400."""
+    """Convert a stream ack that lists message IDs. Raise `ApiError` (400) if it is invalid."""
     if item.message_ids is None:
         if item.message_id is None:
             raise ApiError(400, "Missing field", field="message_id")
         if item.receipts is not None:
-            raise ApiError(400, "Invalid field", field="receipts", detail="Needs message_ids")
+            raise ApiError(
+                400, "Requires message_ids", field="receipts", detail="Needs message_ids"
+            )
         return PendingAck((item.message_id,), (item.receipt,), False, done)
     if item.message_id is not None or item.receipt is not None:
         field = "message_id" if item.message_id is not None else "receipt"
-        raise ApiError(400, "Invalid field", field=field, detail="Not together with message_ids")
+        raise ApiError(
+            400, "Invalid field", field=field, detail="Cannot be combined with message_ids"
+        )
     receipts = item.receipts or [None] * len(item.message_ids)
     if len(receipts) != len(item.message_ids):
-        detail = "Expected one for each of message_ids"
+        detail = "Expected one receipt for each of message_ids"
         raise ApiError(400, "Invalid field", field="receipts", detail=detail)
     return PendingAck(item.message_ids, receipts, True, done)
 
 
 def whole(item: AckItem) -> SettleRuns:
-    """What an ack of a whole delivery asks for. Raises ApiError 400, or 404: there was no such
-    delivery."""
+    """Convert a stream ack of a whole delivery into an operation.
+
+    Raises:
+        ApiError: 400 if the item is invalid, or 404 if its receipt cannot belong to a delivery.
+    """
     for field in ("message_id", "message_ids", "receipt", "receipts"):
         if getattr(item, field) is not None:
-            detail = "Not together with delivery"
+            detail = "Cannot be combined with delivery"
             raise ApiError(400, "Invalid field", field=field, detail=detail)
     named = parse_delivery(item.delivery or "")
     if named is None:
@@ -167,7 +183,7 @@ def whole(item: AckItem) -> SettleRuns:
 
 
 def whole_answer(partition: int, reply: Answer) -> tuple[int, Answer]:
-    """How many messages of a delivery were acked, and what its client is told."""
+    """Return the number of messages that a delivery ack settled, and the client's response."""
     if reply.status != 200:
         return 0, reply
     settled = settled_runs_decoder.decode(reply.body)

@@ -1,8 +1,8 @@
-"""What travels on `/stream`: frames of JSON, each an array of items or a single one.
+"""The wire format of `/stream`, in which a frame is a JSON array of items or a single item.
 
-A client's item names an `op` and carries the fields of the HTTP row of that name, and a `cid` of
-the client's choice. The answer is `{"cid", "status", "body"}` with the row's status and body. An
-item without `cid` is answered only if it fails (with `"cid":null`).
+A request item has an `op`, the fields of the HTTP route with that name, and a correlation ID `cid`
+that the client chooses. The response is `{"cid", "status", "body"}`, with the same status and body
+as over HTTP. An item without a `cid` gets a response only if it fails, with `"cid":null`.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from message_queue.core.operations import MAX_BATCH, Answer, Name
 from message_queue.vendor.nodekit.http.errors import ApiError
 
 MAX_ITEMS: Final = 1000
-"""In one frame."""
+"""Maximum number of items in one frame."""
 MAX_CREDIT: Final = MAX_BATCH
-"""Messages that a subscription may be owed at a time."""
+"""Maximum unused credit of a subscription, in messages."""
 
 Cid = Annotated[str, Meta(max_length=64)] | Annotated[int, Meta(ge=0, le=2**53)]
 Credit = Annotated[int, Meta(ge=0, le=MAX_CREDIT)]
@@ -37,28 +37,38 @@ DeliveryReceipt = Annotated[str, Meta(max_length=6400)]
 
 
 STREAM_PROTOCOL: Final = """\
-Frames are JSON text: an array of items, or (from a client) a single one. A client's item has an
-`op`, a `cid` of its choice (a string or a number) and the fields of the HTTP row of that name; its
-answer is `{"cid", "status", "body"}` with that row's status and body (and `retry_after_s`). An item
-without `cid` is answered only if it fails, with `"cid":null`.
+Each frame is JSON text that holds an array of items. A client may also send a single item. A
+request item has an `op`, a correlation ID `cid` (a string or a number), and the fields of the HTTP
+route with that name. The response is `{"cid", "status", "body"}` with that route's status and body,
+and `retry_after_s` where it applies. An item without a `cid` gets a response only if it fails, with
+`"cid":null`.
 
-* `produce`: as POST /produce.
-* `ack`: as POST /ack (`receipts` may stand beside `message_ids`, one for each); `nack`, `extend`
-  likewise. `release` (`message_id`, `receipt`): fetched ahead and not used, counts as no attempt.
-* `subscribe` (`cid`, `queue`, `credit`, `visibility_ms?`, `prefetch?`): deliveries come as
-  `{"subscription": cid, "messages": […]}`, each message as in GET /consume, no more than there is
-  credit. With `prefetch` they may wait at the client: a lease that ends is no attempt, unless the
-  client had begun to work and said so (`"begun":true` in an `extend`); without a
-  `visibility_ms` of its own, each delivery names the queue's (100 at least). One of
-  several messages mostly has a `receipt` beside `messages`, too: `{"op":"ack", "delivery":
-  receipt}` acks them all in a word, on any connection. It is answered as an ack of one; what was
-  overtaken meanwhile is named (409, `overtaken`: ids), all others are acked. `credit`
-  (`subscription`, `credit`) adds some, `unsubscribe` (`subscription`) ends it. While the queue has
-  no owner, `{"subscription", "status", "body"}` says so; deliveries go on by themselves.
+* `produce`, `nack` and `extend` work like the HTTP routes.
+* `ack` works like POST /ack. With `message_ids`, it also accepts `receipts`, one for each ID.
+* `release` (`message_id`, `receipt`) returns an unprocessed message without counting an attempt.
+* `subscribe` (`cid`, `queue`, `credit`, `visibility_ms?`, `prefetch?`) starts a subscription.
+  Deliveries arrive as `{"subscription": cid, "messages": […]}`, with messages in the format of
+  GET /consume. Each message uses one credit.
+* `credit` (`subscription`, `credit`) adds credit to a subscription.
+* `unsubscribe` (`subscription`) ends a subscription.
 
-At most 1000 items a frame, 4096 without an answer (429), 64 subscriptions, 1000 credit. Answers
-come in no particular order. Close codes: 1001 the node stops (go on at another), 1003 a binary
-frame, 1009 a frame above `--max_body_bytes`.
+With `prefetch`, the client may buffer messages. An expired lease then counts as an attempt only if
+the client has sent an `extend` with `"begun":true`. If such a subscription has no `visibility_ms`,
+each delivery includes the queue's value, which is raised to at least 100.
+
+A delivery of several messages usually has a `receipt` next to `messages`. The item
+`{"op":"ack", "delivery": receipt}` acknowledges them all, on any connection. Its response is the
+same as for a single ack. If some messages have since been delivered again, the status is 409 and
+`overtaken` lists their IDs. The other messages are still acknowledged.
+
+While a queue has no owner, its subscriptions receive `{"subscription", "status", "body"}` with the
+error. Deliveries resume automatically.
+
+The limits are 1000 items per frame, 4096 items in flight (429), 64 subscriptions, and 1000 credit
+per subscription. Responses can arrive in any order.
+
+The close code is 1001 if the node is stopping (reconnect to another node), 1003 for a binary frame,
+and 1009 for a frame larger than `--max_body_bytes`.
 """
 
 
@@ -66,32 +76,35 @@ frame, 1009 a frame above `--max_body_bytes`.
 class ProduceItem(
     ProduceBody, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="produce"
 ):
-    """As POST /produce."""
+    """A produce request, with the fields of `POST /produce`."""
 
     cid: Cid | None = None
 
 
 @final
 class AckItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="ack"):
-    """As POST /ack; `receipts`, when given, has one for each of `message_ids`."""
+    """An ack request, with the fields of `POST /ack` and one optional receipt per message ID."""
 
     message_id: IdText | None = None
     message_ids: Annotated[list[IdText], Meta(min_length=1, max_length=MAX_BATCH)] | None = None
     receipt: ReceiptText | None = None
     receipts: Annotated[list[ReceiptText | None], Meta(max_length=MAX_BATCH)] | None = None
     delivery: DeliveryReceipt | None = None
-    """Instead of all that: the `receipt` of a whole delivery."""
+    """The receipt of a whole delivery. It replaces all the fields above."""
     cid: Cid | None = None
 
 
 class NackItem(NackBody, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="nack"):
-    """As POST /nack."""
+    """A nack request, with the fields of `POST /nack`."""
 
     cid: Cid | None = None
 
 
 class ExtendItem(ExtendBody, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="extend"):
-    """As POST /extend. `begun`: work begins on a message of a subscription with `prefetch`."""
+    """An extend request, with the fields of `POST /extend`.
+
+    `begun` reports that the client has started to process a prefetched message.
+    """
 
     begun: bool = False
     cid: Cid | None = None
@@ -100,7 +113,7 @@ class ExtendItem(ExtendBody, frozen=True, forbid_unknown_fields=True, tag_field=
 class ReleaseItem(
     msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="release"
 ):
-    """Give back a message that was fetched ahead and shown to nobody: it counts as no attempt."""
+    """A request to return a prefetched, unprocessed message without counting an attempt."""
 
     message_id: IdText
     receipt: ReceiptText
@@ -110,9 +123,11 @@ class ReleaseItem(
 class SubscribeItem(
     msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="subscribe"
 ):
-    """Deliver messages of a queue, `credit` of them at first. Its `cid` names the subscription.
-    `prefetch`: they may wait at the client. A lease that ends is an attempt only if the client had
-    extended it with `begun`."""
+    """A request to start a subscription, which is identified by the item's `cid`.
+
+    With `prefetch`, the client may buffer messages. An expired lease then counts as an attempt only
+    if the client has extended it with `begun`.
+    """
 
     cid: Cid
     queue: Name
@@ -125,7 +140,7 @@ class SubscribeItem(
 class CreditItem(
     msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="credit"
 ):
-    """Deliver `credit` more."""
+    """A request that allows a subscription to deliver `credit` more messages."""
 
     subscription: Cid
     credit: Credit
@@ -135,7 +150,7 @@ class CreditItem(
 class UnsubscribeItem(
     msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="unsubscribe"
 ):
-    """Deliver no more."""
+    """A request to end a subscription."""
 
     subscription: Cid
     cid: Cid | None = None
@@ -155,7 +170,7 @@ Item = (
 
 @final
 class Bad(msgspec.Struct, frozen=True):
-    """An item that cannot be done, or a whole frame (then `cid` is None)."""
+    """An item that could not be decoded. If the whole frame is invalid, `cid` is None."""
 
     cid: Cid | None
     error: ApiError
@@ -173,7 +188,10 @@ _json: Final = msgspec.json.Encoder()
 
 
 def parse(frame: bytes) -> Sequence[Item | Bad]:
-    """The items of a frame, in order. Never raises: what is wrong stands where it was found."""
+    """Decode the items of a frame, in order.
+
+    This never raises. An invalid item is returned as an `InvalidItem` in its place.
+    """
     try:
         if not frame.isascii():
             frame.decode()
@@ -212,7 +230,7 @@ def _cid_of(text: bytes) -> Cid | None:
 
 
 def answer(cid: Cid | None, reply: Answer) -> bytes:
-    """An item's answer."""
+    """Encode the response to the item with the given `cid`."""
     name = _json.encode(cid)
     if reply.retry_after_s:
         return b'{"cid":%b,"status":%d,"retry_after_s":%d,"body":%b}' % (
@@ -225,17 +243,17 @@ def answer(cid: Cid | None, reply: Answer) -> bytes:
 
 
 def failure(error: ApiError) -> Answer:
-    """An error as an answer."""
+    """Convert an `ApiError` into a response."""
     return Answer(error.status, _json.encode({"error": error.error, **error.details}))
 
 
 def done(body: object) -> Answer:
-    """Success with a body of its own."""
+    """Return a 200 response with `body` encoded as JSON."""
     return Answer(200, _json.encode(body))
 
 
 def delivery(subscription: Cid, reply: Answer) -> bytes:
-    """Messages, as /consume renders them (`{"messages":[…]}`), for a subscription."""
+    """Encode a delivery for a subscription from a consume's `{"messages":[…]}` response."""
     name = _json.encode(subscription)
     if reply.receipt:
         name += b',"receipt":"%b"' % reply.receipt.encode()
@@ -243,7 +261,7 @@ def delivery(subscription: Cid, reply: Answer) -> bytes:
 
 
 def trouble(subscription: Cid, reply: Answer) -> bytes:
-    """Why a subscription gets nothing for the moment; it goes on by itself."""
+    """Encode a temporary error that keeps a subscription from receiving messages."""
     return b'{"subscription":%b,"status":%d,"body":%b}' % (
         _json.encode(subscription),
         reply.status,

@@ -1,7 +1,10 @@
-"""GET /overview: of all queues those that matter first, so that a page can show 10,000 of them.
+"""`GET /overview`: the top queues of the cluster by depth, age, rate or name.
 
-Each node looks through the queues that it leads and gives its first; the node that was asked merges
-them. Messages a second are those since somebody looked before: nothing is kept while nobody does.
+This route lets the dashboard handle clusters with 10,000 queues. Each node ranks the queues that it
+leads and returns its top entries. The node that received the request merges them.
+
+Write rates are computed from the difference between two requests, so a node keeps no state for them
+while no client is polling.
 """
 
 from __future__ import annotations
@@ -23,15 +26,18 @@ from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
 
-AT_ONCE = 100  # queues in a turn of the loop
-COUNTED_AFTER_S = 1.0  # messages a second are counted over this time at least
+AT_ONCE = 100  # Queues examined per event loop iteration.
+COUNTED_AFTER_S = 1.0
 FORGOTTEN_AFTER_S = 60.0
-LOOKED_THROUGH_S = 5.0  # by a node with very many queues
+LOOKED_THROUGH_S = 5.0  # Long enough for a node with very many queues.
 
 
 class OverviewQuery(Struct, frozen=True, forbid_unknown_fields=True):
-    """Queues with `search` in their name; `by`: what the first have most of; `here`: only those
-    that the node itself leads."""
+    """Query parameters of `GET /overview`.
+
+    `search` filters by a substring of the name, `by` selects the sort order, and `most` limits the
+    number of results. With `here`, only the queues that this node leads are considered.
+    """
 
     search: Annotated[str, Meta(max_length=256)] = ""
     by: Literal["depth", "age", "rate", "name"] = "depth"
@@ -40,7 +46,7 @@ class OverviewQuery(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class QueueInBrief(Struct, forbid_unknown_fields=True):
-    """`stored_per_s`: null until it was counted."""
+    """The main statistics of a queue. `stored_per_s` is null until it has been measured."""
 
     queue: str
     ready: Size
@@ -52,8 +58,12 @@ class QueueInBrief(Struct, forbid_unknown_fields=True):
 
 
 class Overview(Struct, forbid_unknown_fields=True):
-    """`matching`: so many queues there are; `messages` in them. `missing`: nodes that did not
-    answer, and why. `cpu_ms`: processor time that a node spent on it, at most."""
+    """The top queues, with totals for all queues that match the search.
+
+    `matching` is the number of such queues, and `messages` is the number of messages in them.
+    `missing` maps each node that did not respond to the reason. `cpu_ms` is the most CPU time that
+    any one node spent on the request.
+    """
 
     queues: list[QueueInBrief]
     matching: Size = 0
@@ -63,6 +73,7 @@ class Overview(Struct, forbid_unknown_fields=True):
 
 
 def depth(queue: QueueInBrief) -> int:
+    """Return the total number of messages in a queue."""
     return queue.ready + queue.in_flight + queue.delayed
 
 
@@ -75,7 +86,11 @@ _ORDER: Mapping[str, Callable[[QueueInBrief], Any]] = {
 
 
 class Overviews:
-    """`figures()`: of the queues that this node leads, as GET /queues has them."""
+    """The handler of `GET /overview`.
+
+    `local_stats` yields the statistics of the queues that this node leads, in the format of
+    `GET /queues`.
+    """
 
     def __init__(
         self, name: str, figures: Callable[[], Iterable[dict[str, Any]]], neighbours: PeerProxy
@@ -89,17 +104,19 @@ class Overviews:
         self._forgetting: asyncio.TimerHandle | None = None
 
     def route(self) -> Route:
+        """Return the route for this handler."""
         return Route(
             "GET",
             "/overview",
             self.answer,
-            "Of all queues those that matter first",
+            "List the top queues by depth, age, rate or name",
             query=OverviewQuery,
             response_types=(Overview,),
-            responses={200: "OK", 400: "Bad input"},
+            responses={200: "OK", 400: "Invalid request"},
         )
 
     async def answer(self, call: Request) -> None:
+        """Rank the local queues, merge in those of the other nodes, and respond."""
         query = read_query(call.target, OverviewQuery)
         found = await self._here(query)
         if not query.here:
@@ -148,7 +165,7 @@ class Overviews:
         )
 
     def _count(self, arrived: dict[str, int]) -> None:
-        """Messages a second, for whoever looks again."""
+        """Compute the write rates since the previous sample, for use in the next response."""
         now_s = monotonic()
         passed_s = now_s - self._counted_s
         if passed_s < COUNTED_AFTER_S:

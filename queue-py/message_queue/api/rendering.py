@@ -1,4 +1,8 @@
-"""Messages as JSON, built by hand: bodies and headers are JSON already and go out byte for byte."""
+"""Rendering of messages as JSON.
+
+The JSON is assembled from byte strings, because bodies and headers are already JSON and must be
+delivered byte for byte.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ def _second(second: int) -> bytes:
 
 @lru_cache(maxsize=1024)
 def timestamp(wall_ms: int) -> bytes:
-    """ISO 8601 with milliseconds; a clock that was off by millennia reads as the epoch."""
+    """Format a time as ISO 8601 with milliseconds. An out-of-range time becomes the Unix epoch."""
     seconds, ms = divmod(wall_ms, 1000)
     if not 0 <= seconds < 253402300800:
         return b"1970-01-01T00:00:00.000Z"
@@ -31,14 +35,14 @@ def timestamp(wall_ms: int) -> bytes:
 
 
 class Slice(msgspec.Struct, frozen=True, gc=False):
-    """Messages with consecutive LSNs that differ in nothing but their bodies."""
+    """A run of messages with consecutive LSNs that differ only in their bodies."""
 
     first: int
     queue: str
     epoch: int
     attempt: int
     seen: int
-    """The attempt that consumers are told of."""
+    """The attempt count that is shown to consumers."""
     wall_ms: int
     headers: bytes | None
     origin: bytes | None
@@ -48,7 +52,7 @@ class Slice(msgspec.Struct, frozen=True, gc=False):
 
 
 def slice_of(entry: Entry, body: bytes) -> Slice:
-    """A single message."""
+    """Return a slice that holds a single message."""
     return Slice(
         entry.lsn,
         entry.queue,
@@ -65,13 +69,16 @@ def slice_of(entry: Entry, body: bytes) -> Slice:
 
 
 def message(partition: int, its: Slice, receipt: bool) -> bytes:
-    """A message as `/consume` (with receipt) and `/peek` (without) show it."""
+    """Render the first message of a slice.
+
+    `/consume` includes the receipt, and `/peek` does not.
+    """
     name, queue = id_bytes(partition, its.first), _json.encode(its.queue)
     return b'{"id":"%b","queue":%b,"body":%b%b' % (name, queue, its.bodies[0], _tail(its, receipt))
 
 
 def messages(partition: int, slices: Sequence[Slice], receipt: bool) -> bytes:
-    """Several of them. What those of a slice have in common is rendered once."""
+    """Render slices as `{"messages":[…]}`, encoding the shared fields once per slice."""
     if len(slices) == 1 == len(slices[0].bodies):
         return b'{"messages":[%b]}' % message(partition, slices[0], receipt)
     parts = [b'{"messages":[']
@@ -86,13 +93,17 @@ def messages(partition: int, slices: Sequence[Slice], receipt: bool) -> bytes:
         each[3::6] = its.bodies
         parts += each
     if len(parts) > 1:
-        parts.pop()  # a comma
+        parts.pop()  # Remove the trailing comma.
     parts.append(b"]}")
     return b"".join(parts)
 
 
 def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
-    """What all of several messages may be acked with; empty: too many pieces, or one message."""
+    """Return a receipt that acknowledges all the messages in `slices` at once.
+
+    Return an empty string if there is only one message, or if the messages form more than
+    `MAX_RUNS` runs.
+    """
     runs: list[tuple[int, int, int, int]] = []
     upto = 0
     for its in slices:
@@ -110,7 +121,7 @@ def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
 
 
 def _tail(its: Slice, receipt: bool) -> bytes:
-    """What comes after the body."""
+    """Render the fields that follow a message's body."""
     named = b',"receipt":"%d.%d"' % (its.epoch, its.attempt) if receipt else b""
     more = b',"suspect":true' if receipt and its.suspect else b""
     if its.group is not None:
@@ -122,5 +133,5 @@ def _tail(its: Slice, receipt: bool) -> bytes:
 
 
 async def json_list(items: Iterable[object]) -> bytes:
-    """Of any length, without holding the loop."""
+    """Encode a list of any length as JSON, yielding to the event loop between chunks."""
     return b"[%b]" % b",".join([_json.encode(some)[1:-1] async for some in iter_chunks(items)])

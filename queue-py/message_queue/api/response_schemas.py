@@ -1,6 +1,8 @@
-"""What successful answers look like, for /openapi.json. Nothing is built from these: bodies are
-rendered where they are known (`rendering.py`, the owner); `tests/test_openapi.py` holds the answers
-of a running cluster to them."""
+"""Schemas of successful responses, used only to generate `/openapi.json`.
+
+The actual bodies are rendered by `rendering.py` or by the queue's owner. `tests/test_openapi.py`
+checks the responses of a running cluster against these schemas.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ Size = Annotated[int, Meta(ge=0)]
 
 
 class Created(Struct, forbid_unknown_fields=True):
-    """A message is stored; `duplicate`: the id is that of the one that it repeats."""
+    """A stored message. If `duplicate` is true, `id` is the ID of the earlier message."""
 
     id: str
     queue: str
@@ -24,8 +26,11 @@ class Created(Struct, forbid_unknown_fields=True):
 
 
 class CreatedBatch(Struct, forbid_unknown_fields=True):
-    """All messages of a batch are stored. `duplicates`: the places of those that repeat others;
-    `duplicate`: all do."""
+    """A stored batch.
+
+    `duplicates` lists the indexes of the messages that were deduplicated. `duplicate` is true if
+    all of them were.
+    """
 
     ids: list[str]
     queue: str
@@ -35,7 +40,7 @@ class CreatedBatch(Struct, forbid_unknown_fields=True):
 
 
 class Seen(Struct, forbid_unknown_fields=True, kw_only=True):
-    """A message that is not leased. A dead letter bears its past as well."""
+    """A message without a lease. A dead letter also has fields that describe its source."""
 
     id: str
     queue: str
@@ -52,7 +57,7 @@ class Seen(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class Delivery(Seen, forbid_unknown_fields=True, kw_only=True):
-    """A message that is leased."""
+    """A leased message."""
 
     attempt: Annotated[int, Meta(ge=1)]
     receipt: str
@@ -60,50 +65,50 @@ class Delivery(Seen, forbid_unknown_fields=True, kw_only=True):
 
 
 class Deliveries(Struct, forbid_unknown_fields=True):
-    """Several of them (`max` was given)."""
+    """A list of leased messages, returned when the request specifies `max`."""
 
     messages: list[Delivery]
 
 
 class Browsed(Struct, forbid_unknown_fields=True):
-    """Ready messages in the order of delivery."""
+    """Messages in the requested state. Ready messages are listed in delivery order."""
 
     messages: list[Seen]
 
 
 class Acknowledged(Struct, forbid_unknown_fields=True):
-    """Gone for ever."""
+    """Confirmation that a message has been removed permanently."""
 
     status: Literal["acknowledged"]
 
 
 class Settled(Struct, forbid_unknown_fields=True):
-    """What became of one id of a batch."""
+    """The result for one message ID in a batch ack."""
 
     message_id: str
     status: Literal["acknowledged", "not found", "overtaken"]
 
 
 class SettledBatch(Struct, forbid_unknown_fields=True):
-    """In the order of `message_ids`."""
+    """The results of a batch ack, in the order of `message_ids`."""
 
     results: list[Settled]
 
 
 class Returned(Struct, forbid_unknown_fields=True):
-    """Given back."""
+    """Confirmation that a message has been returned to its queue."""
 
     status: Literal["returned"]
 
 
 class Extended(Struct, forbid_unknown_fields=True):
-    """Leased for longer."""
+    """Confirmation that a lease has been extended."""
 
     status: Literal["extended"]
 
 
 class InForce(Struct, forbid_unknown_fields=True):
-    """The settings of a queue; null: no limit, or no dead letter queue."""
+    """The settings of a queue. Null means no limit, or no dead-letter queue."""
 
     visibility_ms: Size
     max_deliveries: Size | None
@@ -114,15 +119,18 @@ class InForce(Struct, forbid_unknown_fields=True):
 
 
 class Configured(Struct, forbid_unknown_fields=True):
-    """As they are from now on."""
+    """The settings of a queue after a change."""
 
     queue: str
     settings: InForce
 
 
 class QueueFigures(Struct, forbid_unknown_fields=True):
-    """`dead`: messages in its dead letter queue. `oldest_age_ms`: null of an empty queue.
-    `arrived`: messages since its partition has this leader."""
+    """The statistics, settings and placement of a queue.
+
+    `dead` is the number of messages in its dead-letter queue. `oldest_age_ms` is null if the queue
+    is empty. `arrived` counts the messages stored since the current leader took over.
+    """
 
     queue: str
     ready: Size
@@ -141,7 +149,11 @@ class QueueFigures(Struct, forbid_unknown_fields=True):
 
 
 class QueueList(Struct, forbid_unknown_fields=True):
-    """`complete`: false while an owner cannot be asked. `next`: there is another page."""
+    """One page of queues.
+
+    `complete` is false if an owner could not be reached. `next` is present if there is another
+    page.
+    """
 
     queues: list[QueueFigures]
     complete: bool
@@ -149,7 +161,7 @@ class QueueList(Struct, forbid_unknown_fields=True):
 
 
 class Purged(Struct, forbid_unknown_fields=True):
-    """`messages`: how many ended."""
+    """The result of a purge or a delete. `messages` is the number of messages removed."""
 
     status: Literal["purged", "deleted"]
     queue: str
@@ -157,7 +169,11 @@ class Purged(Struct, forbid_unknown_fields=True):
 
 
 class Redriven(Struct, forbid_unknown_fields=True):
-    """`queue`: where the letters lay; `status` `redriving`: it goes on after the answer."""
+    """The result of a redrive.
+
+    `queue` is the dead-letter queue. The status `redriving` means that the move continues in the
+    background.
+    """
 
     status: Literal["redriven", "redriving"]
     queue: str
@@ -166,7 +182,7 @@ class Redriven(Struct, forbid_unknown_fields=True):
 
 
 class RingChange(Struct, forbid_unknown_fields=True):
-    """A change under way; `moved` of `partitions` are in place."""
+    """A ring change in progress, in which `moved` out of `partitions` have moved so far."""
 
     kind: Literal["join", "leave"]
     position: Size
@@ -176,7 +192,7 @@ class RingChange(Struct, forbid_unknown_fields=True):
 
 
 class RingNode(Struct, forbid_unknown_fields=True):
-    """`owned`: partitions."""
+    """A member of the ring. `owned` is the number of partitions that it leads."""
 
     position: Size
     id: str | None
@@ -186,7 +202,7 @@ class RingNode(Struct, forbid_unknown_fields=True):
 
 
 class Placement(Struct, forbid_unknown_fields=True):
-    """`owner` null: nobody, for the moment."""
+    """The replicas of a partition. `owner` is null while the partition has no leader."""
 
     partition: Size
     owner: str | None
@@ -195,7 +211,7 @@ class Placement(Struct, forbid_unknown_fields=True):
 
 
 class Ring(Struct, forbid_unknown_fields=True):
-    """`partitions`: all 64, or the one of `queue`."""
+    """The ring. `partitions` lists all 64 partitions, or only the one that holds `queue`."""
 
     version: Size
     virtual_nodes: Size
@@ -207,7 +223,11 @@ class Ring(Struct, forbid_unknown_fields=True):
 
 
 class RingAnswer(Struct, forbid_unknown_fields=True):
-    """`version`: of the ring that the change has made; it is done when that is passed."""
+    """The result of a join or leave request.
+
+    `version` is the ring version that started the change. The change is complete when the ring has
+    a higher version.
+    """
 
     status: Literal["joining", "leaving", "member", "left"]
     addr: str

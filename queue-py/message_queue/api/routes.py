@@ -1,4 +1,4 @@
-"""The HTTP table: handlers that decode, ask the service, and answer now or when it knows."""
+"""The HTTP routes and their handlers, which decode a request and pass it to the service."""
 
 from __future__ import annotations
 
@@ -84,12 +84,19 @@ _ring = msgspec.json.Decoder(RingBody)
 _encode = msgspec.json.Encoder().encode
 NAME = "message-queue"
 MAX_REMEMBERED_BYTES = 512
-"""Of a consumer's query: it asks the same all day long, so the last thousand need no reading."""
+"""Longest consume query that is cached after parsing.
+
+Consumers repeat the same query constantly.
+"""
 
 
 class Handlers:
-    """Most answer in the turn of the loop in which the leader does, without a task. They give a
-    coroutine for what may have to wait, or asks several nodes."""
+    """The request handlers. Their names are the operation IDs in `/openapi.json`.
+
+    The frequent ones respond from a callback, in the same event loop iteration as the leader, and
+    need no task. A handler returns a coroutine only if it may have to wait or to contact several
+    nodes.
+    """
 
     def __init__(self, service: Service, metrics: Metrics, streams: Streams) -> None:
         self._service = service
@@ -97,28 +104,32 @@ class Handlers:
         self._streams = streams
         self._loop = asyncio.get_running_loop()
 
-    # --- messages ---------------------------------------------------------------------------------
+    # --- Messages ---------------------------------------------------------------------------------
 
     def produce(self, call: Request) -> None:
+        """Handle `POST /produce`."""
         self._service.begin(produce_of(call), partial(_tell, call), read_forward(call))
 
     def nack(self, call: Request) -> None:
+        """Handle `POST /nack`."""
         self._service.begin(nack_of(call.body), partial(_tell, call), read_forward(call))
 
     def extend(self, call: Request) -> None:
+        """Handle `POST /extend`."""
         self._service.begin(extend_of(call.body), partial(_tell, call), read_forward(call))
 
     async def _ask(self, operation: Operation, call: Request, *, forward: bool) -> None:
         respond(await self._service.execute(operation, forward), call)
 
     def consume(self, call: Request) -> Coroutine[Any, Any, None] | None:
+        """Handle `GET /consume`."""
         short = len(call.target) <= MAX_REMEMBERED_BYTES
         return self._fetch(*(_wanted if short else _wanted.__wrapped__)(call.target), call)
 
     def _fetch(
         self, operation: Consume, forward: bool, call: Request
     ) -> Coroutine[Any, Any, None] | None:
-        """Lease and deliver, in this very turn of the loop if something is ready here."""
+        """Deliver immediately if a message is ready on this node, or else return a coroutine."""
         if not call.is_open:
             return None
         delivered = self._service.consume_now(operation) if forward else None
@@ -131,13 +142,14 @@ class Handlers:
         _deliver(await self._service.consume(operation, forward), call)
 
     def ack(self, call: Request) -> None:
+        """Handle `POST /ack`, and then consume if the request has a `next` field."""
         asked, ids = ack_of(call.body)
         forward = read_forward(call)
         statuses: dict[int, int] = {}
 
         def done(answer: Answer) -> None:
             if asked.next is not None and set(statuses.values()) == {200}:
-                # Not now: the leader is in the middle of telling its answers.
+                # Defer the consume, because the leader is still completing its batch.
                 fetch = partial(self._fetch, consume_of(asked.next), forward)
                 self._loop.call_soon(run_handler, fetch, call)
             else:
@@ -150,21 +162,25 @@ class Handlers:
         settle([pending], self._service, self._metrics, forward)
 
     async def stream(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Handle `GET /stream`."""
         read_query(request.raw_path, NoQuery)
         return await self._streams.serve(request)
 
-    # --- queues -----------------------------------------------------------------------------------
+    # --- Queues -----------------------------------------------------------------------------------
 
     async def queues(self, call: Request) -> None:
+        """Handle `GET /queues`."""
         query = read_query(call.target, QueuesQuery)
         page = await self._service.queues(query.after, query.most)
         call.respond(_encode(page | {"queues": msgspec.Raw(await json_list(page["queues"]))}))
 
     async def queue(self, call: Request) -> None:
+        """Handle `GET /queues/{queue}`."""
         read_query(call.target, NoQuery)
         respond(await self._service.describe_queue(queue_name(call)), call)
 
     async def configure(self, call: Request) -> None:
+        """Handle `PUT /queues/{queue}`."""
         body = decode_json(call.body, _settings)
         forward = read_forward(call)
         name = queue_name(call)
@@ -173,34 +189,41 @@ class Handlers:
         respond(await self._service.configure(name, _encode(body), forward), call)
 
     async def peek(self, call: Request) -> None:
+        """Handle `GET /queues/{queue}/peek`."""
         query = read_query(call.target, PeekQuery)
         await self._ask(Peek(queue_name(call), query.max, query.state), call, forward=query.forward)
 
     async def purge(self, call: Request) -> None:
+        """Handle `DELETE /queues/{queue}/messages`."""
         operation = Purge(queue_name(call), delete=False)
         await self._ask(operation, call, forward=read_forward(call))
 
     async def delete(self, call: Request) -> None:
+        """Handle `DELETE /queues/{queue}`."""
         operation = Purge(queue_name(call), delete=True)
         await self._ask(operation, call, forward=read_forward(call))
 
     async def redrive(self, call: Request) -> None:
+        """Handle `POST /queues/{queue}/redrive`."""
         query = read_query(call.target, RedriveQuery)
         body = decode_json(call.body, _redrive) if call.body else None
         most = body.max if body is not None and query.max is None else query.max
         asked = self._service.redrive(queue_name(call), most, query.forward)
         respond(await asked, call)
 
-    # --- the ring ---------------------------------------------------------------------------------
+    # --- Ring -------------------------------------------------------------------------------------
 
     def ring(self, call: Request) -> None:
+        """Handle `GET /ring`."""
         query = read_query(call.target, RingQuery)
         call.respond(_encode(self._service.ring(query.queue)))
 
     async def join(self, call: Request) -> None:
+        """Handle `POST /admin/join`."""
         await self._change_ring(call, join=True)
 
     async def leave(self, call: Request) -> None:
+        """Handle `POST /admin/leave`."""
         await self._change_ring(call, join=False)
 
     async def _change_ring(self, call: Request, *, join: bool) -> None:
@@ -215,35 +238,35 @@ class Handlers:
 
 @lru_cache(maxsize=1024)
 def _wanted(target: str) -> tuple[Consume, bool]:
-    """What a GET /consume asks for, and whether another node may be asked. Raises ApiError 400."""
+    """Return the operation and the `forward` flag of a consume query, or raise `ApiError`."""
     query = read_query(target, ConsumeQuery)
     return consume_of(query), query.forward
 
 
 def _tell(call: Request, answer: Answer) -> None:
-    """Pass on what a leader answered. Never raises: the leader is in the middle of its work."""
+    """Send a leader's response without raising, because the leader is in the middle of a batch."""
     run_handler(partial(respond, answer), call)
 
 
 def _deliver(delivered: Delivered, call: Request) -> None:
-    """A client that has hung up before it is answered has leased nothing."""
+    """Send a delivery, and undo its leases if the client has already disconnected."""
     call.on_disconnect = delivered.undo
     respond(delivered.answer, call)
 
 
 _DONE = {
-    200: "Done",
-    400: "Bad input",
-    404: "Never issued",
-    409: "Overtaken",
+    200: "OK",
+    400: "Invalid request",
+    404: "The message ID was never issued",
+    409: "The receipt is wrong or superseded",
     421: "Wrong node (forward=false)",
     503: "No quorum",
 }
-_ROUTED = {200: "OK", 400: "Bad input", 421: "Wrong node (forward=false)", 503: "No quorum"}
+_ROUTED = {200: "OK", 400: "Invalid request", 421: "Wrong node (forward=false)", 503: "No quorum"}
 _CHANGED = {
-    202: "Accepted: partitions begin to move",
-    200: "It is so already",
-    400: "Bad input",
+    202: "Accepted: partitions are starting to move",
+    200: "The ring is already in the requested state",
+    400: "Invalid request",
     409: "Another change is in progress, or too few nodes would be left",
     503: "No quorum",
 }
@@ -259,8 +282,18 @@ def api(
     peer_routes: Sequence[Route] = (),
     neighbours: PeerProxy | None = None,
 ) -> Api:
-    """What the node's front answers by. `tokens`: who may do what (None: everybody everything);
-    `peer_routes`: what only nodes ask; `neighbours`: the others, asked for the page."""
+    """Build the API that the node's HTTP server serves.
+
+    Args:
+        service: The node's operations.
+        config: The node's configuration.
+        metrics: The node's counters.
+        events: The source of `/events`.
+        streams: The handler of `/stream`.
+        tokens: The accepted tokens and their permissions, or None to allow every request.
+        peer_routes: Routes that do their own authentication, such as those for peers.
+        peers: Access to the other nodes, for the dashboard's cluster-wide routes.
+    """
     own = _table(Handlers(service, metrics, streams))
     if neighbours is not None:
         url = f"{config.check_cluster_secret}://{config.public_addr}"
@@ -287,7 +320,7 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "POST",
             "/produce",
             on.produce,
-            "Store a message, or a batch of them",
+            "Store a message or a batch of messages",
             "write",
             body=ProduceBody,
             body_variants=ONE_OR_MANY,
@@ -316,19 +349,19 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "POST",
             "/ack",
             on.ack,
-            "Acknowledge messages: they are gone for ever",
+            "Acknowledge messages and remove them permanently",
             "write",
             body=AckBody,
             body_variants=ONE_ID_OR_MANY,
             query=RouteQuery,
             response_types=(Acknowledged, SettledBatch, Delivery, Deliveries),
-            responses={204: "Acknowledged, and nothing to deliver next", **_DONE},
+            responses={204: "Acknowledged, and no next message is ready", **_DONE},
         ),
         Route(
             "POST",
             "/nack",
             on.nack,
-            "Give a message back",
+            "Return a message to its queue",
             "write",
             body=NackBody,
             query=RouteQuery,
@@ -339,7 +372,7 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "POST",
             "/extend",
             on.extend,
-            "Lengthen a lease",
+            "Extend a lease",
             "write",
             body=ExtendBody,
             query=RouteQuery,
@@ -350,18 +383,18 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "GET",
             "/queues",
             on.queues,
-            "All queues",
+            "List queues",
             query=QueuesQuery,
             response_types=(QueueList,),
-            responses={200: "OK", 400: "Bad input"},
+            responses={200: "OK", 400: "Invalid request"},
         ),
         Route(
             "GET",
             "/queues/{queue}",
             on.queue,
-            "One queue",
+            "Get a queue's statistics and settings",
             response_types=(QueueFigures,),
-            responses={200: "OK", 400: "Bad input", 404: "No such queue", 503: "No quorum"},
+            responses={200: "OK", 400: "Invalid request", 404: "No such queue", 503: "No quorum"},
         ),
         Route(
             "PUT",
@@ -388,7 +421,7 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "GET",
             "/queues/{queue}/peek",
             on.peek,
-            "Browse without leasing",
+            "List messages without leasing them",
             query=PeekQuery,
             response_types=(Browsed,),
             responses=_ROUTED,
@@ -407,28 +440,28 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "POST",
             "/queues/{queue}/redrive",
             on.redrive,
-            "Send dead letters back to their source",
+            "Move dead letters back to their source queue",
             "admin",
             body=RedriveBody,
             body_is_optional=True,
             query=RedriveQuery,
             response_types=(Redriven,),
-            responses={409: "A redrive is under way", **_ROUTED},
+            responses={409: "A redrive is already in progress", **_ROUTED},
         ),
         Route(
             "GET",
             "/ring",
             on.ring,
-            "Placement of queues and partitions",
+            "Get the placement of queues and partitions",
             query=RingQuery,
             response_types=(Ring,),
-            responses={200: "OK", 400: "Bad input"},
+            responses={200: "OK", 400: "Invalid request"},
         ),
         Route(
             "POST",
             "/admin/join",
             on.join,
-            "Let a node into the ring; progress on /events and /ring",
+            "Add a node to the ring (see /events and /ring for progress)",
             "admin",
             body=RingBody,
             response_types=(RingAnswer,),
@@ -438,7 +471,7 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "POST",
             "/admin/leave",
             on.leave,
-            "Have a node hand everything over and leave the ring",
+            "Move a node's partitions away and remove it from the ring",
             "admin",
             body=RingBody,
             response_types=(RingAnswer,),
@@ -448,10 +481,10 @@ def _table(on: Handlers) -> tuple[Route, ...]:
             "GET",
             "/stream",
             on.stream,
-            "The same service over a WebSocket",
+            "Produce and consume over a WebSocket",
             "write",
             responses={
-                101: "Frames of JSON from here on",
+                101: "Switching to the WebSocket protocol",
                 400: "Bad handshake",
                 426: "WebSocket upgrade required",
                 503: "Too many streams",

@@ -1,5 +1,6 @@
-"""Requests: as frozen structs, decoded so that bad input is a 400 naming the field, and as the
-operations that they ask for.
+"""Request schemas, and the conversion of requests into operations.
+
+Invalid input results in a 400 response that names the offending field.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ Lifetime = Annotated[int, Meta(ge=1, le=MAX_LIFETIME_MS)]
 Priority = Annotated[int, Meta(ge=0, le=9)]
 Most = Annotated[int, Meta(ge=1, le=MAX_BATCH)]
 ReceiptText = Annotated[str, Meta(max_length=64)]
-"""Opaque to clients: one that was never given is refused like one that is overtaken (409)."""
+"""Receipts are opaque to clients.
+
+One that was never issued is rejected with 409, like a superseded one.
+"""
 IdText = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
@@ -53,13 +57,13 @@ HeaderValue = str | int | float | bool | None
 Headers = dict[
     str, Annotated[msgspec.Raw, Meta(extra_json_schema=msgspec.json.schema(HeaderValue))]
 ]
-"""As texts, so that numbers keep their digits; `_headers` checks them."""
+"""Values stay undecoded so that numbers keep their digits. `_encode_headers` validates them."""
 Forms = Sequence[Mapping[str, object]]
-"""JSON schemas, exactly one of which a body has to fit."""
+"""JSON schemas of which a body must match exactly one."""
 
 
 class MessageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One message in `messages`."""
+    """One message of a batch produce."""
 
     body: msgspec.Raw
     headers: Headers | None = None
@@ -71,7 +75,7 @@ class MessageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ProduceBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /produce: `body` (one message) or `messages` (a batch)."""
+    """The body of `POST /produce`, with either `body` for one message or `messages` for a batch."""
 
     queue: Name
     body: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
@@ -91,7 +95,7 @@ ONE_OR_MANY: Forms = [
     {
         "required": ["messages"],
         "not": {"required": ["body"]},
-        "properties": {  # they belong into each message
+        "properties": {  # In a batch, these options are set on each message instead.
             "headers": {"enum": [None, {}]},
             "delay_ms": {"const": 0},
             "priority": {"const": 0},
@@ -101,11 +105,11 @@ ONE_OR_MANY: Forms = [
         },
     },
 ]
-"""Of ProduceBody, as a JSON schema says it."""
+"""The two forms of `ProduceBody`."""
 
 
 class ConsumeQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """GET /consume."""
+    """Query parameters of `GET /consume`."""
 
     queue: Name
     max: Most | None = None
@@ -115,7 +119,7 @@ class ConsumeQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NextBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What to fetch after an ack."""
+    """A consume to perform after a successful ack."""
 
     queue: Name
     max: Most | None = None
@@ -124,7 +128,7 @@ class NextBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AckBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /ack: `message_id` or `message_ids`."""
+    """The body of `POST /ack`, with either `message_id` or `message_ids`."""
 
     message_id: IdText | None = None
     message_ids: Annotated[list[IdText], Meta(min_length=1, max_length=MAX_BATCH)] | None = None
@@ -146,11 +150,11 @@ ONE_ID_OR_MANY: Forms = [
         },
     },
 ]
-"""Of AckBody, as a JSON schema says it."""
+"""The two forms of `AckBody`."""
 
 
 class NackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /nack."""
+    """The body of `POST /nack`."""
 
     message_id: IdText
     receipt: ReceiptText | None = None
@@ -158,7 +162,7 @@ class NackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ExtendBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /extend."""
+    """The body of `POST /extend`."""
 
     message_id: IdText
     visibility_ms: Visibility
@@ -166,7 +170,7 @@ class ExtendBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """PUT /queues/{q}: what is left out stays as it is."""
+    """The body of `PUT /queues/{queue}`. Omitted settings stay unchanged."""
 
     visibility_ms: Visibility | msgspec.UnsetType = msgspec.UNSET
     max_deliveries: Annotated[int, Meta(ge=1, le=1000000)] | msgspec.UnsetType | None = (
@@ -178,20 +182,20 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RouteQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Whether another node may be asked."""
+    """The query parameter that controls whether a request may be forwarded to the owner."""
 
     forward: bool = True
 
 
 class QueuesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """GET /queues: all of them, or a page. `after`: the `next` of the page before."""
+    """Query parameters of `GET /queues`. `after` is the `next` value of the previous page."""
 
     most: Most | None = None
     after: Annotated[str, Meta(max_length=256)] = ""
 
 
 class PeekQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """GET /queues/{q}/peek."""
+    """Query parameters of `GET /queues/{queue}/peek`."""
 
     max: Most = 1
     state: Literal["ready", "in_flight", "delayed"] = "ready"
@@ -199,38 +203,45 @@ class PeekQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RedriveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The same in the body, which may be left out."""
+    """The optional body of a redrive request, an alternative to the `max` query parameter."""
 
     max: Annotated[int, msgspec.Meta(ge=1, le=2**53)] | None = None
 
 
 class RedriveQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /queues/{q}/redrive: `q` is the source, or the dead letter queue itself. Without `max`:
-    all that are there."""
+    """Query parameters of `POST /queues/{queue}/redrive`.
+
+    The queue in the path is either the source queue or the dead-letter queue itself. Without `max`,
+    all current dead letters are moved.
+    """
 
     max: Annotated[int, msgspec.Meta(ge=1, le=2**53)] | None = None
     forward: bool = True
 
 
 class RingQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """GET /ring."""
+    """Query parameters of `GET /ring`."""
 
     queue: Name | None = None
 
 
 class RingBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /admin/join and /admin/leave: a node's `host:port`, as its `--addr` names it."""
+    """The body of `POST /admin/join` and `POST /admin/leave`: a node's `host:port` address."""
 
     addr: Annotated[str, msgspec.Meta(min_length=3, max_length=300)]
 
 
 class NoQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """No parameter is known here."""
+    """The query of a route that accepts no parameters."""
 
 
 def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
-    """A JSON text as the decoder's type, whatever program wrote it. Raises ApiError 400."""
-    if not body.isascii():  # msgspec.Raw takes its bytes as they are
+    """Decode a request body, converting it to UTF-8 first if necessary.
+
+    Raises:
+        ApiError: 400 if the body is invalid or nested too deeply.
+    """
+    if not body.isascii():  # Check the encoding here, because `msgspec.Raw` does not validate it.
         try:
             body.decode()
         except UnicodeDecodeError:
@@ -246,7 +257,7 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
 
 
 def read_query(target: str, struct: type[T]) -> T:
-    """What stands behind the `?` as `struct` (numbers are read from text); raises ApiError 400."""
+    """Parse the query string of `target` into `struct`. Raise `ApiError` (400) if it is invalid."""
     try:
         return msgspec.convert(request.parse_query(target), struct, strict=False)
     except msgspec.ValidationError as e:
@@ -254,15 +265,18 @@ def read_query(target: str, struct: type[T]) -> T:
 
 
 def check_name(value: str, field: str) -> str:
-    """Names are at most 256 *bytes* (msgspec counts characters) and hold no NUL."""
+    """Return `value` if it has at most 256 bytes and no NUL, or else raise `ApiError` (400).
+
+    The schema cannot enforce the limit, because msgspec counts characters instead of bytes.
+    """
     if len(value) > 64 and len(value.encode()) > 256:
         raise ApiError(400, "Invalid field", field=field, detail="Expected at most 256 bytes")
     if "\x00" in value:
-        raise ApiError(400, "Invalid field", field=field, detail="Expected no NUL")
+        raise ApiError(400, "Invalid field", field=field, detail="Must not contain a NUL character")
     return value
 
 
-# --- between HTTP and the operations --------------------------------------------------------------
+# --- Conversion between HTTP and operations -------------------------------------------------------
 
 
 _json = msgspec.json.Encoder()
@@ -278,7 +292,7 @@ _TRACESTATE = re.compile(r"[ -~]{1,512}")
 
 
 def error_of(answer: Answer) -> ApiError:
-    """The error that an answer of the leader (400 and above) means."""
+    """Convert a leader's error response (status 400 or above) into an `ApiError`."""
     details: dict[str, Any] = msgspec.json.decode(answer.body, type=dict[str, Any])
     error = details.pop("error", "Internal error")
     headers = {"Retry-After": str(answer.retry_after_s)} if answer.retry_after_s else None
@@ -286,19 +300,19 @@ def error_of(answer: Answer) -> ApiError:
 
 
 def respond(answer: Answer, call: Request) -> None:
-    """Answer as the leader did. Raises its refusal as ApiError."""
+    """Send a leader's response to the client, or raise it as an `ApiError` if it is an error."""
     if answer.status >= 400:
         raise error_of(answer)
     call.respond(answer.body, answer.status)
 
 
 def read_forward(call: Request) -> bool:
-    """`?forward=`, true unless said otherwise."""
+    """Return the `forward` query parameter, which defaults to true."""
     return "?" not in call.target or read_query(call.target, RouteQuery).forward
 
 
 def queue_name(call: Request) -> str:
-    """The queue in the path."""
+    """Return the validated queue name from the request's path."""
     name = call.path_params["queue"]
     if len(name) > 256:
         raise ApiError(400, "Invalid field", field="queue", detail="Expected at most 256 bytes")
@@ -306,7 +320,7 @@ def queue_name(call: Request) -> str:
 
 
 def produce_of(call: Request) -> Produce:
-    """What a POST /produce asks for. Raises ApiError 400."""
+    """Convert a `POST /produce` request into an operation, or raise `ApiError` (400)."""
     asked = decode_json(call.body, _produce)
     queue = check_name(asked.queue, "queue")
     messages, batch = new_messages(asked)
@@ -316,7 +330,7 @@ def produce_of(call: Request) -> Produce:
 
 
 def _trace_context(headers: Mapping[str, str]) -> dict[str, str]:
-    """W3C Trace Context. What is malformed is passed over: tracing fails no request."""
+    """Extract the W3C Trace Context. Ignore malformed values, so that tracing fails no request."""
     parent = headers.get("traceparent")
     if parent is None or not _TRACEPARENT.fullmatch(parent := parent.strip()):
         return {}
@@ -325,7 +339,7 @@ def _trace_context(headers: Mapping[str, str]) -> dict[str, str]:
 
 
 def _traced(message: NewMessage, trace: dict[str, str]) -> NewMessage:
-    """A context that the message has by itself stays."""
+    """Add the trace context to a message's headers, unless the message has its own."""
     own = msgspec.json.decode(message.headers or b"{}", type=dict[str, msgspec.Raw])
     if any(name.lower() == "traceparent" for name in own):
         return message
@@ -333,7 +347,7 @@ def _traced(message: NewMessage, trace: dict[str, str]) -> NewMessage:
 
 
 def consume_of(query: ConsumeQuery | NextBody) -> Consume:
-    """What GET /consume, or the `next` of an ack, asks for. Raises ApiError 400."""
+    """Convert a consume query or an ack's `next` into an operation, or raise `ApiError` (400)."""
     return Consume(
         check_name(query.queue, "queue"),
         query.max or 1,
@@ -344,34 +358,38 @@ def consume_of(query: ConsumeQuery | NextBody) -> Consume:
 
 
 def ack_of(body: bytes) -> tuple[AckBody, list[str]]:
-    """The body of POST /ack, and the ids in it. Raises ApiError 400."""
+    """Return the decoded body of `POST /ack` and its message IDs, or raise `ApiError` (400)."""
     asked = decode_json(body, _ack)
     return asked, ids_of(asked)
 
 
 def nack_of(body: bytes) -> Nack:
-    """What the body of POST /nack asks for. Raises ApiError 400 or 404."""
+    """Convert the body of `POST /nack` into an operation, or raise `ApiError` (400 or 404)."""
     asked = decode_json(body, _nack)
     return Nack(*known_id(asked.message_id), asked.receipt, asked.delay_ms)
 
 
 def extend_of(body: bytes) -> Extend:
-    """What the body of POST /extend asks for. Raises ApiError 400 or 404."""
+    """Convert the body of `POST /extend` into an operation, or raise `ApiError` (400 or 404)."""
     asked = decode_json(body, _extend)
     return Extend(*known_id(asked.message_id), asked.receipt, asked.visibility_ms)
 
 
 def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
-    """The messages of a request, and whether it was a batch."""
+    """Return the messages of a produce request, and whether the request is a batch."""
     if body.messages is UNSET:
         if body.body is UNSET:
             raise ApiError(400, "Missing field", field="body")
         return (_message(body, body.body),), False
     if body.body is not UNSET:
-        raise ApiError(400, "Invalid field", field="body", detail="Not together with messages")
+        raise ApiError(
+            400, "Invalid field", field="body", detail="Cannot be combined with messages"
+        )
     for field in ("headers", "delay_ms", "priority", "ttl_ms", "dedupe_id", "group_id"):
         if getattr(body, field):
-            raise ApiError(400, "Invalid field", field=field, detail="Belongs into each message")
+            raise ApiError(
+                400, "Invalid field", field=field, detail="Must be set on each message of a batch"
+            )
     return tuple([_message(its, its.body, at) for at, its in enumerate(body.messages)]), True
 
 
@@ -388,7 +406,10 @@ def _message(fields: ProduceBody | MessageBody, body: msgspec.Raw, place: int = 
 
 
 def _headers(headers: Headers, place: int) -> bytes:
-    """As they came. `place`: of their message in a batch. Raises ApiError 400."""
+    """Validate headers and encode them with their values unchanged, or raise `ApiError` (400).
+
+    `index` is the position of the message in its batch, or -1 for a single message.
+    """
     text = _json.encode(headers)
     try:
         _header_values.decode(text)
@@ -399,7 +420,7 @@ def _headers(headers: Headers, place: int) -> bytes:
 
 
 def known_id(text: str) -> MessageName:
-    """What an id names. One that no node can have issued is 404 at once."""
+    """Parse a message ID. Raise `ApiError` (404) if no node can have issued it."""
     name = parse_id(text)
     if name is None:
         raise ApiError(404, "Message not found", id=text)
@@ -407,18 +428,23 @@ def known_id(text: str) -> MessageName:
 
 
 def ids_of(body: AckBody) -> list[str]:
-    """The ids of an ack, exactly one of its two forms. What it wants next is judged as well, for a
-    request that is refused changes nothing. Raises ApiError 400."""
+    """Return the message IDs of an ack, or raise `ApiError` (400) if the ack is invalid.
+
+    The `next` field is validated here too, because a rejected request must not change anything.
+    """
     if body.next is not None:
         check_name(body.next.queue, "next.queue")
     if body.message_id is not None:
         if body.message_ids is not None:
             raise ApiError(
-                400, "Invalid field", field="message_ids", detail="Not together with message_id"
+                400,
+                "Invalid field",
+                field="message_ids",
+                detail="Cannot be combined with message_id",
             )
         return [body.message_id]
     if body.message_ids is None:
         raise ApiError(400, "Missing field", field="message_id")
     if body.receipt is not None:
-        raise ApiError(400, "Invalid field", field="receipt", detail="Needs a single message_id")
+        raise ApiError(400, "Invalid field", field="receipt", detail="Requires a single message_id")
     return body.message_ids

@@ -1,17 +1,16 @@
-"""GET /stream: the service for clients that stay, over one WebSocket. The frames: `frames.py`.
+"""`GET /stream`: producing and consuming over one WebSocket. See `frames.py` for the format.
 
-```
-frame ─▶ items ─▶ service.begin(operation, done) ─┐ many under way, no task for any
-acks: those of all streams in a turn, together ───┤
-feeders: one a subscription, while it has credit ─┤
-                                                  ▼
-flush: all that one turn of the loop had to say to a client leaves as one frame
-```
+Each request item is started with a callback, so many can be in flight without a task for each. Acks
+that arrive on any stream in the same step are sent to their leaders together. Each subscription has
+a task that consumes while it has credit. All output that one step produces for a client is sent as
+one frame.
 
-Bounded on all sides: items under way (429), credit, subscriptions, connections. Who does not read
-what it is sent is not read from either. A delivery that was not handed to the connection when it
-closed has leased nothing; one that was stays leased until its time is over, so that a client may
-come back, to any node, and settle it.
+The numbers of connections, subscriptions and items in flight are limited, and so is credit. If a
+client does not read its output, the server stops reading the client's input.
+
+When a connection closes, deliveries that were not yet written to it are undone. Those that were
+written stay leased until their leases expire, so the client can reconnect to any node and settle
+them.
 """
 
 from __future__ import annotations
@@ -60,31 +59,36 @@ from message_queue.vendor.nodekit.http.errors import ApiError
 log = logging.getLogger(__name__)
 
 MAX_STREAMS = 4096
-"""Connections of one node."""
+"""Maximum number of stream connections per node."""
 MAX_SUBSCRIPTIONS = 64
-"""Of one connection."""
+"""Maximum number of subscriptions per connection."""
 MAX_UNDER_WAY = 4096
-"""Items of one connection that are not answered yet; more are refused (429)."""
+"""Maximum number of items per connection that await a response. Further ones get 429."""
 UNSENT_BYTES = 4 << 20
-"""Beyond this nothing is read from the client until it has taken some of it."""
+"""While more output than this is buffered, the server does not read from the client."""
 FRAME_BYTES = 1 << 20
 HEARTBEAT_S = 15.0
 FLUSH_S = 0.3
-"""How long a stopping node waits for answers under way."""
+"""How long a stopping node waits for responses in flight, and then for the close handshake."""
 PUT_OFF_S = 0.03
-"""Half a window is at the client: what credit came with an ack may wait so long for its answer."""
+"""How long a delivery may wait for the response to an ack, so that both share a frame.
+
+This applies only while the client holds at least half its window.
+"""
 _DRY_S = (0.05, 0.2)
 _TROUBLE_S = (0.1, 0.5)
 _OK = Answer(200, b'{"status":"ok"}')
 
 
 class Streams:
-    """All streams of a node."""
+    """The set of all stream connections of a node.
+
+    `max_bytes` is the size limit for a client's frame.
+    """
 
     def __init__(
         self, service: Service, metrics: Metrics, max_bytes: int, turn: StepScheduler
     ) -> None:
-        """`max_bytes`: of a client's frame."""
         self.turn = turn
         self.service = service
         self.metrics = metrics
@@ -93,13 +97,15 @@ class Streams:
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self.acks: list[PendingAck] = []
-        """Of all streams in this turn of the loop: they take the way to their leaders together."""
+        """Acks received on any stream during the current step, which are sent to their leaders
+        together.
+        """
         self.put_off: dict[_Stream, float] = {}
-        """Whose deliveries wait for the answer to an ack, and until when; the oldest first."""
+        """The deadline of each stream whose deliveries wait for an ack's response, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
 
     async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
-        """The handler of GET /stream."""
+        """Upgrade the request to a WebSocket, and serve it until it closes."""
         if request.headers.get("Upgrade", "").lower() != "websocket":
             raise ApiError(426, "WebSocket upgrade required", headers={"Upgrade": "websocket"})
         if self._closed or len(self._open) >= MAX_STREAMS:
@@ -113,25 +119,30 @@ class Streams:
             self._open.discard(stream)
 
     async def stop(self) -> None:
-        """The node stops: no new work, a moment for the answers under way, then 1001 (going away):
-        clients go on at another node."""
+        """Reject new items, wait briefly for those in flight, and close all connections.
+
+        The close code 1001 (going away) makes clients reconnect to another node.
+        """
         self._closed = True
         await asyncio.gather(*(stream.stop() for stream in list(self._open)))
 
     def settle(self) -> None:
-        """Send off the acks that have gathered."""
+        """Send the collected acks to their leaders."""
         acks, self.acks = self.acks, []
         if acks:
             settle(acks, self.service, self.metrics)
 
     def wait_for_acks(self, stream: _Stream) -> None:
-        """It is fed after `PUT_OFF_S`, unless it has left `put_off` by then."""
+        """Resume the stream's deferred deliveries after `MAX_DELIVERY_DEFER_S` at the latest."""
         due_s = self.put_off[stream] = self._loop.time() + PUT_OFF_S
         if self._timer is None:
             self._timer = self._loop.call_at(due_s, self._feed_late, due_s)
 
     def _feed_late(self, now_s: float) -> None:
-        """One timer serves many acks: what it was set for has mostly left long ago."""
+        """Resume the streams whose deadline has passed, and set the timer for the next one.
+
+        All streams share one timer, because most of them resume long before their deadline.
+        """
         self._timer = None
         for stream, due_s in list(self.put_off.items()):
             if due_s > now_s:
@@ -141,7 +152,7 @@ class Streams:
 
 
 class _Stream:
-    """One connection. Everything runs on the event loop."""
+    """One WebSocket connection. All methods run on the event loop."""
 
     def __init__(self, streams: Streams) -> None:
         self._ws: WebSocket
@@ -153,23 +164,25 @@ class _Stream:
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
         self._undelivered: dict[int, Delivered] = {}
-        """Those of `_unsent`, by place, that leased something."""
+        """The deliveries in `_unsent`, by index. They are undone if the connection closes."""
         self._flushing = False
         self._drained: asyncio.Event | None = None
-        """While too much is unsent: nothing is read or delivered until it is set."""
+        """Present while the output buffer is too large.
+
+        Reading and delivering pause until it is set.
+        """
         self._under_way = 0
         self._subscriptions: dict[Cid, Subscriber] = {}
         self._acking = 0
-        """Acks under way."""
         self._later: list[Subscriber] = []
-        """Have credit, and wait for the answers to those; `PUT_OFF_S` at most."""
+        """Subscriptions with credit whose delivery waits for the response to an ack."""
         self._closed = False
         self._stopping = False
         self._idle = asyncio.Event()
-        """Stopping, and nothing is under way or unsent."""
+        """Set once the stream is stopping and has nothing in flight or unsent."""
 
     async def run(self, request: web.BaseRequest, max_bytes: int) -> web.StreamResponse:
-        """Serve until either side closes."""
+        """Serve the connection until either side closes it."""
         self._ws = WebSocket(request, self._take, max_bytes=max_bytes, heartbeat_s=HEARTBEAT_S)
         try:
             await self._ws.closed()
@@ -188,15 +201,15 @@ class _Stream:
         return web.Response()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """A feeder ended by itself: without it the connection is of no use."""
+        """Abort the connection if a subscription's task has ended without being canceled."""
         if task.cancelled() or self._closed:
             return
         if (failure := task.exception()) is not None:
-            log.error("a stream's %s failed", task.get_name(), exc_info=failure)
+            log.error("stream task '%s' failed", task.get_name(), exc_info=failure)
         self._ws.abort()
 
     async def stop(self) -> None:
-        """Deliver no more, finish what is under way, close."""
+        """Stop delivering, wait briefly for the items in flight, and close the connection."""
         self._stopping = True
         self._note_idle()
         for subscription in self._subscriptions.values():
@@ -209,12 +222,11 @@ class _Stream:
             async with asyncio.timeout(FLUSH_S):
                 await self._ws.closed()
 
-    # ── in ──────────────────────────────────────────────────────────────────────────────────────
+    # --- Input ------------------------------------------------------------------------------------
 
     def _take(self, opcode: int, payload: bytes) -> None:
-        """A frame came in."""
         if opcode != TEXT:
-            self._ws.close(WSCloseCode.UNSUPPORTED_DATA, "frames are text")
+            self._ws.close(WSCloseCode.UNSUPPORTED_DATA, "only text frames are supported")
             return
         for item in frames.parse(payload):
             self._metrics.requests += 1
@@ -227,7 +239,7 @@ class _Stream:
                 self._fail(item.cid, error)
 
     def _do(self, item: Item) -> None:
-        """Begin one item. Raises ApiError for what is refused at once."""
+        """Start processing an item. Raise `ApiError` if it is rejected immediately."""
         if self._stopping:
             raise ApiError(503, "Node is stopping", definite=True)
         if self._under_way >= MAX_UNDER_WAY:
@@ -278,7 +290,7 @@ class _Stream:
         done: Callable[[Cid | None, Answer], None] | None = None,
     ) -> None:
         if self._acking:
-            self._streams.settle()  # what this client sent before goes before
+            self._streams.settle()  # Acks that this client sent earlier must not be overtaken.
         self._under_way += 1
         self._service.begin(operation, partial(done or self._done, cid))
 
@@ -306,7 +318,7 @@ class _Stream:
         if self._later:
             self.feed_later()
 
-    # ── subscriptions ───────────────────────────────────────────────────────────────────────────
+    # --- Subscriptions ----------------------------------------------------------------------------
 
     def _subscribe(self, item: SubscribeItem) -> None:
         if item.cid in self._subscriptions:
@@ -325,8 +337,10 @@ class _Stream:
         return found
 
     def _feed_now(self, subscription: Subscriber) -> None:
-        """Its feeder waits for credit, which has come: what is ready leaves in this very turn, and
-        the feeder sleeps on unless there is still credit."""
+        """Deliver ready messages immediately to a subscription that has just received credit.
+
+        The subscription's task is woken only if credit remains afterward.
+        """
         if self._drained is None:
             delivered = self._service.consume_now(subscription.next())
             if delivered is not None:
@@ -337,14 +351,14 @@ class _Stream:
             subscription.wake()
 
     def _put_off(self, subscription: Subscriber) -> None:
-        """What it has credit for leaves in one frame with the answers to the acks under way."""
+        """Delay a subscription's delivery, so that it shares a frame with the next ack response."""
         if subscription not in self._later:
             if not self._later:
                 self._streams.wait_for_acks(self)
             self._later.append(subscription)
 
     def feed_later(self) -> None:
-        """What was put off waits no longer."""
+        """Deliver to the subscriptions that were deferred."""
         later, self._later = self._later, []
         self._streams.put_off.pop(self, None)
         for subscription in later:
@@ -353,8 +367,11 @@ class _Stream:
                 self._feed_now(subscription)
 
     async def _feed(self, subscription: Subscriber) -> None:
-        """Lease and send while there is credit. Leaders come and go meanwhile: the service finds
-        the present one. Cancelling leaves nothing leased."""
+        """Consume and send messages while the subscription has credit.
+
+        The service finds the current leader for each consume, so the subscription survives leader
+        changes. Canceling this task leaves no message leased.
+        """
         while True:
             await subscription.has_credit()
             asked_s = self._loop.time()
@@ -369,10 +386,10 @@ class _Stream:
                 self._put(frames.trouble(subscription.cid, reply), None)
                 await asyncio.sleep(random.uniform(*_TROUBLE_S))  # noqa: S311 - jitter
             elif self._loop.time() - asked_s < MAX_WAIT_MS / 2000:
-                # Too many stand in line there: that was no wait at all.
+                # The long poll returned early because the leader has too many waiters.
                 await asyncio.sleep(random.uniform(*_DRY_S))  # noqa: S311 - jitter
 
-    # ── out ─────────────────────────────────────────────────────────────────────────────────────
+    # --- Output -----------------------------------------------------------------------------------
 
     def _answer(self, cid: Cid | None, reply: Answer) -> None:
         if reply.status >= 400:
@@ -397,8 +414,10 @@ class _Stream:
             self._ws.pause_reading()
 
     def flush(self) -> None:
-        """Write what waits, as long as the connection takes it. What it has not taken when it
-        closes is undone by `run`."""
+        """Write buffered items until the transport is full.
+
+        If the connection closes first, `run` undoes the deliveries that were not written.
+        """
         ws = self._ws
         while self._unsent:
             if ws.full:
@@ -415,7 +434,7 @@ class _Stream:
             self._note_idle()
 
     def _first(self, most_bytes: int) -> list[bytes]:
-        """About that much of what waits, one item at least."""
+        """Return about `max_bytes` of the buffered items, and at least one item."""
         size = 0
         for count, item in enumerate(self._unsent, 1):
             size += len(item)
@@ -424,7 +443,7 @@ class _Stream:
         return self._unsent
 
     def _sent(self, part: list[bytes]) -> None:
-        """The connection has taken it."""
+        """Remove written items from the buffer, and resume reading if it has drained enough."""
         if part is self._unsent:
             self._unsent, self._unsent_bytes = [], 0
             if self._undelivered:
@@ -441,7 +460,7 @@ class _Stream:
 
 
 class Subscriber:
-    """Fed by a task of its own (`feed`), which sleeps while there is no credit."""
+    """The server's state for one subscription, with the task that feeds it."""
 
     def __init__(
         self,
@@ -454,7 +473,7 @@ class Subscriber:
         self.cid = cid
         self.credit = item.credit
         self.waits = False
-        """Its feeder sleeps until there is credit."""
+        """Whether the task is waiting for credit."""
         self._window = item.credit
         self._queue = queue
         self._visibility_ms = item.visibility_ms
@@ -464,31 +483,34 @@ class Subscriber:
         self.task.add_done_callback(ended)
 
     def has_plenty(self) -> bool:
-        """The client, which gives back as credit what it is done with, has half of what it asked
-        for at first, or more: it is not waiting for the next message. (As a receiver in TCP
-        announces no small windows: RFC 1122, 4.2.3.3.)"""
+        """Return whether the client still holds at least half of its initial window.
+
+        A client returns credit as it finishes messages, so such a client is not waiting for the
+        next one. This mirrors how a TCP receiver avoids announcing small windows (RFC 1122,
+        4.2.3.3).
+        """
         return 2 * self.credit <= self._window
 
     def add(self, credit: int) -> None:
-        """More may be delivered. Raises ApiError beyond what one may be owed."""
+        """Add credit. Raise `ApiError` (429) if the total would exceed the limit."""
         if self.credit + credit > frames.MAX_CREDIT:
             raise ApiError(429, "Too much credit", limit=frames.MAX_CREDIT)
         self.credit += credit
 
     def wake(self) -> None:
-        """There is credit."""
+        """Wake the task, because credit is available."""
         self.waits = False
         self._more.set()
 
     async def has_credit(self) -> None:
-        """Wait until there is some."""
+        """Wait until the subscription has credit."""
         while not self.credit:
             self.waits = True
             self._more.clear()
             await self._more.wait()
 
     def next(self) -> Consume:
-        """What to ask the leader now."""
+        """Return the long poll that requests as many messages as there is credit for."""
         return Consume(
             self._queue, self.credit, True, MAX_WAIT_MS, self._visibility_ms, self._prefetch
         )

@@ -1,12 +1,12 @@
-"""The server's side of a WebSocket (RFC 6455), without a task or a future for a frame.
+"""The server side of a WebSocket (RFC 6455), with no task or future per frame.
 
-aiohttp's own hands each message through a queue to a task that must be woken, and each answer
-through a coroutine; on a connection that carries thousands of small messages a second that costs
-more than what is done with them. Here a frame is handled in the call that brought its bytes, and
-what is written goes straight to the transport.
+aiohttp's implementation passes each incoming message through a queue to a task, and each outgoing
+message through a coroutine. At thousands of small messages per second, that overhead costs more
+than handling the messages. Here, a frame is handled in the callback that received its bytes, and
+output is written directly to the transport.
 
-`FrameReader` is the protocol's reading half, pure; `WebSocket` takes over a request's transport.
-Extensions and subprotocols are not offered.
+`FrameReader` parses frames without doing I/O. `WebSocket` takes over the transport of an HTTP
+request. Extensions and subprotocols are not supported.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ _NO_MASK: Final = b"\0\0\0\0"
 _CLOSE_WITHIN_S = 1.0
 _CLOSE_CODES: Final = frozenset((*range(1000, 1004), *range(1007, 1015)))
 _FULL_BYTES: Final = 256 * 1024
-"""In the transport's buffer; beyond that nothing is added until it has drained."""
+"""When the transport has buffered this much, senders must wait until it has drained."""
 
 
 class ProtocolError(Exception):
-    """The peer broke the protocol; `code` is the close code that says how."""
+    """A protocol violation by the peer. `code` is the close code to send."""
 
     def __init__(self, code: int, reason: str) -> None:
         super().__init__(reason)
@@ -50,24 +50,30 @@ class ProtocolError(Exception):
 
 
 class FrameReader:
-    """Bytes in, messages out: (opcode, payload), of text, binary and control frames; continued
-    ones are put together. A message is at most `max_bytes` long."""
+    """An incremental parser that turns bytes into (opcode, payload) messages.
+
+    It reassembles fragmented messages, and rejects messages longer than `max_bytes`.
+    """
 
     __slots__ = ("_have", "_max_bytes", "_need", "_opcode", "_partial", "_parts")
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
         self._parts: list[bytes] = []
-        """What came of a frame that is not complete,"""
+        """The chunks received so far of an incomplete frame."""
         self._have = 0
         self._need = 0
-        """and how many bytes there must be before it is worth another look."""
+        """How many bytes must be buffered before parsing can make progress."""
         self._opcode = CONTINUATION
-        """Of the message that is being continued."""
+        """The opcode of the fragmented message in progress, or `CONTINUATION` if there is none."""
         self._partial = bytearray()
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
-        """The messages that are complete with `data`. Raises ProtocolError; then it is over."""
+        """Parse `data` and return the messages that it completes.
+
+        Raises:
+            ProtocolError: The input is invalid. The reader cannot be used afterward.
+        """
         if self._parts:
             self._parts.append(data)
             self._have += len(data)
@@ -118,15 +124,19 @@ class FrameReader:
     def _check(self, first: int, second: int, size: int) -> None:
         opcode = first & 0x0F
         if first & 0x70 or opcode not in _KNOWN:
-            raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "reserved bits or opcode")
+            raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "reserved bits or unknown opcode")
         if not second & 0x80:
-            raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "frame without a mask")
+            raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "frame is not masked")
         if opcode >= CLOSE:
             if size > _CONTROL_BYTES or not first & 0x80:
-                raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "control frame in parts")
+                raise ProtocolError(
+                    WSCloseCode.PROTOCOL_ERROR, "control frame is fragmented or too long"
+                )
             return
         if (opcode == CONTINUATION) is not (self._opcode != CONTINUATION):
-            raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "continuation out of place")
+            raise ProtocolError(
+                WSCloseCode.PROTOCOL_ERROR, "unexpected or missing continuation frame"
+            )
         if len(self._partial) + size > self._max_bytes:
             raise ProtocolError(WSCloseCode.MESSAGE_TOO_BIG, "message too big")
 
@@ -143,27 +153,27 @@ class FrameReader:
 
 
 def _check_close(payload: bytes) -> None:
-    """RFC 6455, section 7.4: a code that may be sent, and a reason in UTF-8; or nothing at all."""
+    """Check that a close payload is empty, or a valid code and UTF-8 reason (RFC 6455, 7.4)."""
     if not payload:
         return
     code = int.from_bytes(payload[:2], "big")
     if len(payload) < 2 or not (code in _CLOSE_CODES or 3000 <= code < 5000):
-        raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "close code")
+        raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "invalid close code")
     try:
         payload[2:].decode()
     except UnicodeDecodeError:
-        raise ProtocolError(WSCloseCode.INVALID_TEXT, "close reason") from None
+        raise ProtocolError(WSCloseCode.INVALID_TEXT, "close reason is not valid UTF-8") from None
 
 
 def _unmasked(payload: bytes, mask: bytes) -> bytes:
-    """As whole numbers: linear in the length, and in C."""
+    """Unmask a payload with one big-integer XOR, which runs in C and in linear time."""
     size = len(payload)
     pad = int.from_bytes((mask * (size // 4 + 1))[:size], "little")
     return (int.from_bytes(payload, "little") ^ pad).to_bytes(size, "little")
 
 
 def frame(payload: bytes, opcode: int) -> bytes:
-    """One whole frame from a server."""
+    """Encode an unfragmented, unmasked server frame."""
     size = len(payload)
     if size < 126:
         return _SHORT(0x80 | opcode, size) + payload
@@ -173,7 +183,11 @@ def frame(payload: bytes, opcode: int) -> bytes:
 
 
 def accept_key(given: Mapping[str, str]) -> str:
-    """What answers the headers of a client's handshake. Raises HTTPBadRequest."""
+    """Validate a client's handshake headers, and return the `Sec-WebSocket-Accept` value.
+
+    Raises:
+        web.HTTPBadRequest: The handshake is invalid.
+    """
     if given.get("Upgrade", "").strip().lower() != "websocket":
         raise web.HTTPBadRequest(text="Expected Upgrade: websocket")
     if "upgrade" not in [word.strip() for word in given.get("Connection", "").lower().split(",")]:
@@ -192,28 +206,33 @@ def accept_key(given: Mapping[str, str]) -> str:
 
 
 class Messages(Protocol):
-    """Who takes what comes: text and binary messages, in the turn in which they came."""
+    """A callback that receives each text or binary message as soon as it is parsed."""
 
     def __call__(self, opcode: int, payload: bytes, /) -> None: ...
 
 
 class WebSocket(asyncio.Protocol):
-    """Made in the handler of a request, which then awaits `closed()` and calls `end()`.
+    """A server-side WebSocket connection.
 
-    Pings are answered; with `heartbeat_s` a peer that says nothing
-    for that long is pinged, and cut off when it stays silent for as long again.
+    A request handler creates it, which completes the handshake. The handler then awaits `closed()`
+    and finally calls `end()`. Each incoming message is passed to `on_message`.
+
+    The connection responds to pings, and sends a ping every `heartbeat_s` seconds. It is aborted if
+    the peer sends nothing during a whole interval.
+
+    Raises:
+        web.HTTPBadRequest: The handshake is invalid.
+        ConnectionError: The client has already disconnected.
     """
 
     def __init__(
         self, request: web.BaseRequest, on_message: Messages, *, max_bytes: int, heartbeat_s: float
     ) -> None:
-        """Shake hands. Each message is handed to `on_message`. Raises HTTPBadRequest, or
-        ConnectionError when the client is gone."""
         lines = (("Sec-WebSocket-Accept", accept_key(request.headers)), *request[COMMON_HEADERS])
         if request.transport is None:
-            raise ConnectionResetError("the client is gone")
+            raise ConnectionResetError("the client has disconnected")
         self.full = False
-        """The transport has much to write already: wait for `when_drained`."""
+        """Whether the transport's buffer is full. Use `when_drained` to resume sending."""
         self._on_message = on_message
         self._on_drained: Callable[[], None] | None = None
         self._loop = asyncio.get_running_loop()
@@ -224,7 +243,9 @@ class WebSocket(asyncio.Protocol):
         self._gone: asyncio.Future[None] = self._loop.create_future()
         self._timer = self._loop.call_later(heartbeat_s, self._beat)
         self._before = request.protocol
-        """Held the connection, and must hear of its end, too."""
+        """The connection's previous protocol, which must also be notified when the connection is
+        lost.
+        """
         self._transport = request.transport
         more = "".join(f"{name}: {value}\r\n" for name, value in lines)
         self._transport.write(
@@ -235,19 +256,20 @@ class WebSocket(asyncio.Protocol):
         self._transport.set_protocol(self)
 
     async def closed(self) -> None:
-        """Until the connection is of no use any more."""
+        """Wait until the connection is closed."""
         await self._gone
 
     def end(self) -> None:
-        """The handler ends: nothing is called any more."""
+        """Close the transport and cancel all callbacks. Call this when the handler exits."""
         self._timer.cancel()
         self._on_drained = None
         self._transport.close()
         self._is_gone()
 
-    # ── in ──────────────────────────────────────────────────────────────────────────────────────
+    # --- Input ------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
+        """Parse incoming bytes, and dispatch the messages that they complete."""
         self._heard = True
         try:
             messages = self._reader.feed(data if type(data) is bytes else bytes(data))
@@ -269,6 +291,7 @@ class WebSocket(asyncio.Protocol):
                 break
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Mark the connection as closed, and notify the HTTP protocol."""
         self._is_gone()
         self._before.connection_lost(exc)
 
@@ -286,40 +309,45 @@ class WebSocket(asyncio.Protocol):
         self._timer = self._loop.call_later(self._heartbeat_s, self._beat)
 
     def pause_reading(self) -> None:
-        """Take no more for a while: the peer's socket fills up."""
+        """Stop reading from the socket, which applies backpressure to the peer."""
         if not self._transport.is_closing():
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """Go on."""
+        """Resume reading from the socket."""
         if not self._transport.is_closing():
             self._transport.resume_reading()
 
-    # ── out ─────────────────────────────────────────────────────────────────────────────────────
+    # --- Output -----------------------------------------------------------------------------------
 
     @property
     def is_open(self) -> bool:
-        """Whether `send` would reach the transport."""
+        """Whether `send` would write to the transport."""
         return not self._closing and not self._transport.is_closing()
 
     def send(self, payload: bytes, opcode: int) -> bool:
-        """Write a message at once. False: the connection is closing, and nothing was written."""
+        """Write a message immediately.
+
+        Return False, without writing, if the connection is closing.
+        """
         if self._closing or self._transport.is_closing():
             return False
         self._transport.write(frame(payload, opcode))
         return True
 
     def pause_writing(self) -> None:
+        """Record that the transport's buffer is full."""
         self.full = True
 
     def resume_writing(self) -> None:
+        """Record that the transport's buffer has drained, and run the waiting callback."""
         self.full = False
         call, self._on_drained = self._on_drained, None
         if call is not None:
             call()
 
     def when_drained(self, call: Callable[[], None]) -> None:
-        """Call this when the transport has written most of what it has."""
+        """Run `callback` once the transport's buffer has drained."""
         self._on_drained = call
 
     def _send(self, payload: bytes, opcode: int) -> None:
@@ -327,7 +355,7 @@ class WebSocket(asyncio.Protocol):
             self._transport.write(frame(payload, opcode))
 
     def close(self, code: int, reason: str) -> None:
-        """Say why, and wait a second at most for the peer to close too."""
+        """Send a close frame, and give the peer one second to complete the close handshake."""
         if self._closing:
             return
         self._send(code.to_bytes(2, "big") + reason.encode()[: _CONTROL_BYTES - 2], CLOSE)
@@ -340,5 +368,5 @@ class WebSocket(asyncio.Protocol):
         self._is_gone()
 
     def abort(self) -> None:
-        """End it without a word."""
+        """Close the connection immediately, without a close handshake."""
         self._transport.abort()
