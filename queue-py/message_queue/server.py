@@ -14,16 +14,15 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any, cast
 
-from message_queue import config as configuration
 from message_queue.api.routes import NAME, api
 from message_queue.api.stream import Streams
-from message_queue.config import Config
+from message_queue.config import Config, parse
 from message_queue.metrics import Metrics
 from message_queue.node import bootstrap
 from message_queue.node.memory_budget import retain_freed_memory
 from message_queue.node.node import AnyMessage, QueueNode
 from message_queue.node.service import NodeService
-from message_queue.sqs import dispatch as sqs
+from message_queue.sqs import dispatch
 from message_queue.storage.data_dir import open_data_dir
 from message_queue.storage.log import make_room_to_start
 from message_queue.transport.peers import LINK_PATH, Hello, Links
@@ -54,7 +53,7 @@ def main(argv: Sequence[str]) -> int:
     """
 
     def configured() -> int:
-        config = configuration.parse(argv)
+        config = parse(argv)
         logs.configure(config.node_id, config.log_format, config.log_level)
         return run(config)
 
@@ -152,7 +151,7 @@ async def serve(
         bootstrap.route(config.cluster_secret, node.membership.admit),
         # SQS clients sign their requests instead of sending a token, so these routes authenticate
         # requests themselves.
-        *sqs.routes(service, config.check_cluster_secret, tokens),
+        *dispatch.routes(service, config.check_cluster_secret, tokens),
     )
 
     def others() -> dict[str, str]:

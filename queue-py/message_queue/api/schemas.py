@@ -28,7 +28,7 @@ from message_queue.core.operations import (
     NewMessage,
     Produce,
 )
-from message_queue.vendor.nodekit.formats import encoding as text
+from message_queue.vendor.nodekit.formats import encoding
 from message_queue.vendor.nodekit.http import json_body, request
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.json_body import field_error
@@ -246,8 +246,8 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
             body.decode()
         except UnicodeDecodeError:
             try:
-                body = text.decode(body).encode()
-            except text.TextError as e:
+                body = encoding.decode(body).encode()
+            except encoding.TextError as e:
                 raise ApiError(400, "Invalid JSON", detail=f"The body is {e}") from None
     value = json_body.decode(body, decoder)
     batch = getattr(value, "messages", None)
