@@ -305,7 +305,7 @@ def _output(argv: list[str]) -> str:
         # ps prints times in the caller's language and zone; the same process must read the same.
         plain = {**os.environ, "LC_ALL": "C", "TZ": "UTC"}
         done = subprocess.run(
-            argv, capture_output=True, stdin=True, timeout=10, check=False, env=plain
+            argv, capture_output=True, text=True, timeout=10, check=False, env=plain
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""

@@ -59,7 +59,7 @@ class Installed:
         found = subprocess.run(
             [self.python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"],
             capture_output=True,
-            stdin=True,
+            text=True,
             check=True,
         )
         libraries = Path(found.stdout.strip()) / "libraries.pth"
@@ -96,16 +96,16 @@ class Installed:
         self,
         *command: str | Path,
         code: int = 0,
-        text: str = "",
+        stdin: str = "",
         folder: Path | None = None,
         env: Mapping[str, str] = NOTHING,
     ) -> str:
         """What it prints; it must end with `code`."""
         done = subprocess.run(
             self.found(command),
-            input=text,
+            input=stdin,
             capture_output=True,
-            stdin=True,
+            text=True,
             check=False,
             cwd=folder or self.folder,
             env={**self.environment, **env},

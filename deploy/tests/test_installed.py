@@ -238,7 +238,7 @@ def test_systemd_finds_nothing_wrong_with_the_units(installed: Installed, tmp_pa
     said = subprocess.run(
         ["systemd-analyze", "verify", *tmp_path.iterdir()],
         capture_output=True,
-        stdin=True,
+        text=True,
         check=False,
     )
     assert (said.returncode, said.stderr) == (0, "")

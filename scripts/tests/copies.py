@@ -109,7 +109,7 @@ class Copy:
             env=self.environment() | env,
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            stdin=True,
+            text=True,
             timeout=110 * TIMEOUT_SCALE,
             check=False,
         )
@@ -143,7 +143,7 @@ def lend_environment(root: Path) -> None:
         [python, "-c", "import site; print(site.getsitepackages()[0])"],
         check=True,
         capture_output=True,
-        stdin=True,
+        text=True,
     )
     lent = "\n".join(site.getsitepackages())
     (Path(shown.stdout.strip()) / "lent.pth").write_text(lent + "\n")

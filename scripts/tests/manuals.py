@@ -95,7 +95,7 @@ def play(pwsh: str, passing: str, root: Path, base: int, scratch: Path) -> dict[
             "NOTED": str(scratch / "noted"),
         },
         capture_output=True,
-        stdin=True,
+        text=True,
         timeout=110 * TIMEOUT_SCALE,
         check=False,
     )

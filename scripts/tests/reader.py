@@ -120,7 +120,7 @@ class Reader(ExitStack):
             cwd=self._folder,
             env=env,
             capture_output=True,
-            stdin=True,
+            text=True,
             timeout=60,
             check=False,
         )

@@ -46,7 +46,7 @@ def curl(*arguments: str) -> dict[str, object]:
         ["curl", "-sS", "--noproxy", "*", "--max-time", "20", *arguments],
         check=True,
         capture_output=True,
-        stdin=True,
+        text=True,
     )
     return dict(json.loads(done.stdout))
 

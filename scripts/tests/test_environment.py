@@ -12,7 +12,7 @@ def prepare(folder: Path, *files: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, str(SCRIPTS / "environment.py"), str(folder), *map(str, files)],
         capture_output=True,
-        stdin=True,
+        text=True,
         timeout=100 * TIMEOUT_SCALE,
         check=False,
     )

@@ -63,7 +63,7 @@ def test_the_scripts_are_at_home_in_powershell(copy: Copy) -> None:
         cwd=copy.root,
         env=copy.environment(),
         capture_output=True,
-        stdin=True,
+        text=True,
         timeout=110 * TIMEOUT_SCALE,
         check=False,
     )

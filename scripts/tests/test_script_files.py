@@ -52,7 +52,7 @@ def test_shellcheck_has_nothing_to_say(path: Path) -> None:
     if shutil.which("shellcheck") is None:
         pytest.skip("shellcheck is not installed")
     done = subprocess.run(
-        ["shellcheck", "-x", str(path)], capture_output=True, stdin=True, timeout=60, check=False
+        ["shellcheck", "-x", str(path)], capture_output=True, text=True, timeout=60, check=False
     )
     assert done.returncode == 0, done.stdout
 
@@ -98,13 +98,13 @@ def test_make_knows_the_verb_and_says_what_it_does(verb: str) -> None:
         ["make", "-n", verb, "SERVICE=lock"],
         cwd=ROOT,
         capture_output=True,
-        stdin=True,
+        text=True,
         timeout=60,
         check=False,
     )
     assert done.returncode == 0, done.stderr
     shown = subprocess.run(
-        ["make", "help"], cwd=ROOT, capture_output=True, stdin=True, timeout=60, check=True
+        ["make", "help"], cwd=ROOT, capture_output=True, text=True, timeout=60, check=True
     )
     assert f"make {verb} " in shown.stdout
 
@@ -126,7 +126,7 @@ def test_make_installs_shellcheck_where_the_machine_has_none(tmp_path: Path) -> 
         cwd=tmp_path,
         env={"PATH": str(tools)},
         capture_output=True,
-        stdin=True,
+        text=True,
         timeout=60,
         check=False,
     )

@@ -158,7 +158,7 @@ def test_a_start_whose_output_nobody_reads_on_goes_on(copy: Copy) -> None:
         ["bash", "-c", 'set -o pipefail; "$1" queue | head -1', "bash", script],
         env=copy.environment(),
         capture_output=True,
-        stdin=True,
+        text=True,
         timeout=110,
         check=False,
     )
@@ -236,7 +236,7 @@ def test_a_wrong_argument_gets_the_usage_and_exit_code_2(script: str, wrong: lis
     done = subprocess.run(
         ["bash", str(SCRIPTS / script), *wrong],
         capture_output=True,
-        stdin=True,
+        text=True,
         timeout=20,
         check=False,
     )
@@ -268,7 +268,7 @@ def test_a_python_that_is_too_old_is_named_with_its_version(tmp_path: Path, name
         ["bash", str(copied / "scripts" / "start.sh")],
         env=environ,
         capture_output=True,
-        stdin=True,
+        text=True,
         timeout=20,
         check=False,
     )
