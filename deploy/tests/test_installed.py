@@ -23,7 +23,7 @@ import yaml
 from click.testing import CliRunner
 
 from deploy.tests.installed import SERVICES, Dev, Installed
-from scripts.tests.reader import commands
+from scripts.tests.manual_runner import commands
 from testkit.cluster import NodeProcess, Reservation, unverified_tls_context
 
 DEPLOY = Path(__file__).resolve().parents[1]

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.tests.copies import ROOT, Copy, free_base, lend_environment
-from scripts.tests.reader import commands, fits
+from scripts.tests.manual_runner import commands, fits
+from scripts.tests.sandbox import ROOT, Copy, free_base, lend_environment
 
 NEEDS = [
     pytest.mark.cluster,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.tests.copies import Copy, stand_in_copy
+from scripts.tests.sandbox import Copy, stand_in_copy
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.tests.copies import ROOT
+from scripts.tests.sandbox import ROOT
 
 MAIN = {
     "lock": "distributed-lock-py/src/main.py",

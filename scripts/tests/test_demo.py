@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import processes
-from scripts.tests import manuals
-from scripts.tests.copies import ROOT, Copy, free_base, lend_environment
+from scripts.tests import powershell_blocks
+from scripts.tests.sandbox import ROOT, Copy, free_base, lend_environment
 
 pytestmark = [
     pytest.mark.cluster,
@@ -103,8 +103,8 @@ def test_every_powershell_block_of_the_manuals_does_what_it_says(
 ) -> None:
     """Legacy is how Windows PowerShell 5.1 passes arguments. start.ps1 and demo.ps1 are in them."""
     assert PWSH is not None
-    played = manuals.play(PWSH, passing, real.root, real.port_base, tmp_path)
-    blocks = manuals.blocks()
+    played = powershell_blocks.play(PWSH, passing, real.root, real.port_base, tmp_path)
+    blocks = powershell_blocks.blocks()
     assert len(blocks) >= 15
     for block in blocks:
         answer = played[block.place]

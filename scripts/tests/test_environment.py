@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from scripts.tests.copies import SCRIPTS
+from scripts.tests.sandbox import SCRIPTS
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
 

@@ -1,7 +1,7 @@
 """No page has a block of commands or of Python that no test takes up.
 
 Tests name pages and sections literally, as in `follow("README.md", "Run")`, and are found by that.
-PowerShell blocks need no such call: manuals.py plays them all. test_links.py checks the links.
+PowerShell blocks need no such call: powershell_blocks.py plays them all. test_links.py checks the links.
 """
 
 import ast
@@ -9,9 +9,9 @@ import re
 
 import pytest
 
-from scripts.tests import manuals
-from scripts.tests.copies import ROOT
-from scripts.tests.pages import SHELL, Fenced, fenced, pages
+from scripts.tests import powershell_blocks
+from scripts.tests.manual_pages import SHELL, Fenced, fenced, pages
+from scripts.tests.sandbox import ROOT
 
 READERS = {
     **dict.fromkeys(("follow", "commands", "lines"), SHELL),
@@ -49,7 +49,7 @@ def sections(block: Fenced) -> set[tuple[str, str]]:
 
 @pytest.fixture(scope="module")
 def not_run(named) -> list[Fenced]:
-    played = {block.text for block in manuals.blocks()}
+    played = {block.text for block in powershell_blocks.blocks()}
 
     def is_missed(block: Fenced) -> bool:
         if block.language in ("", *DATA):

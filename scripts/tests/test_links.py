@@ -12,7 +12,7 @@ import pytest
 
 import faults
 from catalogue import chosen
-from scripts.tests.copies import ROOT
+from scripts.tests.sandbox import ROOT
 from testkit import story
 
 FOLDERS = [each for each in ROOT.iterdir() if each.is_dir() and each.name[0] != "."]

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from scripts.tests.copies import SCRIPTS, Copy
+from scripts.tests.sandbox import SCRIPTS, Copy
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
 PWSH = shutil.which("pwsh")

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from scripts.tests.copies import ROOT
 from scripts.tests.releases import MAIN, unpacked
+from scripts.tests.sandbox import ROOT
 from testkit.cluster import Cluster, NodeView, Reply, until
 from testkit.fixtures.services import LAYOUTS, TOKEN
 

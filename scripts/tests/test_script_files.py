@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.tests.copies import ROOT, SCRIPTS
+from scripts.tests.sandbox import ROOT, SCRIPTS
 
 BASH = [*sorted(SCRIPTS.glob("*.sh")), ROOT / ".ci" / "run"]
 POWERSHELL = sorted(SCRIPTS.glob("*.ps1"))

@@ -8,7 +8,7 @@ import os
 import pytest
 
 from scripts.tests.checkout import NEEDS, checked_out
-from scripts.tests.reader import lines
+from scripts.tests.manual_runner import lines
 
 pytestmark = [
     *NEEDS,

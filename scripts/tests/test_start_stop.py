@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import processes
-from scripts.tests.copies import SCRIPTS, Copy
+from scripts.tests.sandbox import SCRIPTS, Copy
 
 pytestmark = [
     pytest.mark.cluster,

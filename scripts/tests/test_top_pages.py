@@ -5,10 +5,10 @@ import shlex
 import pytest
 
 from scripts.tests.checkout import NEEDS, checked_out
-from scripts.tests.copies import ROOT
-from scripts.tests.pages import program
-from scripts.tests.reader import Reader, lines
+from scripts.tests.manual_pages import program
+from scripts.tests.manual_runner import Reader, lines
 from scripts.tests.releases import MAIN
+from scripts.tests.sandbox import ROOT
 
 pytestmark = NEEDS
 # A node that a busy machine holds up must not change the answers that the pages show.

@@ -7,8 +7,8 @@ import shlex
 import pytest
 
 from scripts.tests.checkout import NEEDS, checked_out
-from scripts.tests.pages import program
-from scripts.tests.reader import lines
+from scripts.tests.manual_pages import program
+from scripts.tests.manual_runner import lines
 from testkit.cluster import until
 
 pytestmark = [

@@ -12,8 +12,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from scripts.tests.copies import ROOT
-from scripts.tests.reader import Reader, commands, fits
+from scripts.tests.manual_runner import Reader, commands, fits
+from scripts.tests.sandbox import ROOT
 from testkit.cluster import NodeProcess, until
 
 # The functions stand for an installation. The variables keep boto3 and Terraform on loopback.

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from mesi_cache import __version__
-from scripts.tests.copies import ROOT
 from scripts.tests.released_requests import ANSWERS, play, requests, run_cluster
 from scripts.tests.releases import MAIN
+from scripts.tests.sandbox import ROOT
 
 pytestmark = pytest.mark.cluster
 

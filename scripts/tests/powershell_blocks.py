@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from scripts.tests.pages import SHELL, Fenced, fenced, pages
+from scripts.tests.manual_pages import SHELL, Fenced, fenced, pages
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
 SERVICES = {"distributed-lock-py": 0, "queue-py": 100, "cache-py": 200, "secure-app-py": 300}

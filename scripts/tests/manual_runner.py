@@ -11,9 +11,9 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from scripts.tests.copies import ROOT
-from scripts.tests.pages import SHELL, fenced
+from scripts.tests.manual_pages import SHELL, fenced
 from scripts.tests.releases import MAIN
+from scripts.tests.sandbox import ROOT
 from testkit.cluster import NodeProcess, Reservation, until, unverified_tls_context
 
 ADDRESS = re.compile(r"127\.0\.0\.1:\d{4}\b")  # no free port has four digits

@@ -18,7 +18,7 @@ import pytest
 import faults
 import processes
 from catalogue import SERVICES, Service
-from scripts.tests.copies import ROOT, Copy
+from scripts.tests.sandbox import ROOT, Copy
 
 pytestmark = pytest.mark.cluster
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="bash, and a look into /proc")

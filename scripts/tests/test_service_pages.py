@@ -13,9 +13,9 @@ import textwrap
 
 import pytest
 
-from scripts.tests.pages import fenced, program
-from scripts.tests.reader import Reader, commands
-from scripts.tests.shell_reader import ShellReader
+from scripts.tests.manual_pages import fenced, program
+from scripts.tests.manual_runner import Reader, commands
+from scripts.tests.session_runner import ShellReader
 from secure_store.client import SecureClient
 from secure_store.client.trust import Trust
 from testkit.cluster import until

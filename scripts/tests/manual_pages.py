@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from scripts.tests.copies import ROOT
+from scripts.tests.sandbox import ROOT
 
 SHELL = ("sh", "bash")
 _PART = re.compile(r"^##? ([^\n]*)$|^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
