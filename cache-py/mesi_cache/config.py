@@ -28,17 +28,17 @@ from mesi_cache.vendor.nodekit.config.addresses import (
 from mesi_cache.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     ConfigError,
-    NodeConfig,
+    TlsFiles,
     one_of,
     positive_int,
     setting,
     yes_or_no,
 )
 from mesi_cache.vendor.nodekit.config.settings import (
-    parse as whole,
+    bounded_int as whole,
 )
 
-__all__ = ["Address", "Config", "ConfigError", "NodeConfig", "parse"]
+__all__ = ["Address", "Config", "ConfigError", "TlsFiles", "parse"]
 
 log = logging.getLogger(__name__)
 
@@ -186,7 +186,7 @@ class Config(settings.Node):
     @property
     def url(self) -> str:
         """Where others reach this node."""
-        return f"{self.check_cluster_secret}://{self.advertise_addr or self.addr}"
+        return f"{self.scheme}://{self.advertise_addr or self.addr}"
 
     @property
     def dial(self) -> Mapping[str, str]:
@@ -209,7 +209,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Confi
 def read(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
     """Read and validate `argv`; raises ConfigError (bad flag, file, or combination of them)."""
     config = settings.load(Config, argv, environ, "MESI_CACHE", "One node of the coherent cache.")
-    config.check_exposed("--addr", config.addr)
+    config.require_cluster_secret("--addr", config.addr)
     return config
 
 
@@ -221,11 +221,11 @@ def warn(config: Config) -> None:
             config.addr,
         )
     for url in (*config.peers, *config.join):
-        if not url.startswith(f"{config.check_cluster_secret}:"):
+        if not url.startswith(f"{config.scheme}:"):
             log.warning(
                 "%s is named, but this node speaks %s: do all have --tls_cert, or none?",
                 url,
-                config.check_cluster_secret,
+                config.scheme,
             )
     if config.addr.is_wildcard and not config.advertise_addr and (config.peers or config.join):
         log.warning("others cannot dial %s: name this node by --advertise_addr", config.addr)

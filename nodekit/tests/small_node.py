@@ -70,7 +70,7 @@ class Node:
         self.hub = hub
         self.links: PeerLinks[str, Hello, Said] = PeerLinks(
             NAME,
-            Hello(f"{config.check_cluster_secret}://{config.addr}"),
+            Hello(f"{config.scheme}://{config.addr}"),
             message_type=Said,
             key_of=lambda hello: hello.url,
             admit=self.refuse,
@@ -90,7 +90,7 @@ class Node:
     def status(self) -> object:
         return {"id": self.config.node_id, "heard": self.heard, "missing": self.links.missing}
 
-    def not_ready_because(self) -> str | None:
+    def not_ready_reason(self) -> str | None:
         missing = [f"{url} ({why})" for url, why in self.links.missing.items()]
         return f"Missing: {', '.join(missing)}" if missing else None
 
@@ -117,7 +117,7 @@ def main(argv: Sequence[str]) -> int:
 def run(argv: Sequence[str]) -> int:
     config = settings.load(Config, argv, os.environ, "SMALL_NODE", "One of some small nodes.")
     logs.configure(config.node_id, config.log_format, config.log_level)
-    config.check_exposed("--addr", config.addr)
+    config.require_cluster_secret("--addr", config.addr)
     tls = TlsContexts(config.tls) if config.tls else None
     # Socket first, directory last: a taken port or a foreign directory leaves no trace.
     with process.bind(config.addr, "--addr") as listening:
@@ -144,11 +144,11 @@ async def serve(config: Config, listening: socket.socket, tls: TlsContexts | Non
     pages = StaticFiles("nodekit.tests.page")
     routes = (*health.with_common_routes(node, hub, pages, own_routes(node), NAME, "1"), peer)
     tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
-    origins = Origins(config.check_cluster_secret, config.addr)
+    origins = Origins(config.scheme, config.addr)
     front.serve(Api(NAME, routes, node, origins=origins, tokens=tokens))  # … until now
     node.links.connect({url: url for url in config.peers})
     process.tune_garbage_collector()
-    log.info("listening on %s://%s", config.check_cluster_secret, config.addr)
+    log.info("listening on %s://%s", config.scheme, config.addr)
     await stop.wait()
     log.info("stopping")
     hub.close()

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from nodekit.config.settings import NodeConfig
+from nodekit.config.settings import TlsFiles
 from nodekit.config.tls import TlsContexts
 from nodekit.http.application import Api
 from nodekit.http.routes import Route
@@ -271,7 +271,7 @@ async def test_a_peer_is_looked_for_wherever_it_may_be(nobody: str) -> None:
 
 async def test_an_untrusted_certificate_is_named(tmp_path: Path) -> None:
     files = [save(tmp_path, name, make(name)) for name in ("a", "b")]
-    mine, other = (TlsContexts(NodeConfig(pem, pem, None)) for pem in files)
+    mine, other = (TlsContexts(TlsFiles(pem, pem, None)) for pem in files)
     async with pair(Node("one", tls=mine), Node("two", tls=mine)) as _:
         pass
     one, two, three = Node("one", tls=mine), Node("two", tls=mine), Node("three", tls=other)

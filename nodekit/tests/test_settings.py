@@ -109,11 +109,11 @@ def test_the_secret_is_the_same_from_any_editor_and_never_shown(tmp_path: Path) 
 
 def test_beyond_loopback_a_node_wants_secrets_or_to_be_told(tmp_path: Path) -> None:
     everywhere = Address("0.0.0.0", 1)
-    load().check_exposed("--addr", Address("127.0.0.1", 1))
-    load("--insecure").check_exposed("--addr", everywhere)
+    load().require_cluster_secret("--addr", Address("127.0.0.1", 1))
+    load("--insecure").require_cluster_secret("--addr", everywhere)
     with pytest.raises(ConfigError, match="beyond loopback: set CLUSTER_SECRET or"):
-        load().check_exposed("--addr", everywhere)
-    load(CLUSTER_SECRET="s").check_exposed("--addr", everywhere)
+        load().require_cluster_secret("--addr", everywhere)
+    load(CLUSTER_SECRET="s").require_cluster_secret("--addr", everywhere)
 
 
 def test_beyond_loopback_a_new_node_wants_tokens_or_to_be_told(tmp_path: Path) -> None:
@@ -132,8 +132,8 @@ def test_certificate_and_key_go_together(tmp_path: Path) -> None:
     pem = tmp_path / "pem"
     pem.touch()
     both = load(f"--tls_cert={pem}", f"--tls_key={pem}")
-    assert both.check_cluster_secret == "https"
-    assert both.tls == settings.NodeConfig(pem, pem, None)
+    assert both.scheme == "https"
+    assert both.tls == settings.TlsFiles(pem, pem, None)
     for alone in ("cert", "key", "ca"):
         with pytest.raises(ConfigError, match="go together"):
             load(f"--tls_{alone}={pem}")
@@ -142,7 +142,7 @@ def test_certificate_and_key_go_together(tmp_path: Path) -> None:
 def test_help_and_manual_name_every_flag() -> None:
     with pytest.raises(HelpRequested) as asked:
         settings.load(Config, ["--help"], {}, "CACHE", "A cache.")
-    told, manual = str(asked.value), settings.manual(Config)
+    told, manual = str(asked.value), settings.settings_table(Config)
     assert told.startswith("A cache.")
     for flag in ("id", "data_dir", "cluster_secret_file", "capacity", "addr", "insecure"):
         assert f"  --{flag}\n" in told

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from nodekit.config.settings import ConfigError, NodeConfig
+from nodekit.config.settings import ConfigError, TlsFiles
 from nodekit.config.tls import TlsContexts, load_certificate
 from nodekit.tests.nodes import Node, serving
 
@@ -63,7 +63,7 @@ def test_an_encrypted_key_is_refused_instead_of_asked_about(tmp_path: Path) -> N
     pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
     key.write_bytes(made[1].private_bytes(pem, pkcs8, locked))
     with pytest.raises(ConfigError, match="--tls_key: it is encrypted"):
-        TlsContexts(NodeConfig(save(tmp_path, "node", made), key, None))
+        TlsContexts(TlsFiles(save(tmp_path, "node", made), key, None))
 
 
 async def is_trusted(tls: TlsContexts) -> bool:
@@ -89,9 +89,9 @@ async def test_a_private_authority_and_a_certificate_of_its_own_are_trusted(tmp_
     leaf = save(tmp_path, "leaf", make("leaf", authority))
     ca = save(tmp_path, "ca", authority)
     own = save(tmp_path, "own", make("own"))
-    assert await is_trusted(TlsContexts(NodeConfig(leaf, leaf, ca)))
-    assert await is_trusted(TlsContexts(NodeConfig(leaf, leaf, leaf)))
-    assert await is_trusted(TlsContexts(NodeConfig(own, own, None)))
+    assert await is_trusted(TlsContexts(TlsFiles(leaf, leaf, ca)))
+    assert await is_trusted(TlsContexts(TlsFiles(leaf, leaf, leaf)))
+    assert await is_trusted(TlsContexts(TlsFiles(own, own, None)))
 
 
 def test_files_that_do_not_fit_are_named(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_files_that_do_not_fit_are_named(tmp_path: Path) -> None:
     key.write_bytes(other.read_bytes().partition(b"-----BEGIN PRIVATE")[2])
     key.write_bytes(b"-----BEGIN PRIVATE" + key.read_bytes())
     with pytest.raises(ConfigError, match="--tls_cert/--tls_key: key values mismatch"):
-        TlsContexts(NodeConfig(one, key, None))
+        TlsContexts(TlsFiles(one, key, None))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
@@ -108,7 +108,7 @@ async def test_files_are_read_as_windows_saves_them(tmp_path: Path, encoding: st
     pem = save(tmp_path, "node", make("node"))
     joined = pem.read_text().replace("-----BEGIN PRIVATE", "\ufeff-----BEGIN PRIVATE")
     pem.write_text(joined, encoding, newline="\r\n")
-    assert await is_trusted(TlsContexts(NodeConfig(pem, pem, pem)))
+    assert await is_trusted(TlsContexts(TlsFiles(pem, pem, pem)))
 
 
 @pytest.mark.parametrize("in_memory", [True, False])

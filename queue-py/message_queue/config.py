@@ -20,13 +20,13 @@ from message_queue.vendor.nodekit.config.settings import (
     Node,
     load,
     one_of,
+    path,
     positive_int,
-    readable_file,
     setting,
     yes_or_no,
 )
 from message_queue.vendor.nodekit.config.settings import (
-    parse as whole,
+    bounded_int as whole,
 )
 
 
@@ -48,7 +48,7 @@ class Config(Node):
         default_text="--addr",
     )
     data_dir: Path = setting(
-        readable_file,
+        path,
         "Directory in which this node stores its data.",
         default=None,
         default_text="data/<id>",
@@ -118,7 +118,7 @@ class Config(Node):
                     f"--peers: must include this node's own address {self.public_addr}{hint}"
                 )
             vars(self)["position"] = self.peers.index(own)
-        self.check_exposed("--addr", self.addr)
+        self.require_cluster_secret("--addr", self.addr)
 
     @property
     def public_addr(self) -> Address:

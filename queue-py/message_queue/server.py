@@ -151,13 +151,13 @@ async def serve(
         bootstrap.route(config.cluster_secret, node.membership.admit),
         # SQS clients sign their requests instead of sending a token, so these routes authenticate
         # requests themselves.
-        *dispatch.routes(service, config.check_cluster_secret, tokens),
+        *dispatch.routes(service, config.scheme, tokens),
     )
 
     def others() -> dict[str, str]:
         found = cast("list[dict[str, Any]]", service.ring("")["nodes"])
         return {
-            each["id"] or each["addr"]: f"{config.check_cluster_secret}://{each['addr']}"
+            each["id"] or each["addr"]: f"{config.scheme}://{each['addr']}"
             for each in found
             if each["position"] != config.position
         }
@@ -182,7 +182,7 @@ async def serve(
     node.start()
     links.start()
     node.spawn(node.membership.discover_peers(client_ssl))
-    log.info("listening on %s://%s", config.check_cluster_secret, config.addr)
+    log.info("listening on %s://%s", config.scheme, config.addr)
     if config.lacks_tokens(config.addr):
         log.warning(
             "--addr: any client that can reach %s has full access; see --tokens_file", config.addr

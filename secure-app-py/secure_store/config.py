@@ -18,10 +18,10 @@ from secure_store.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     LOG_LEVEL,
     LOG_LEVEL_HELP,
+    existing_file,
     one_of,
+    path,
     positive_int,
-    read_secret_file,
-    readable_file,
     setting,
     yes_or_no,
 )
@@ -84,17 +84,15 @@ class Config:
         default_text="what the pair runs already, at first available",
     )
     cert: Path = setting(
-        readable_file,
+        path,
         "PEM certificate; made at start on loopback if absent",
         default=None,
         default_text=DEFAULT_CERT,
     )
-    key: Path = setting(
-        readable_file, "PEM private key of --cert", default=None, default_text=DEFAULT_KEY
-    )
+    key: Path = setting(path, "PEM private key of --cert", default=None, default_text=DEFAULT_KEY)
     make_cert: bool = False  # it may be made at start if both files are absent
     peer_certs: tuple[Path, ...] = setting(
-        readable_file,
+        path,
         "certificate that the other node may present; many times, so that old and new "
         "overlap during a rotation",
         flag="peer_cert",
@@ -108,24 +106,24 @@ class Config:
         default="1.2",
     )
     tokens_file: Path | None = setting(
-        read_secret_file, "JSON list of static tokens; turns the demo tokens off", default=None
+        existing_file, "JSON list of static tokens; turns the demo tokens off", default=None
     )
     policies_file: Path | None = setting(
-        read_secret_file,
+        existing_file,
         "JSON object: role -> rules, used until a policy of that role is put",
         default=None,
     )
     master_key_file: Path | None = setting(
-        read_secret_file,
+        existing_file,
         "base64 of 32 bytes, mode 0600; made at first start on loopback if not given",
         default=None,
         default_text="<data_dir>/master.key",
     )
     data_dir: Path = setting(
-        readable_file, "where this node keeps its data", default=None, default_text="data/<id>"
+        path, "where this node keeps its data", default=None, default_text="data/<id>"
     )
     audit_files: tuple[Path, ...] = setting(
-        readable_file,
+        path,
         "audit log; many times for copies",
         flag="audit_file",
         many=True,

@@ -118,9 +118,7 @@ class Member:
         if replaced:
             peers.on_out_of_reach = _told_later(peers, config.addr.host)
         front = HttpServer(NAME, most_connections)
-        handlers = Handlers(
-            node, counted, config.check_cluster_secret, config.cluster_secret, offloads=offloads
-        )
+        handlers = Handlers(node, counted, config.scheme, config.cluster_secret, offloads=offloads)
         own = (*handlers.routes(), *routes)
         front.serve(
             Api(
@@ -134,9 +132,7 @@ class Member:
                     Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True),
                 ),
                 counted,
-                origins=Origins(
-                    config.check_cluster_secret, config.addr, config.advertise_addr or config.addr
-                ),
+                origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
                 tokens=Tokens.load(config.tokens_file, NAME) if config.tokens_file else None,
                 max_body_bytes=config.max_body_bytes,
             )

@@ -9,7 +9,7 @@ import pytest
 
 from mesi_cache import config, server
 from mesi_cache.config import Config, ConfigError
-from mesi_cache.vendor.nodekit.config.settings import manual
+from mesi_cache.vendor.nodekit.config.settings import settings_table
 
 SEED = [
     "--addr=127.0.0.1:8000",
@@ -95,4 +95,4 @@ def test_what_is_wrong_is_said_in_one_line(flags: list[str], says: str) -> None:
 
 def test_the_manual_lists_every_flag_as_it_is() -> None:
     page = Path(__file__).parents[2] / "docs" / "operating.md"
-    assert manual(Config) in page.read_text(encoding="utf-8")
+    assert settings_table(Config) in page.read_text(encoding="utf-8")

@@ -25,7 +25,7 @@ from lock_manager.vendor.nodekit.config.settings import (
     yes_or_no,
 )
 from lock_manager.vendor.nodekit.config.settings import (
-    parse as whole,
+    bounded_int as whole,
 )
 
 
@@ -83,7 +83,7 @@ class Config(settings.Node):
         super().__post_init__()
         vars(self)["position"] = self._position()
         for flag, address in (("--raft_addr", self.raft_addr), ("--http_addr", self.http_addr)):
-            self.check_exposed(flag, address)
+            self.require_cluster_secret(flag, address)
         if self.heartbeat_ms * 2 > self.election_timeout_ms:
             raise ConfigError(
                 f"--election_timeout_ms: {self.election_timeout_ms} must be at least twice "

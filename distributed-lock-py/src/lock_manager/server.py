@@ -102,7 +102,7 @@ async def serve(
         *routes(node, connections - connections // WAITING_ONE_IN, neighbours),
         neighbours.route(
             config.node_id,
-            f"{config.check_cluster_secret}://{config.public_http_addr}",
+            f"{config.scheme}://{config.public_http_addr}",
             node.status,
         ),
     )
@@ -114,7 +114,7 @@ async def serve(
             NAME,
             health.with_common_routes(node, events, pages, own, "Lock manager", __version__),
             metrics,
-            origins=Origins(config.check_cluster_secret, config.http_addr, config.public_http_addr),
+            origins=Origins(config.scheme, config.http_addr, config.public_http_addr),
             tokens=tokens,
             max_body_bytes=config.max_body_bytes,
         )
@@ -125,7 +125,7 @@ async def serve(
     for front, listening in ((peers, raft), (clients, http)):
         await front.listen(listening, tls.server if tls else None)
     process.tune_garbage_collector()
-    log.info("serving clients on %s://%s", config.check_cluster_secret, config.http_addr)
+    log.info("serving clients on %s://%s", config.scheme, config.http_addr)
     log.info("serving peers on %s (position %d)", config.raft_addr, config.position)
     for doubt in doubts(config, raft.getsockname()[0], http.getsockname()[0]):
         log.warning("%s", doubt)

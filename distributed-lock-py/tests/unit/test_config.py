@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lock_manager.config import Address, Config, ConfigError, parse
-from lock_manager.vendor.nodekit.config.settings import manual
+from lock_manager.vendor.nodekit.config.settings import settings_table
 
 SEED = {
     "--id": "node1",
@@ -32,7 +32,7 @@ def test_the_seeds_flags_give_the_seeds_defaults() -> None:
     assert config.data_dir.parts == ("data", "node2")
     assert config.peers[2] == Address("127.0.0.1", 7002)
     assert not config.join
-    assert config.check_cluster_secret == "http"
+    assert config.scheme == "http"
     assert config.cluster_secret is None
 
 
@@ -91,7 +91,7 @@ def test_beyond_loopback_a_secret_is_needed() -> None:
 
 def test_the_manual_lists_every_flag_as_it_is() -> None:
     page = Path(__file__).parents[2] / "docs" / "operating.md"
-    assert manual(Config) in page.read_text(encoding="utf-8")
+    assert settings_table(Config) in page.read_text(encoding="utf-8")
 
 
 def test_a_node_may_be_reached_elsewhere_than_it_listens() -> None:

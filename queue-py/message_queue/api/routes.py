@@ -296,14 +296,14 @@ def api(
     """
     own = _table(Handlers(service, metrics, streams))
     if neighbours is not None:
-        url = f"{config.check_cluster_secret}://{config.public_addr}"
+        url = f"{config.scheme}://{config.public_addr}"
         own += (
             Overviews(config.node_id, service.local_queue_stats, neighbours).route(),
             neighbours.route(config.node_id, url, service.status),
         )
     pages = StaticFiles("message_queue.dashboard")
     common = health.with_common_routes(service, events, pages, own, "Message queue", __version__)
-    origins = Origins(config.check_cluster_secret, config.addr, config.public_addr)
+    origins = Origins(config.scheme, config.addr, config.public_addr)
     return Api(
         NAME,
         (*common, *peer_routes),

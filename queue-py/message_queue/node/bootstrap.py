@@ -190,7 +190,7 @@ async def send_join_request(
     headers = {"Content-Type": "application/json"}
     if config.cluster_secret:
         headers[SECRET_HEADER] = config.cluster_secret.decode("latin-1")
-    url, body = f"{config.check_cluster_secret}://{member}{JOIN_PATH}", msgspec.json.encode(request)
+    url, body = f"{config.scheme}://{member}{JOIN_PATH}", msgspec.json.encode(request)
     try:
         async with session.post(url, data=body, headers=headers) as response:
             content = await response.content.read(MAX_JOIN_RESPONSE_BYTES)

@@ -121,10 +121,7 @@ class ClusterMembership:
     def urls(self) -> dict[int, str]:
         """Return the base URLs of the other members, by position."""
         config = self._node.config
-        urls = {
-            p: f"{config.check_cluster_secret}://{m.addr}"
-            for p, m in nodes(self._assignment.ring).items()
-        }
+        urls = {p: f"{config.scheme}://{m.addr}" for p, m in nodes(self._assignment.ring).items()}
         urls |= {p: self._preferred_url(p, url) for p, url in urls.items()}
         urls.pop(self._assignment.position, None)
         return urls
@@ -138,7 +135,7 @@ class ClusterMembership:
             and self._assignment.position < founders
             and config.peers[self._assignment.position] in (config.public_addr, config.addr)
         ):
-            return f"{config.check_cluster_secret}://{config.peers[position]}"
+            return f"{config.scheme}://{config.peers[position]}"
         return url
 
     # --- Announcements ----------------------------------------------------------------------------
@@ -188,7 +185,7 @@ class ClusterMembership:
         """Try to reach a disconnected member at `addr` and at its `--peers` address in turn."""
         node = self._node
         if position in nodes(self.ring) and position not in node.links.connected:
-            url = f"{node.config.check_cluster_secret}://{addr}"
+            url = f"{node.config.scheme}://{addr}"
             node.links.move(position, url, self._preferred_url(position, url))
 
     def _handle_address_update(self, request: JoinRequest) -> RingAssignment | Answer:
@@ -216,7 +213,7 @@ class ClusterMembership:
             if position not in node.addresses:
                 node.addresses[position] = member.addr
                 node.ids.setdefault(position, member.id)
-                url = f"{node.config.check_cluster_secret}://{member.addr}"
+                url = f"{node.config.scheme}://{member.addr}"
                 node.links.add(position, self._preferred_url(position, url))
         if departed(ring, node.config.position):
             self.leave("the ring change has finished")

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from secure_store.vendor.nodekit.config.settings import int_range
+from secure_store.vendor.nodekit.config.settings import canonical_flag
 from secure_store.vendor.nodekit.system import process
 
 Callback = Callable[..., int]
@@ -36,14 +36,14 @@ class Command(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Normalize the spelling of flags, then parse the arguments."""
         options = [param for param in self.get_params(ctx) if isinstance(param, click.Option)]
-        flags = {int_range(flag): flag for option in options for flag in option.opts}
+        flags = {canonical_flag(flag): flag for option in options for flag in option.opts}
         end = args.index("--") if "--" in args else len(args)
         normalized = [_normalize_flag(arg, flags) for arg in args[:end]]
         _reject_missing_values(normalized, options)
         try:
             return super().parse_args(ctx, normalized + args[end:])
         except click.NoSuchOption as e:
-            matches = difflib.get_close_matches(int_range(e.option_name), flags, n=1)
+            matches = difflib.get_close_matches(canonical_flag(e.option_name), flags, n=1)
             hint = f" (did you mean {flags[matches[0]]}?)" if matches else ""
             raise click.UsageError(f"unknown option {e.option_name}{hint}") from None
 
@@ -92,9 +92,9 @@ def option_group(
 
 def _normalize_flag(arg: str, flags: dict[str, str]) -> str:
     match = _FLAG.fullmatch(arg)
-    if match is None or int_range(match[1]) not in flags:
+    if match is None or canonical_flag(match[1]) not in flags:
         return arg
-    return flags[int_range(match[1])] + (match[2] or "")
+    return flags[canonical_flag(match[1])] + (match[2] or "")
 
 
 def _reject_missing_values(args: Sequence[str], options: Sequence[click.Option]) -> None:

@@ -61,9 +61,7 @@ class Directory:
         if position is None:
             return None, None
         address = self.http_addr(configuration.get(position) or Member(node_id=position))
-        return self.name(
-            position
-        ), f"{self._config.check_cluster_secret}://{address}" if address else None
+        return self.name(position), f"{self._config.scheme}://{address}" if address else None
 
     def free_position(self, configuration: Configuration, name: str, raft_addr: str) -> int:
         """The position of a node that is to be added: where it was before, else its place in the
