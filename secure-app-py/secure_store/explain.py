@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from secure_store.core.changes import Change, Destroy, MarkDeleted, PutPolicy, PutToken, PutValue
 from secure_store.core.messages import Ack, Message, Records
-from secure_store.core.policy import Effect, PolicySet, Verb, deciding
+from secure_store.core.policy import Effect, PolicySet, Verb, find_deciding_rule
 from secure_store.core.tokens import Principal
 
 
@@ -15,7 +15,7 @@ def denied(
 ) -> str:
     """`DENIED user: write kunci1 (no rule allows it)`. `shown`: how the key may be named."""
     who = ", ".join(principal.roles) or "nobody"
-    rule = deciding(policies.rules(principal.roles), verb, key)
+    rule = find_deciding_rule(policies.rules(principal.roles), verb, key)
     if rule is None:
         why = "no rule allows it"
     elif rule.effect is Effect.DENY:

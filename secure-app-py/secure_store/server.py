@@ -22,9 +22,9 @@ from secure_store.api.openapi import Route
 from secure_store.config import Config, ConfigError, typed
 from secure_store.core import machine
 from secure_store.core.changes import Genesis, encode_changes
-from secure_store.core.cluster_clock import AgreedTime
+from secure_store.core.cluster_clock import ConservativeClock
 from secure_store.core.effects import Effects
-from secure_store.core.kv import Damaged
+from secure_store.core.kv import CorruptDataError
 from secure_store.core.pair import PairState
 from secure_store.core.policy import Rule
 from secure_store.core.records import Record
@@ -119,7 +119,7 @@ def keys_of(config: Config) -> Keyring:
 
 def load(
     config: Config, database: Database, keyring: Keyring
-) -> tuple[PairState, Effects, tuple[Record, ...], AgreedTime]:
+) -> tuple[PairState, Effects, tuple[Record, ...], ConservativeClock]:
     """The machine as the disk left it, what it wants done first, the log not yet applied, and the
     time that the last run had agreed on."""
     try:
@@ -128,7 +128,7 @@ def load(
         database.check_rows()
         database.end_read()
         applied = database.applied()
-        agreed = AgreedTime(database.agreed_ms(wall_ms()), clock_ms())
+        agreed = ConservativeClock(database.agreed_ms(wall_ms()), clock_ms())
         recovered = database.read_log(applied.seq, 1 << 62, 1 << 62)
         if recovered is None or (recovered and recovered[-1].position != database.last()):
             raise ConfigError(f"{config.data_dir}: the log has a gap after record {applied.seq}")
@@ -139,15 +139,19 @@ def load(
             url=config.url,
             durable=database.load_state(),
             last=recovered[-1].position if recovered else applied,
-            shown_seq=applied.seq,
+            visible_seq=applied.seq,
             has_replica_flag=config.replica is not None,
-            may_found=config.primary is None,
-            mode_wanted=config.mode,
+            may_bootstrap=config.primary is None,
+            requested_mode=config.mode,
             fresh_cluster_id=secrets.token_hex(16),
             genesis=encode_changes((Genesis(secrets.token_bytes(32)),)),
             now_ms=clock_ms(),
         )
-    except (Damaged, sqlite3.Error, UnicodeDecodeError) as e:  # (SQLite quotes damaged names)
+    except (
+        CorruptDataError,
+        sqlite3.Error,
+        UnicodeDecodeError,
+    ) as e:  # (SQLite quotes damaged names)
         raise ConfigError(f"{config.data_dir}: {e}") from None
     return state, fx, recovered, agreed
 
@@ -222,7 +226,7 @@ async def serve(
     reloading = asyncio.create_task(reload_certificates(tls), name="certificates")
     try:
         audit.start()
-        lost = recover_lines(node, database, state.shown_seq)
+        lost = recover_lines(node, database, state.visible_seq)
         announce(config, node, audit, made_cert=made_cert, lost_lines=lost)
         engine.start(writer, links, recovered, fx)
         node.begin(agreed)

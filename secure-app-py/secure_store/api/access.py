@@ -10,8 +10,8 @@ from urllib.parse import parse_qsl
 
 from secure_store.api.request import NOBODY, Asked
 from secure_store.api.service import Service
-from secure_store.core.changes import Audited
-from secure_store.core.plan import OpFailed, SpendOp, Write
+from secure_store.core.changes import AuditInfo
+from secure_store.core.plan import OperationFailedError, UseTokenOp, Write
 from secure_store.core.policy import Verb
 from secure_store.vendor.nodekit.http.errors import ApiError
 
@@ -64,7 +64,7 @@ def _invalid_request(error: str) -> ApiError:
 def _invalid_token(asked: Asked) -> ApiError:
     """401, or 429 if there were too many of them."""
     service = asked.service
-    wait_ms = service.limiter.invalid(asked.remote, time.monotonic_ns() // 1_000_000)
+    wait_ms = service.limiter.record_failure(asked.remote, time.monotonic_ns() // 1_000_000)
     if not wait_ms:
         return invalid_token()
     service.metrics.throttled += 1
@@ -79,8 +79,8 @@ async def spend(asked: Asked) -> None:
     principal, asked.principal = asked.principal, NOBODY
     require_primary(asked.service)
     try:
-        await asked.service.write(Write((SpendOp(principal.accessor),), lambda _: b""))
-    except OpFailed:
+        await asked.service.write(Write((UseTokenOp(principal.accessor),), lambda _: b""))
+    except OperationFailedError:
         raise _invalid_token(asked) from None
     asked.principal = principal
 
@@ -172,10 +172,10 @@ async def until_durable(asked: Asked, durable: asyncio.Future[None], status: int
         raise refusal from e
 
 
-def audited(asked: Asked) -> Audited:
+def audited(asked: Asked) -> AuditInfo:
     """What the audit line of a write will say, for its record to carry."""
     service = asked.service
-    return Audited(
+    return AuditInfo(
         service.node_id,
         asked.action,
         asked.remote,

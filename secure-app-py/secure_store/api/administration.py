@@ -30,13 +30,13 @@ from secure_store.api.schemas import (
 )
 from secure_store.api.service import RotationRefused, Service
 from secure_store.core.changes import PutPolicy, PutToken
-from secure_store.core.plan import AddOp, OpFailed, RevokeOp
+from secure_store.core.plan import AddOp, OperationFailedError, RevokeOp
 from secure_store.core.policy import (
     Effect,
     check_role_name,
     check_rules,
-    decide,
-    deciding,
+    find_deciding_rule,
+    is_allowed,
 )
 from secure_store.core.tokens import Principal
 from secure_store.vendor.nodekit.http.errors import ApiError
@@ -137,7 +137,7 @@ async def create_token(asked: Asked) -> Answer:
     # No Idempotency-Key here: a remembered answer would store the token itself.
     try:
         return await write(asked, (AddOp(change),), lambda _: answer, remember=False)
-    except OpFailed:  # the token that asks for this one has been revoked meanwhile
+    except OperationFailedError:  # the token that asks for this one has been revoked meanwhile
         raise access.invalid_token() from None
 
 
@@ -169,7 +169,7 @@ async def revoke_token(asked: Asked) -> Answer:
     answer = _encode({"status": "ok", "accessor": body.accessor})
     try:
         return await write(asked, (RevokeOp(body.accessor),), lambda _: answer)
-    except OpFailed:
+    except OperationFailedError:
         raise ApiError(404, "Token not found") from None
 
 
@@ -187,7 +187,7 @@ def check_policy(asked: Asked) -> Answer:
     rules = asked.service.policies().get(role)
     if rules is None:
         raise ApiError(404, "Role not found")
-    rule = deciding(rules, query.verb, query.key)
+    rule = find_deciding_rule(rules, query.verb, query.key)
     allowed = rule is not None and rule.effect is Effect.ALLOW
     return as_json(
         {"role": role, "verb": query.verb, "key": query.key, "allowed": allowed, "rule": rule}
@@ -212,7 +212,7 @@ async def put_policy(asked: Asked) -> Answer:
     if role in principal.roles:
         policies = {**service.policies(), role: body.rules}
         pooled = [rule for each in principal.roles for rule in policies.get(each, ())]
-        if not decide(pooled, "admin", "policies"):
+        if not is_allowed(pooled, "admin", "policies"):
             raise ApiError(409, "This would lock you out of the policies")
     answer = _encode({"status": "ok", "role": role})
     return await write(asked, (AddOp(PutPolicy(role, body.rules)),), lambda _: answer)

@@ -20,23 +20,23 @@ def api_error(error: Exception, service: Service) -> ApiError | None:
             if error.status == 503:  # whoever does not know says so: a retry may double an effect
                 error.details.setdefault("definite", True)
             return error
-        case plan.OpFailed():
+        case plan.OperationFailedError():
             return _op_failed(error)
-        case plan.ConditionFailed():
+        case plan.PreconditionFailedError():
             return ApiError(412, "Precondition failed", current_version=error.current)
-        case plan.Rejected() if error.not_primary:
+        case plan.WriteRejectedError() if error.not_primary:
             return not_primary(service)
-        case plan.Rejected():
+        case plan.WriteRejectedError():
             return ApiError(503, error.reason, headers=RETRY, definite=True)
-        case plan.OutcomeUnknown():
+        case plan.OutcomeUnknownError():
             return ApiError(503, str(error), headers=RETRY, definite=False)
-        case plan.KeyReused():
+        case plan.IdempotencyKeyReusedError():
             return ApiError(422, "Idempotency-Key was used for another request")
-        case plan.Full():
+        case plan.LimitExceededError():
             return ApiError(507, str(error))
         case PolicyError():
             return ApiError(400, "Invalid field", detail=str(error))
-        case kv.Damaged():
+        case kv.CorruptDataError():
             service.metrics.damaged_reads += 1
             return ApiError(500, "Stored data is damaged")
         case PromotionRefused():
@@ -52,8 +52,8 @@ def api_error(error: Exception, service: Service) -> ApiError | None:
             return None
 
 
-def _op_failed(error: plan.OpFailed) -> ApiError:
-    index: dict[str, Any] = {"index": error.index} if error.numbered else {}
-    if isinstance(error.cause, kv.Conflict):
+def _op_failed(error: plan.OperationFailedError) -> ApiError:
+    index: dict[str, Any] = {"index": error.index} if error.report_index else {}
+    if isinstance(error.cause, kv.VersionConflictError):
         return ApiError(409, "Version mismatch", current_version=error.cause.current, **index)
     return ApiError(404, "Key not found", **index)

@@ -35,16 +35,16 @@ from secure_store.api.service import Service
 from secure_store.api.watch import LOST, Watcher
 from secure_store.core.plan import (
     CheckOp,
-    ConditionFailed,
     DeleteOp,
     DestroyOp,
     Idempotency,
     Op,
-    OpFailed,
+    OperationFailedError,
+    PreconditionFailedError,
     SetOp,
     UndeleteOp,
     Write,
-    Written,
+    WriteResult,
 )
 from secure_store.core.policy import Verb
 from secure_store.vendor.nodekit.http.errors import ApiError, Headers
@@ -98,9 +98,9 @@ def _found(asked: Asked, key: str, wanted: int | None) -> Answer:
     for condition in conditions(asked, key):
         if condition.holds(version):
             continue
-        if condition.is_not:
+        if condition.negated:
             return Answer(b"", 304, headers)
-        raise ConditionFailed(version)
+        raise PreconditionFailedError(version)
     return Answer(b'{"key":%s,"value":%s}' % (_encode(key), text), 200, headers)
 
 
@@ -199,7 +199,7 @@ async def decide(
     numbered: bool = False,
     is_lenient: bool = False,
     key: str | None = None,
-) -> tuple[Written, Headers]:
+) -> tuple[WriteResult, Headers]:
     """Decide a permitted write; gives what its answer has to say, too. `remember`: under its
     Idempotency-Key, if it has one; `numbered`: a refusal says which operation it is about;
     `is_lenient`: see plan.Write; `key`: what its conditions are about."""
@@ -211,10 +211,10 @@ async def decide(
         written = await service.write(
             Write(ops, render, again, access.audited(asked), wanted, is_lenient)
         )
-    except OpFailed as e:
-        e.numbered = numbered
+    except OperationFailedError as e:
+        e.report_index = numbered
         raise
-    if written.line:
+    if written.audit_seq:
         asked.is_noted = True
     headers = DEGRADED if written.degraded else ()
     if written.replayed:

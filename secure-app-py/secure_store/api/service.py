@@ -14,10 +14,10 @@ import msgspec
 from secure_store.api.events import EventHub, Subscriber
 from secure_store.api.watch import WatchHub
 from secure_store.core.changes import Change, PutToken
-from secure_store.core.effects import Promotion
+from secure_store.core.effects import PromotionResult
 from secure_store.core.kv import KeyState
-from secure_store.core.limiter import Limiter
-from secure_store.core.plan import Write, Written
+from secure_store.core.limiter import AuthFailureLimiter
+from secure_store.core.plan import Write, WriteResult
 from secure_store.core.policy import Rule, Verb
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal
@@ -45,7 +45,7 @@ class VersionInfo(msgspec.Struct, frozen=True):
 class PromotionRefused(Exception):
     """Promoting this node now could split or lose data."""
 
-    def __init__(self, promotion: Promotion) -> None:
+    def __init__(self, promotion: PromotionResult) -> None:
         super().__init__(promotion.reason)
         self.promotion = promotion
 
@@ -84,7 +84,7 @@ class Service(Protocol):
     metrics: Metrics
     events: EventHub
     watches: WatchHub
-    limiter: Limiter
+    limiter: AuthFailureLimiter
 
     @property
     def node_id(self) -> str: ...
@@ -157,7 +157,7 @@ class Service(Protocol):
 
     def changes_after(self, last_id: str) -> list[tuple[tuple[Change, ...], Position]] | None: ...
 
-    async def write(self, write: Write) -> Written: ...
+    async def write(self, write: Write) -> WriteResult: ...
 
     async def founded(self) -> None: ...
 
@@ -165,7 +165,7 @@ class Service(Protocol):
 
     def scope_hash(self, principal: Principal, idempotency_key: str) -> bytes: ...
 
-    async def promote(self, *, force: bool) -> Promotion: ...
+    async def promote(self, *, force: bool) -> PromotionResult: ...
 
     async def rotate(self, *, master: bool) -> int: ...
 
@@ -179,4 +179,4 @@ class Service(Protocol):
 
     def metrics_prometheus(self) -> bytes: ...
 
-    def not_ready_because(self) -> str | None: ...
+    def not_ready_reason(self) -> str | None: ...

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from secure_store.api.events import Subscriber
-from secure_store.core.changes import Change, Destroy, MarkDeleted, PutValue, Settings
+from secure_store.core.changes import Change, Destroy, KeySettings, MarkDeleted, PutValue
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal
 from secure_store.vendor.nodekit.http.events import Streams
@@ -68,7 +68,7 @@ def _event(change: PutValue | MarkDeleted | Destroy) -> bytes:
     match change:
         case PutValue():
             kind, data["value"] = b"set", msgspec.Raw(change.value)
-        case MarkDeleted(settings=Settings()):
+        case MarkDeleted(settings=KeySettings()):
             return b""  # no version changes
         case MarkDeleted():
             kind = b"delete" if change.deleted_ms else b"undelete"

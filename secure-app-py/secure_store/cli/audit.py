@@ -21,7 +21,7 @@ from secure_store.cli.common import (
 )
 from secure_store.cli.parsing import Group
 from secure_store.config import DEFAULT_CERT, ConfigError, https_url
-from secure_store.core.audit import Checkpoint, Code, verify
+from secure_store.core.audit import Checkpoint, VerifyCode, verify
 from secure_store.storage.anchors import AnchorError, Pin, check_checkpoints, read_anchors
 from secure_store.storage.audit_archive import archive, read_begin
 from secure_store.storage.audit_files import raw_lines, segments
@@ -85,7 +85,7 @@ def verify_log(
     size = sum(segment.stat().st_size for segment in segments(log_path))
     lines = progress.track("Verifying", raw_lines(log_path), size, len)
     result = verify(lines, keyring.audit_mac_key, anchors, start)
-    if result.code is Code.OK:
+    if result.code is VerifyCode.OK:
         count = result.entries + 1 - result.first if result.entries else 0
         summary = f"ok: {count} entries"
         if start and count:
@@ -148,7 +148,7 @@ def archive_log(
     for log in logs:
         result = verify(raw_lines(log), mac_key, (), read_begin(log))
         reason = "the older ones are archived"
-        if result.code not in (Code.OK, Code.TORN):
+        if result.code not in (VerifyCode.OK, VerifyCode.TORN):
             problem = f"{result.code.name.lower()} at entry {result.seq}: {result.reason}"
             if accept is None:
                 raise ConfigError(f"{log}: {problem} (use --accept REASON to archive it anyway)")

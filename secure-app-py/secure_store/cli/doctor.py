@@ -32,9 +32,9 @@ from secure_store.cli.parsing import Callback, Command
 from secure_store.cli.remote import ConnectionOptions, run_admin_request
 from secure_store.client import SecureClient, SecureError
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError, typed
-from secure_store.core.audit import Code, verify
+from secure_store.core.audit import VerifyCode, verify
 from secure_store.core.changes import PutToken
-from secure_store.core.effects import Durable
+from secure_store.core.effects import DurableState
 from secure_store.core.messages import Role
 from secure_store.storage.audit_archive import read_begin
 from secure_store.storage.audit_files import entries_after, raw_lines, segments
@@ -82,7 +82,7 @@ class DoctorContext:
     tls_min: str
     backups: str | None
     url: str | None
-    state: Durable = field(default_factory=Durable)
+    state: DurableState = field(default_factory=DurableState)
     tokens: list[PutToken] = field(default_factory=list)
 
 
@@ -204,12 +204,14 @@ def _check_audit_chain(context: DoctorContext) -> list[str]:
     for path in context.audit_files:
         start, mac_key = read_begin(path), context.keyring.audit_mac_key
         result = verify(raw_lines(path), mac_key, (), start)
-        if result.code is Code.TORN:  # A running node may be in the middle of writing the line.
+        if (
+            result.code is VerifyCode.TORN
+        ):  # A running node may be in the middle of writing the line.
             time.sleep(0.2)
             result = verify(raw_lines(path), mac_key, (), start)
         if not segments(path):
             problems.append(f"audit log {path}: does not exist")
-        elif result.code is not Code.OK:
+        elif result.code is not VerifyCode.OK:
             problems.append(f"audit log {path}: {result.code.name.lower()} at {result.seq}")
     return problems
 

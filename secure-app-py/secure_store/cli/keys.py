@@ -20,7 +20,7 @@ from secure_store.cli.remote import (
 )
 from secure_store.client import SecureClient
 from secure_store.config import DEFAULT_CERT, DEFAULT_KEY, ConfigError
-from secure_store.core.kv import Damaged
+from secure_store.core.kv import CorruptDataError
 from secure_store.storage.data_dir import open_data_dir, stored_identity
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import make_master_key, open_keyring, replace_master
@@ -171,7 +171,7 @@ def _rotate_offline(node: NodeOptions, rotate_master: bool) -> int:
                 with database.transaction():
                     is_finished = job.slice(database)
         reason_to_keep = job.retire(keyring, data_dir)
-    except (OSError, sqlite3.Error, Damaged) as e:
+    except (OSError, sqlite3.Error, CorruptDataError) as e:
         raise CommandError(f"{e}; {progress}") from None
     finally:
         lock.close()

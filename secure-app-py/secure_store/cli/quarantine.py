@@ -15,12 +15,12 @@ from secure_store.config import ConfigError
 from secure_store.core.changes import (
     Change,
     Destroy,
+    KeySettings,
     MarkDeleted,
     PutValue,
-    Settings,
     decode_changes,
 )
-from secure_store.core.kv import Damaged
+from secure_store.core.kv import CorruptDataError
 from secure_store.core.records import Record
 from secure_store.storage.database import Database
 
@@ -69,7 +69,7 @@ def quarantine_command(node: NodeOptions, files: tuple[str, ...]) -> int:
                         other_changes += 1
             copy.close()
         current.close()
-    except (sqlite3.Error, Damaged, msgspec.MsgspecError) as e:
+    except (sqlite3.Error, CorruptDataError, msgspec.MsgspecError) as e:
         raise CommandError(str(e)) from None
     warn(f"{len(paths)} copies, {other_changes} other changes (tokens, policies, audit)")
     return 0
@@ -96,7 +96,7 @@ def _describe_change(change: Change, current: Database) -> dict[str, Any] | None
                 "created_ms": created_ms,
                 "value": msgspec.Raw(value),
             }
-        case MarkDeleted(key, _, _, Settings() as settings):
+        case MarkDeleted(key, _, _, KeySettings() as settings):
             return {"change": "settings", "key": key, "notes": settings.notes}
         case MarkDeleted(key, version, deleted_ms):
             kind = "delete" if deleted_ms else "undelete"

@@ -9,50 +9,52 @@ from __future__ import annotations
 from secure_store.core.effects import Effects, Rejected
 from secure_store.core.messages import Mode
 from secure_store.core.pair import (
-    MAX_WAITING,
-    WAIT_MS,
+    MAX_WAITING_WRITES,
+    REPLICA_WAIT_MS,
     PairState,
     Phase,
-    reject_waiting,
-    save,
+    reject_held,
+    save_state,
 )
 
 
-def arrive(state: PairState, fx: Effects, requests: tuple[int, ...], now_ms: int) -> None:
+def on_writes_arrived(
+    state: PairState, effects: Effects, requests: tuple[int, ...], now_ms: int
+) -> None:
     """Queue new writes for admission, and reject those that exceed the limit."""
     for request in requests:
-        if len(state.held) + len(state.pending) + len(state.admitted) >= MAX_WAITING:
-            fx.reject.append(Rejected(request, "Too many writes are waiting"))
+        if len(state.held) + len(state.pending) + len(state.admitted) >= MAX_WAITING_WRITES:
+            effects.reject.append(Rejected(request, "Too many writes are waiting"))
         else:
             state.held.append((request, now_ms))
-    drain_held(state, fx, now_ms)
+    drain_held(state, effects, now_ms)
 
 
-def drain_held(state: PairState, fx: Effects, now_ms: int) -> None:
+def drain_held(state: PairState, effects: Effects, now_ms: int) -> None:
     """Admit or reject held writes where possible, and keep holding the rest."""
     if not state.held:
         return
-    if state.sealed or state.refused:
-        reject_waiting(state, fx, refusal(state, now_ms), not_primary=False)
+    if state.handing_over or state.conflict_reason:
+        reject_held(state, effects, rejection_reason(state, now_ms), not_primary=False)
         return
-    if is_open(state, now_ms):
+    if can_admit(state, now_ms):
         while state.held:
-            admit(state, fx)
+            admit(state, effects)
         return
-    if state.held[0][1] + WAIT_MS > now_ms:
+    if state.held[0][1] + REPLICA_WAIT_MS > now_ms:
         return
-    if reason := refusal(state, now_ms):
-        while state.held and state.held[0][1] + WAIT_MS <= now_ms:
-            fx.reject.append(Rejected(state.held.popleft()[0], reason))
+    if reason := rejection_reason(state, now_ms):
+        while state.held and state.held[0][1] + REPLICA_WAIT_MS <= now_ms:
+            effects.reject.append(Rejected(state.held.popleft()[0], reason))
     elif state.in_step:
         # Stop waiting for the replica. A catch-up in progress continues.
-        save(state, fx, in_step=False)
-    elif not (state.durable.in_step or state.wished.in_step):
-        while state.held and state.held[0][1] + WAIT_MS <= now_ms:
-            admit(state, fx)
+        save_state(state, effects, in_step=False)
+    elif not (state.durable.in_step or state.desired.in_step):
+        while state.held and state.held[0][1] + REPLICA_WAIT_MS <= now_ms:
+            admit(state, effects)
 
 
-def is_open(state: PairState, now_ms: int) -> bool:
+def can_admit(state: PairState, now_ms: int) -> bool:
     """Return whether a write may start now."""
     if not state.is_primary:
         return False
@@ -60,23 +62,23 @@ def is_open(state: PairState, now_ms: int) -> bool:
         return True
     if state.in_step:
         return state.session is not None and state.session.phase is Phase.LIVE
-    if state.durable.in_step or state.wished.in_step:
+    if state.durable.in_step or state.desired.in_step:
         return False  # The in-step flag is being changed on disk.
-    return state.durable.mode is Mode.AVAILABLE and now_ms >= state.making_until_ms
+    return state.durable.mode is Mode.AVAILABLE and now_ms >= state.connect_deadline_ms
 
 
-def refusal(state: PairState, now_ms: int) -> str:
+def rejection_reason(state: PairState, now_ms: int) -> str:
     """Return the reason why a new write would be rejected, or "" if it would be admitted."""
-    if state.refused or state.sealed:
-        return state.refused or "The primary is handing over"
-    if is_open(state, now_ms) or (state.durable.mode is Mode.AVAILABLE and state.confirmed):
+    if state.conflict_reason or state.handing_over:
+        return state.conflict_reason or "The primary is handing over"
+    if can_admit(state, now_ms) or (state.durable.mode is Mode.AVAILABLE and state.confirmed):
         return ""
-    since = "" if state.confirmed else " since this primary restarted"
-    return f"Replica is not reached{since}"
+    suffix = "" if state.confirmed else " since this primary restarted"
+    return f"Replica is not reached{suffix}"
 
 
-def admit(state: PairState, fx: Effects) -> None:
+def admit(state: PairState, effects: Effects) -> None:
     """Admit the oldest held write."""
     request, arrived_ms = state.held.popleft()
     state.admitted[request] = arrived_ms
-    fx.admit.append(request)
+    effects.admit.append(request)

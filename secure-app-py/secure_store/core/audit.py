@@ -27,7 +27,7 @@ FIRST_MAC = bytes(32)
 BOM = b"\xef\xbb\xbf"
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One audited request or event.
 
     The fields are declared in alphabetical order, which makes the JSON encoding canonical.
@@ -48,7 +48,9 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     who: str
 
 
-class Line(Entry, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+class AuditLine(
+    AuditEntry, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
+):
     """An entry together with its MAC, as stored in the file."""
 
     mac: str
@@ -70,7 +72,7 @@ class Checkpoint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
-class Begin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class StartMarker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An authenticated statement of where a log starts after older entries were archived.
 
     The MAC of the first remaining line cannot be verified, because it depends on an archived line.
@@ -82,14 +84,14 @@ class Begin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     why: str
     seal: str = ""
 
-    def sealed(self, key: bytes) -> Begin:
+    def with_mac(self, key: bytes) -> StartMarker:
         """Return a copy whose `seal` field contains the HMAC under `key`."""
-        text = _encode((b"begin", self.seq, self.line_sha256, self.why))
-        seal = hmac.digest(key, b"secure-store/begin/1\0" + text, "sha256").hex()
+        message = _encode((b"begin", self.seq, self.line_sha256, self.why))
+        seal = hmac.digest(key, b"secure-store/begin/1\0" + message, "sha256").hex()
         return msgspec.structs.replace(self, seal=seal)
 
 
-class Told(msgspec.Struct, frozen=True, array_like=True):
+class AuditWatermark(msgspec.Struct, frozen=True, array_like=True):
     """How far the audit log has caught up with decided writes (see `node/audit_outbox.py`).
 
     Attributes:
@@ -102,15 +104,15 @@ class Told(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(Line).decode
+_decode = msgspec.json.Decoder(AuditLine).decode
 
 
-def mac_of(key: bytes, previous: bytes, body: bytes) -> bytes:
+def compute_mac(key: bytes, previous: bytes, body: bytes) -> bytes:
     """Return the MAC of a line, given the previous line's MAC and the JSON without `mac`."""
     return hmac.digest(key, previous + body, "sha256")
 
 
-class Chainer:
+class LineEncoder:
     """An encoder that turns entries into chained lines.
 
     It computes the same MAC as `compute_mac`, but caches the inner and outer hash states (RFC 2104,
@@ -122,7 +124,7 @@ class Chainer:
         self._inner = hashlib.sha256(bytes(b ^ 0x36 for b in block))
         self._outer = hashlib.sha256(bytes(b ^ 0x5C for b in block))
 
-    def line(self, previous: bytes, entry: Entry) -> tuple[bytes, bytes]:
+    def encode(self, previous: bytes, entry: AuditEntry) -> tuple[bytes, bytes]:
         """Return the encoded line, including the newline, and its MAC."""
         body = _encode(entry)
         inner, outer = self._inner.copy(), self._outer.copy()
@@ -132,32 +134,32 @@ class Chainer:
         return b'%s,"mac":"%s"}\n' % (body[:-1], mac.hex().encode()), mac
 
 
-def as_written(raw: bytes) -> bytes:
+def normalize_line(raw: bytes) -> bytes:
     """Remove the carriage return and byte order mark that a text editor may have added."""
     return raw[:-2].removeprefix(BOM) + b"\n" if raw.endswith(b"\r\n") else raw.removeprefix(BOM)
 
 
-def read_line(raw: bytes) -> tuple[Line, bytes] | None:
+def parse_line(raw: bytes) -> tuple[AuditLine, bytes] | None:
     """Parse a line, including its newline.
 
     Returns:
         The parsed line and the JSON that its MAC covers, or None if the line is not in canonical
         form after `normalize_line`.
     """
-    raw = as_written(raw)
+    raw = normalize_line(raw)
     try:
         line = _decode(raw)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return None
     fields = msgspec.structs.asdict(line)
     mac = fields.pop("mac")
-    body = _encode(Entry(**fields))
+    body = _encode(AuditEntry(**fields))
     if raw != b'%s,"mac":"%s"}\n' % (body[:-1], mac.encode()):
         return None
     return line, body
 
 
-class Code(IntEnum):
+class VerifyCode(IntEnum):
     """The outcome of a verification. The values are the exit codes of `audit verify`."""
 
     OK = 0
@@ -170,7 +172,7 @@ class Code(IntEnum):
     TORN = 16
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class VerifyResult(msgspec.Struct, frozen=True):
     """The result of verifying an audit log.
 
     Attributes:
@@ -183,7 +185,7 @@ class Verdict(msgspec.Struct, frozen=True):
         is_text: Whether an editor has changed line endings or added a byte order mark.
     """
 
-    code: Code
+    code: VerifyCode
     seq: int
     reason: str
     entries: int
@@ -195,9 +197,9 @@ class Verdict(msgspec.Struct, frozen=True):
 def verify(
     raw_lines: Iterable[bytes],
     key: bytes,
-    heads: Iterable[Checkpoint] = (),
-    begin: Begin | None = None,
-) -> Verdict:
+    checkpoints: Iterable[Checkpoint] = (),
+    start: StartMarker | None = None,
+) -> VerifyResult:
     """Verify a complete audit log.
 
     Args:
@@ -207,8 +209,8 @@ def verify(
         start: The start marker, if older entries were archived.
     """
     anchors: dict[int, set[str]] = {}
-    for head in heads:
-        anchors.setdefault(head.seq, set()).add(head.mac)
+    for checkpoint in checkpoints:
+        anchors.setdefault(checkpoint.seq, set()).add(checkpoint.mac)
     lines = iter(raw_lines)
     previous = FIRST_MAC
     count = 0
@@ -218,69 +220,79 @@ def verify(
     for raw in lines:
         if not raw.endswith(b"\n"):
             if next(lines, None) is not None:
-                return _bad(
-                    Code.EDIT, count + 1, "An incomplete line is followed by more lines", count
+                return _failure(
+                    VerifyCode.EDIT,
+                    count + 1,
+                    "An incomplete line is followed by more lines",
+                    count,
                 )
-            torn = Verdict(Code.TORN, count + 1, "The last line is incomplete", count, 0)
-            return _against_checkpoints(count, rewritten, anchors, torn)
+            torn = VerifyResult(VerifyCode.TORN, count + 1, "The last line is incomplete", count, 0)
+            return _compare_with_anchors(count, rewritten, anchors, torn)
         expected = count + 1
-        parsed = read_line(raw)
+        parsed = parse_line(raw)
         if parsed is None:
-            return _bad(Code.EDIT, expected, "The line is not in canonical form", count)
-        is_text = is_text or as_written(raw) != raw
+            return _failure(VerifyCode.EDIT, expected, "The line is not in canonical form", count)
+        is_text = is_text or normalize_line(raw) != raw
         line, body = parsed
-        if count == 0 and begin is not None and _is_begin(begin, line, raw, key):
+        if count == 0 and start is not None and _matches_start_marker(start, line, raw, key):
             previous, count, first = bytes.fromhex(line.mac), line.seq, line.seq
             continue
         if line.seq != expected:
-            return _misplaced(line.seq, expected, lines, count)
-        mac = mac_of(key, previous, body)
+            return _classify_gap(line.seq, expected, lines, count)
+        mac = compute_mac(key, previous, body)
         if not hmac.compare_digest(mac.hex(), line.mac):
-            return _bad(Code.EDIT, expected, "The line does not match its MAC", count)
+            return _failure(VerifyCode.EDIT, expected, "The line does not match its MAC", count)
         previous = mac
         count = expected
         if rewritten is None and count in anchors and mac.hex() not in anchors[count]:
             rewritten = count
-    verdict = _against_checkpoints(count, rewritten, anchors, None)
-    return msgspec.structs.replace(verdict, first=first, is_text=is_text)
+    result = _compare_with_anchors(count, rewritten, anchors, None)
+    return msgspec.structs.replace(result, first=first, is_text=is_text)
 
 
-def _is_begin(begin: Begin, line: Line, raw: bytes, key: bytes) -> bool:
-    digest = hashlib.sha256(as_written(raw)).hexdigest()
-    is_sealed = hmac.compare_digest(begin.sealed(key).seal, begin.seal)
-    return is_sealed and (line.seq, digest) == (begin.seq, begin.line_sha256)
+def _matches_start_marker(start: StartMarker, line: AuditLine, raw: bytes, key: bytes) -> bool:
+    digest = hashlib.sha256(normalize_line(raw)).hexdigest()
+    is_authentic = hmac.compare_digest(start.with_mac(key).seal, start.seal)
+    return is_authentic and (line.seq, digest) == (start.seq, start.line_sha256)
 
 
-def _bad(code: Code, seq: int, reason: str, count: int) -> Verdict:
-    return Verdict(code, seq, reason, count, 0)
+def _failure(code: VerifyCode, seq: int, reason: str, count: int) -> VerifyResult:
+    return VerifyResult(code, seq, reason, count, 0)
 
 
-def _misplaced(found: int, expected: int, rest: Iterable[bytes], count: int) -> Verdict:
+def _classify_gap(actual: int, expected: int, rest: Iterable[bytes], count: int) -> VerifyResult:
     """Report a gap as a reordering if the expected entry appears later, or else as a deletion."""
-    if found < expected:
-        return _bad(Code.REORDER, expected, f"Entry {found} appears in its place", count)
+    if actual < expected:
+        return _failure(VerifyCode.REORDER, expected, f"Entry {actual} appears in its place", count)
     for raw in rest:
-        parsed = read_line(raw)
+        parsed = parse_line(raw)
         if parsed is not None and parsed[0].seq == expected:
-            return _bad(Code.REORDER, expected, f"Entry {found} appears before it", count)
-    return _bad(Code.DELETE, expected, f"The entry is missing; entry {found} follows", count)
+            return _failure(
+                VerifyCode.REORDER, expected, f"Entry {actual} appears before it", count
+            )
+    return _failure(
+        VerifyCode.DELETE, expected, f"The entry is missing; entry {actual} follows", count
+    )
 
 
-def _against_checkpoints(
-    count: int, rewritten: int | None, anchors: dict[int, set[str]], torn: Verdict | None
-) -> Verdict:
+def _compare_with_anchors(
+    count: int, rewritten: int | None, anchors: dict[int, set[str]], torn: VerifyResult | None
+) -> VerifyResult:
     last = max(anchors, default=0)
     for seq in sorted(anchors):
         if len(anchors[seq]) > 1:
-            return _bad(
-                Code.FORK, seq, "Two different checkpoints were signed for this entry", count
+            return _failure(
+                VerifyCode.FORK, seq, "Two different checkpoints were signed for this entry", count
             )
     if rewritten is not None:
-        return _bad(Code.REWRITE, rewritten, "The chain does not match its anchor", count)
+        return _failure(VerifyCode.REWRITE, rewritten, "The chain does not match its anchor", count)
     if last > count:
-        return _bad(
-            Code.CUT, count + 1, f"An anchor shows that the log had at least {last} entries", count
+        return _failure(
+            VerifyCode.CUT,
+            count + 1,
+            f"An anchor shows that the log had at least {last} entries",
+            count,
         )
     if torn is not None:
         return torn
-    return Verdict(Code.OK, 0, "", count, count - last if anchors else count)
+    return VerifyResult(VerifyCode.OK, 0, "", count, count - last if anchors else count)

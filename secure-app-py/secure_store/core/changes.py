@@ -21,7 +21,7 @@ class PutValue(msgspec.Struct, frozen=True, array_like=True, tag="put"):
     expires_ms: int  # 0 means never.
 
 
-class Settings(msgspec.Struct, frozen=True, array_like=True):
+class KeySettings(msgspec.Struct, frozen=True, array_like=True):
     """Settings that apply to all versions of a key."""
 
     max_versions: int = 0  # How many versions to keep. 0 means the default.
@@ -41,7 +41,7 @@ class MarkDeleted(msgspec.Struct, frozen=True, array_like=True, tag="delete"):
     key: str
     version: int
     deleted_ms: int  # 0 undeletes the version.
-    settings: Settings | None = None
+    settings: KeySettings | None = None
 
 
 class Destroy(msgspec.Struct, frozen=True, array_like=True, tag="destroy"):
@@ -86,7 +86,7 @@ class PutPolicy(msgspec.Struct, frozen=True, array_like=True, tag="policy"):
     rules: tuple[Rule, ...]
 
 
-class Remember(msgspec.Struct, frozen=True, array_like=True, tag="remember"):
+class CacheResponse(msgspec.Struct, frozen=True, array_like=True, tag="remember"):
     """Store the response to a request with an idempotency key, so that a retry can replay it."""
 
     scope_hash: bytes  # Hash of the principal and the idempotency key.
@@ -97,7 +97,7 @@ class Remember(msgspec.Struct, frozen=True, array_like=True, tag="remember"):
     expires_ms: int
 
 
-class Audited(msgspec.Struct, frozen=True, array_like=True, tag="audited"):
+class AuditInfo(msgspec.Struct, frozen=True, array_like=True, tag="audited"):
     """The data for a write's entry in the audit log of `node`.
 
     Because it is part of the record, a crash cannot lose the audit entry of a committed write. The
@@ -127,8 +127,8 @@ Change = (
     | RevokeToken
     | UseToken
     | PutPolicy
-    | Remember
-    | Audited
+    | CacheResponse
+    | AuditInfo
     | Genesis
 )
 

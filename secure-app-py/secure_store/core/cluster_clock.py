@@ -15,7 +15,7 @@ from collections import deque
 WINDOW_MS = 600_000
 
 
-class AgreedTime:
+class ConservativeClock:
     """A clock that follows forward jumps of the wall clock only after `WINDOW_MS`.
 
     Args:
@@ -23,19 +23,19 @@ class AgreedTime:
         monotonic_ms: The current monotonic time.
     """
 
-    def __init__(self, last_ms: int, steady_ms: int) -> None:
+    def __init__(self, last_ms: int, monotonic_ms: int) -> None:
         # A sliding-window minimum of (monotonic time, wall clock offset). Both components increase
         # along the deque, so the first element has the smallest offset.
-        self._ahead: deque[tuple[int, int]] = deque([(steady_ms, last_ms - steady_ms)])
+        self._offsets: deque[tuple[int, int]] = deque([(monotonic_ms, last_ms - monotonic_ms)])
         self.latest_ms = last_ms
 
-    def look(self, wall_ms: int, steady_ms: int) -> int:
+    def update(self, wall_ms: int, monotonic_ms: int) -> int:
         """Record a reading of both clocks, and return the agreed time in UTC milliseconds."""
-        ahead_ms = wall_ms - steady_ms
-        while self._ahead and self._ahead[-1][1] >= ahead_ms:
-            self._ahead.pop()
-        self._ahead.append((steady_ms, ahead_ms))
-        while steady_ms - self._ahead[0][0] > WINDOW_MS:
-            self._ahead.popleft()
-        self.latest_ms = steady_ms + self._ahead[0][1]
+        offset_ms = wall_ms - monotonic_ms
+        while self._offsets and self._offsets[-1][1] >= offset_ms:
+            self._offsets.pop()
+        self._offsets.append((monotonic_ms, offset_ms))
+        while monotonic_ms - self._offsets[0][0] > WINDOW_MS:
+            self._offsets.popleft()
+        self.latest_ms = monotonic_ms + self._offsets[0][1]
         return self.latest_ms

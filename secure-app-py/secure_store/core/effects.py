@@ -20,7 +20,7 @@ from secure_store.core.messages import Message, Mode, Role, SnapshotBegin
 from secure_store.core.records import Position, Record
 
 
-class Durable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class DurableState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The replication state that a node stores on disk. It is always written atomically."""
 
     role: Role = Role.UNJOINED
@@ -53,7 +53,7 @@ class SaveState:
     """Replace the durable state."""
 
     number: int
-    state: Durable
+    state: DurableState
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class InstallSnapshot:
 
     number: int
     begin: SnapshotBegin
-    state: Durable
+    state: DurableState
 
 
 PersistOp = AppendLog | SaveState | StageRows | InstallSnapshot
@@ -84,7 +84,7 @@ PersistOp = AppendLog | SaveState | StageRows | InstallSnapshot
 
 
 @dataclass(frozen=True, slots=True)
-class Arrive:
+class WritesArrived:
     """Client writes have arrived. The node plans them only after they are admitted."""
 
     requests: tuple[int, ...]
@@ -92,7 +92,7 @@ class Arrive:
 
 
 @dataclass(frozen=True, slots=True)
-class Append:
+class WritesPlanned:
     """Admitted writes have been planned. `entries` contains (request, payload) pairs, in order."""
 
     entries: tuple[tuple[int, bytes], ...]
@@ -179,7 +179,7 @@ class Promote:
 
 
 @dataclass(frozen=True, slots=True)
-class Leave:
+class Shutdown:
     """The node is stopping. A primary first hands over to its replica, if that is in step."""
 
     request: int
@@ -187,8 +187,8 @@ class Leave:
 
 
 Event = (
-    Arrive
-    | Append
+    WritesArrived
+    | WritesPlanned
     | Persisted
     | LinkUp
     | LinkDown
@@ -198,7 +198,7 @@ Event = (
     | LookedUp
     | SnapshotSent
     | Promote
-    | Leave
+    | Shutdown
 )
 
 
@@ -246,7 +246,7 @@ class Rejected:
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class Decided:
     """A write that has been decided. If `degraded`, only this node has stored it."""
 
     request: int
@@ -255,7 +255,7 @@ class Done:
 
 
 @dataclass(frozen=True, slots=True)
-class Promotion:
+class PromotionResult:
     """The outcome of a promotion request."""
 
     request: int
@@ -277,14 +277,16 @@ class Effects:
     fetch: list[Fetch] = field(default_factory=list)
     look_up: list[LookUp] = field(default_factory=list)
     snapshot: list[SendSnapshot] = field(default_factory=list)
-    shown: int | None = None  # Reads may now see all records up to this sequence number.
+    visible: int | None = None  # Reads may now see all records up to this sequence number.
     reset: bool = False  # A snapshot has replaced the data, so all caches must be cleared.
     admit: list[int] = field(default_factory=list)
     reject: list[Rejected] = field(default_factory=list)
-    done: list[Done] = field(default_factory=list)
+    done: list[Decided] = field(default_factory=list)
     # Started writes whose outcome is unknown, as (request, reason).
     unknown: list[tuple[int, str]] = field(default_factory=list)
-    promotions: list[Promotion] = field(default_factory=list)
-    left: list[int] = field(default_factory=list)  # Shutdown requests that may now proceed.
+    promotions: list[PromotionResult] = field(default_factory=list)
+    shutdown_ready: list[int] = field(
+        default_factory=list
+    )  # Shutdown requests that may now proceed.
     # (event, details) pairs for the log and the audit log.
     notes: list[tuple[str, str]] = field(default_factory=list)

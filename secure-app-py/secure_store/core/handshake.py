@@ -15,85 +15,87 @@ from secure_store.core.pair import (
     append_records,
     demote,
     end_session,
-    reject_waiting,
-    save,
+    reject_held,
+    save_state,
     send,
 )
 from secure_store.core.records import Position, Record, follows
 
 
-def wanted_mode(state: PairState) -> Mode:
+def requested_mode(state: PairState) -> Mode:
     """Return the mode from `--replication`, or the current mode if the flag is absent."""
-    return state.mode_wanted or state.wished.mode
+    return state.requested_mode or state.desired.mode
 
 
-def greet(state: PairState, fx: Effects, now_ms: int) -> None:
+def send_hello(state: PairState, effects: Effects, now_ms: int) -> None:
     """Start the handshake. The caller must wait until pending state changes are durable."""
     hello = Hello(
         state.node_id,
         state.durable.cluster_id,
         state.durable.epoch,
         state.last,
-        wanted_mode(state),
-        state.wished.in_step,
+        requested_mode(state),
+        state.desired.in_step,
         state.url,
     )
-    send(state, fx, hello, now_ms)
+    send(state, effects, hello, now_ms)
 
 
-def on_welcome(state: PairState, fx: Effects, message: Welcome, now_ms: int) -> None:
+def on_welcome(state: PairState, effects: Effects, message: Welcome, now_ms: int) -> None:
     """Handle the replica's response to `Hello`, and choose how to synchronize the replica."""
     session = state.session
     if session is None or session.phase is not Phase.GREETING:
-        end_session(state, fx, "Welcome out of turn")
+        end_session(state, effects, "Welcome out of turn")
         return
-    if message.epoch > state.wished.epoch:
-        demote(state, fx, message.epoch)
-        end_session(state, fx, "the peer is of a higher epoch")
+    if message.epoch > state.desired.epoch:
+        demote(state, effects, message.epoch)
+        end_session(state, effects, "the peer is of a higher epoch")
         return
-    if message.cluster_id not in ("", state.wished.cluster_id):
-        refuse(state, fx, "Replica belongs to another cluster")
+    if message.cluster_id not in ("", state.desired.cluster_id):
+        mark_incompatible(state, effects, "Replica belongs to another cluster")
         return
     session.peer_last = message.last
     changes: dict[str, object] = {}
-    if message.url and message.url != state.wished.peer_url:
+    if message.url and message.url != state.desired.peer_url:
         changes["peer_url"] = message.url
-    if message.node_id != state.wished.peer_id:
+    if message.node_id != state.desired.peer_id:
         changes["peer_id"] = message.node_id
-    if state.wished.mode is not wanted_mode(state):
-        changes["mode"] = wanted_mode(state)  # The replica has already stored this mode.
+    if state.desired.mode is not requested_mode(state):
+        changes["mode"] = requested_mode(state)  # The replica has already stored this mode.
     if changes:
-        save(state, fx, **changes)
+        save_state(state, effects, **changes)
     last = message.last
     if last.seq > state.last.seq:
-        if last.epoch < state.wished.epoch:
-            start_snapshot(state, fx, set_aside=True)
+        if last.epoch < state.desired.epoch:
+            start_snapshot(state, effects, set_aside=True)
         elif state.in_step and not state.confirmed:
             session.phase = Phase.TAIL
-            send(state, fx, TailRequest(state.last), now_ms)
+            send(state, effects, TailRequest(state.last), now_ms)
         else:
-            refuse(state, fx, "Primary holds less than its replica")
+            mark_incompatible(state, effects, "Primary holds less than its replica")
     elif last.seq == 0:
-        start_catchup(state, fx, last, now_ms)
+        start_catchup(state, effects, last, now_ms)
     elif last.seq in state.recent:
-        compare(state, fx, state.recent[last.seq].position, now_ms)
+        compare_logs(state, effects, state.recent[last.seq].position, now_ms)
     elif last.seq == state.last.seq:
-        compare(state, fx, state.last, now_ms)
+        compare_logs(state, effects, state.last, now_ms)
     else:
         session.phase = Phase.LOOKING
-        fx.look_up.append(LookUp(session.link, last.seq))
+        effects.look_up.append(LookUp(session.link, last.seq))
 
 
-def refuse(state: PairState, fx: Effects, reason: str) -> None:
+def mark_incompatible(state: PairState, effects: Effects, reason: str) -> None:
     """Close the connection and reject writes until an operator resolves the conflict."""
-    if state.refused != reason:
-        fx.notes.append(("refused", reason))
-    state.refused = reason
-    end_session(state, fx, reason)
-    reject_waiting(state, fx, reason, not_primary=False)
+    if state.conflict_reason != reason:
+        effects.notes.append(("refused", reason))
+    state.conflict_reason = reason
+    end_session(state, effects, reason)
+    reject_held(state, effects, reason, not_primary=False)
 
 
-def compare(state: PairState, fx: Effects, ours: Position | None, now_ms: int) -> None:
+def compare_logs(
+    state: PairState, effects: Effects, our_position: Position | None, now_ms: int
+) -> None:
     """Compare the replica's last position with our record of the same sequence number.
 
     `our_position` is None if that record has been trimmed from the log.
@@ -101,30 +103,30 @@ def compare(state: PairState, fx: Effects, ours: Position | None, now_ms: int) -
     session = state.session
     if session is None:
         return
-    theirs = session.peer_last
-    if ours == theirs:
-        start_catchup(state, fx, theirs, now_ms)
-    elif theirs.epoch < state.wished.epoch:
-        start_snapshot(state, fx, set_aside=True)
-    elif ours is None:
-        start_snapshot(state, fx, set_aside=False)
+    peer_position = session.peer_last
+    if our_position == peer_position:
+        start_catchup(state, effects, peer_position, now_ms)
+    elif peer_position.epoch < state.desired.epoch:
+        start_snapshot(state, effects, set_aside=True)
+    elif our_position is None:
+        start_snapshot(state, effects, set_aside=False)
     else:
-        refuse(state, fx, "Histories of primary and replica differ")
+        mark_incompatible(state, effects, "Histories of primary and replica differ")
 
 
-def on_tail(state: PairState, fx: Effects, records: tuple[Record, ...], now_ms: int) -> None:
+def on_tail(state: PairState, effects: Effects, records: tuple[Record, ...], now_ms: int) -> None:
     """Append records that this primary sent to the replica but lost in a restart."""
     session = state.session
     if session is None or session.phase is not Phase.TAIL:
-        end_session(state, fx, "Tail out of turn")
+        end_session(state, effects, "Tail out of turn")
         return
-    same_epoch = all(r.epoch == state.wished.epoch for r in records)
-    if not records or not same_epoch or not follows(state.wished.cluster_id, state.last, records):
-        refuse(state, fx, "Histories of primary and replica differ")
+    same_epoch = all(r.epoch == state.desired.epoch for r in records)
+    if not records or not same_epoch or not follows(state.desired.cluster_id, state.last, records):
+        mark_incompatible(state, effects, "Histories of primary and replica differ")
         return
-    append_records(state, fx, records)
-    fx.notes.append(("took_over", f"{len(records)} records that only the replica had"))
+    append_records(state, effects, records)
+    effects.notes.append(("took_over", f"{len(records)} records that only the replica had"))
     if state.last.seq < session.peer_last.seq:
-        send(state, fx, TailRequest(state.last), now_ms)
+        send(state, effects, TailRequest(state.last), now_ms)
     else:
-        start_catchup(state, fx, state.last, now_ms)
+        start_catchup(state, effects, state.last, now_ms)

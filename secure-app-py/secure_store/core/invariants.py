@@ -15,14 +15,14 @@ from secure_store.core.records import Record, record_hash
 
 def check_node(state: PairState) -> None:
     """Check the invariants of a single node."""
-    assert state.shown_seq <= state.durable_seq <= state.last.seq, (
+    assert state.visible_seq <= state.durable_seq <= state.last.seq, (
         "a record is visible before it is durable"
     )
     numbers = [op.number for op in state.in_flight]
     assert numbers == sorted(set(numbers)), "persist operations out of order"
     seqs = [w.seq for w in state.pending]
     assert seqs == sorted(set(seqs)), "pending writes out of order"
-    assert not seqs or seqs[0] > state.shown_seq, "a decided write is still pending"
+    assert not seqs or seqs[0] > state.visible_seq, "a decided write is still pending"
     assert not state.admitted, "an admitted write was neither appended nor dropped"
     session = state.session
     if session is not None and session.phase is Phase.LIVE:
@@ -32,7 +32,7 @@ def check_node(state: PairState) -> None:
     if state.durable.role is Role.PRIMARY:
         assert state.durable.cluster_id, "a primary has no cluster ID"
         assert state.durable.epoch >= 1, "a primary has no epoch"
-    assert state.last.epoch <= state.wished.epoch, "a record's epoch is higher than the node's"
+    assert state.last.epoch <= state.desired.epoch, "a record's epoch is higher than the node's"
     assert in_flight_end(state) == state.last.seq, (
         "the last record is neither durable nor being written"
     )
@@ -51,13 +51,13 @@ def check_early_sends(state: PairState) -> None:
 
 def check_chain(cluster_id: str, records: list[Record]) -> None:
     """Check that a stored log has no gaps and that each record links to its predecessor."""
-    for before, record in zip([None, *records], records, strict=False):
+    for previous, record in zip([None, *records], records, strict=False):
         digest = record_hash(cluster_id, record.epoch, record.seq, record.prev_hash, record.payload)
         assert digest == record.hash, "a record's hash does not match its content"
-        if before is not None:
-            assert record.seq == before.seq + 1, "a gap in the log"
-            assert record.prev_hash == before.hash, "a record does not link to its predecessor"
-            assert record.epoch >= before.epoch, "the epoch decreases"
+        if previous is not None:
+            assert record.seq == previous.seq + 1, "a gap in the log"
+            assert record.prev_hash == previous.hash, "a record does not link to its predecessor"
+            assert record.epoch >= previous.epoch, "the epoch decreases"
 
 
 def check_pair(states: Mapping[str, PairState]) -> None:

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import msgspec
 
-from secure_store.core.changes import Destroy, MarkDeleted, PutValue, Settings
+from secure_store.core.changes import Destroy, KeySettings, MarkDeleted, PutValue
 
-KEPT_VERSIONS = 20
-PLAIN = Settings()
+DEFAULT_MAX_VERSIONS = 20
+DEFAULT_SETTINGS = KeySettings()
 
 
 class Version(msgspec.Struct, frozen=True, array_like=True):
@@ -24,7 +24,7 @@ class Version(msgspec.Struct, frozen=True, array_like=True):
     deleted_ms: int = 0
     destroyed: bool = False
 
-    def readable(self, now_ms: int) -> bool:
+    def is_readable(self, now_ms: int) -> bool:
         """Return whether a read may return this version's value."""
         expired = self.expires_ms != 0 and now_ms >= self.expires_ms
         return not (self.deleted_ms or self.destroyed or expired)
@@ -42,7 +42,7 @@ class KeyState(msgspec.Struct, frozen=True, array_like=True):
     """
 
     versions: tuple[Version, ...]
-    settings: Settings | None = None  # None if the key has never had settings.
+    settings: KeySettings | None = None  # None if the key has never had settings.
 
     @property
     def newest(self) -> Version:
@@ -62,14 +62,14 @@ class KeyState(msgspec.Struct, frozen=True, array_like=True):
 
     def current(self, now_ms: int) -> int:
         """Return the number of the current version, or 0 if there is none."""
-        return self.newest.number if self.newest.readable(now_ms) else 0
+        return self.newest.number if self.newest.is_readable(now_ms) else 0
 
 
-class Damaged(Exception):
+class CorruptDataError(Exception):
     """Stored data failed authentication, because it was modified or belongs elsewhere."""
 
 
-class Conflict(Exception):
+class VersionConflictError(Exception):
     """The expected version is not the current one. `current` is 0 if the key has no value."""
 
     def __init__(self, current: int) -> None:
@@ -77,7 +77,7 @@ class Conflict(Exception):
         self.current = current
 
 
-class Missing(Exception):
+class MissingError(Exception):
     """The key, version or token does not exist."""
 
 
@@ -85,7 +85,7 @@ def check_version(state: KeyState | None, expected: int | None, now_ms: int) -> 
     """Raise `VersionConflictError` unless `expected` is None or equals the current version."""
     current = state.current(now_ms) if state is not None else 0
     if expected is not None and expected != current:
-        raise Conflict(current)
+        raise VersionConflictError(current)
 
 
 def plan_set(
@@ -97,7 +97,7 @@ def plan_set(
     ttl_ms: int | None,
     now_ms: int,
     newest: int | None = None,
-    is_expected: bool = False,
+    has_condition: bool = False,
 ) -> PutValue:
     """Return the change that stores a new version of a key.
 
@@ -116,12 +116,12 @@ def plan_set(
     """
     check_version(state, expected, now_ms)
     last = state.newest.number if state is not None else 0
-    settings = PLAIN if state is None else state.settings or PLAIN
+    settings = DEFAULT_SETTINGS if state is None else state.settings or DEFAULT_SETTINGS
     if newest is not None:
         if newest != last:
-            raise Conflict(last)
-    elif settings.must_expect and expected is None and not is_expected:
-        raise Conflict(state.current(now_ms) if state is not None else 0)
+            raise VersionConflictError(last)
+    elif settings.must_expect and expected is None and not has_condition:
+        raise VersionConflictError(state.current(now_ms) if state is not None else 0)
     ttl_ms = ttl_ms or settings.ttl_ms
     return PutValue(key, last + 1, value, now_ms, now_ms + ttl_ms if ttl_ms else 0)
 
@@ -136,39 +136,39 @@ def plan_delete(
         VersionConflictError: `expected` is not the current version.
     """
     check_version(state, expected, now_ms)
-    found = _find(state, version)
-    if not found.readable(now_ms):
-        raise Missing
-    return MarkDeleted(key, found.number, now_ms)
+    target = _require_version(state, version)
+    if not target.is_readable(now_ms):
+        raise MissingError
+    return MarkDeleted(key, target.number, now_ms)
 
 
 def plan_undelete(state: KeyState | None, key: str, version: int | None) -> MarkDeleted:
     """Return the change that restores a soft-deleted version, or raise `MissingError`."""
-    found = _find(state, version)
-    if not found.deleted_ms or found.destroyed:
-        raise Missing
-    return MarkDeleted(key, found.number, 0)
+    target = _require_version(state, version)
+    if not target.deleted_ms or target.destroyed:
+        raise MissingError
+    return MarkDeleted(key, target.number, 0)
 
 
 def plan_destroy(state: KeyState | None, key: str, version: int | None) -> Destroy:
     """Return the change that destroys a version or the whole key, or raise `MissingError`."""
-    found = _find(state, version)
-    if version is not None and found.destroyed:
-        raise Missing
-    return Destroy(key, found.number if version is not None else 0)
+    target = _require_version(state, version)
+    if version is not None and target.destroyed:
+        raise MissingError
+    return Destroy(key, target.number if version is not None else 0)
 
 
 def plan_expiry(state: KeyState | None, key: str, version: int, now_ms: int) -> Destroy | None:
     """Return the change that destroys an expired version, or None if the version is not due."""
-    found = None if state is None else state.find(version)
-    return Destroy(key, version) if found is not None and found.is_due(now_ms) else None
+    target = None if state is None else state.find(version)
+    return Destroy(key, version) if target is not None and target.is_due(now_ms) else None
 
 
-def _find(state: KeyState | None, version: int | None) -> Version:
-    found = None if state is None else state.newest if version is None else state.find(version)
-    if found is None:
-        raise Missing
-    return found
+def _require_version(state: KeyState | None, version: int | None) -> Version:
+    target = None if state is None else state.newest if version is None else state.find(version)
+    if target is None:
+        raise MissingError
+    return target
 
 
 KeyChange = PutValue | MarkDeleted | Destroy
@@ -184,22 +184,22 @@ def apply(state: KeyState | None, change: KeyChange) -> KeyState | None:
             version = Version(number, created_ms, expires_ms)
             if state is None:
                 return KeyState((version,))
-            most = (state.settings or PLAIN).max_versions or KEPT_VERSIONS
-            before = state.versions if state.versions[0].number else ()
-            kept = before[max(0, len(before) + 1 - most) :]
-            return KeyState((*kept, version), state.settings)
-        case MarkDeleted(_, _, at_ms, Settings() as settings):
+            max_versions = (state.settings or DEFAULT_SETTINGS).max_versions or DEFAULT_MAX_VERSIONS
+            previous = state.versions if state.versions[0].number else ()
+            retained = previous[max(0, len(previous) + 1 - max_versions) :]
+            return KeyState((*retained, version), state.settings)
+        case MarkDeleted(_, _, at_ms, KeySettings() as settings):
             never_written = Version(0, at_ms, destroyed=True)
             return KeyState(state.versions if state is not None else (never_written,), settings)
         case MarkDeleted(_, number, deleted_ms):
-            return _replace(state, number, deleted_ms=deleted_ms)
+            return _update_version(state, number, deleted_ms=deleted_ms)
         case Destroy(_, 0):
             return None
         case Destroy(_, number):
-            return _replace(state, number, destroyed=True)
+            return _update_version(state, number, destroyed=True)
 
 
-def _replace(state: KeyState | None, number: int, **fields: object) -> KeyState | None:
+def _update_version(state: KeyState | None, number: int, **fields: object) -> KeyState | None:
     if state is None:
         return None
     return KeyState(

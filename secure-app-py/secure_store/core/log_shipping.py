@@ -7,68 +7,68 @@ primary sets the in-step flag.
 from __future__ import annotations
 
 from secure_store.core.admission import drain_held
-from secure_store.core.commit import decide
+from secure_store.core.commit import advance_commit
 from secure_store.core.effects import Effects, Fetch, SendSnapshot
-from secure_store.core.messages import Ack, Durable, InStep, Records
+from secure_store.core.messages import Ack, InStep, PrimaryDurable, Records
 from secure_store.core.pair import (
     BATCH_BYTES,
     BATCH_RECORDS,
-    NEAR_RECORDS,
+    MAX_IN_STEP_LAG,
     WINDOW_BYTES,
     WINDOW_RECORDS,
     PairState,
     Phase,
     Session,
     end_session,
-    save,
+    save_state,
     send,
 )
 from secure_store.core.records import Position, Record
 
 
-def reached(state: PairState, fx: Effects) -> None:
+def on_replica_confirmed(state: PairState, effects: Effects) -> None:
     """Resume after a restart, conflict or handover, because the replica follows this primary."""
-    state.refused = ""
+    state.conflict_reason = ""
     state.confirmed = True
-    state.sealed = False
+    state.handing_over = False
 
 
-def start_catchup(state: PairState, fx: Effects, at: Position, now_ms: int) -> None:
+def start_catchup(state: PairState, effects: Effects, position: Position, now_ms: int) -> None:
     """Start sending the records that follow `position`."""
     session = state.session
     if session is None:
         return
-    reached(state, fx)
+    on_replica_confirmed(state, effects)
     session.phase = Phase.CATCHUP
-    session.next_seq = at.seq + 1
-    session.acked_seq = session.acked_shown_seq = at.seq
+    session.next_seq = position.seq + 1
+    session.acked_seq = session.acked_visible_seq = position.seq
     session.progress_ms = now_ms
     # Send our durable position right away. The replica responds with its visible position.
-    send(state, fx, Durable(state.durable_seq), now_ms)
-    come_closer(state, fx, now_ms)
-    pump(state, fx, now_ms)
+    send(state, effects, PrimaryDurable(state.durable_seq), now_ms)
+    update_in_step(state, effects, now_ms)
+    send_records(state, effects, now_ms)
 
 
-def start_snapshot(state: PairState, fx: Effects, *, set_aside: bool) -> None:
+def start_snapshot(state: PairState, effects: Effects, *, set_aside: bool) -> None:
     """Start a snapshot.
 
     Pass `set_aside` if the replica's log may have diverged in an older epoch.
     """
     session = state.session
     if session is not None:
-        reached(state, fx)
+        on_replica_confirmed(state, effects)
         session.phase = Phase.SNAPSHOT
-        fx.snapshot.append(SendSnapshot(session.link, set_aside))
+        effects.snapshot.append(SendSnapshot(session.link, set_aside))
 
 
-def on_snapshot_sent(state: PairState, fx: Effects, position: Position, now_ms: int) -> None:
+def on_snapshot_sent(state: PairState, effects: Effects, position: Position, now_ms: int) -> None:
     """Continue with the records that follow the snapshot."""
     if state.session is not None and state.session.phase is Phase.SNAPSHOT:
-        start_catchup(state, fx, position, now_ms)
-        state.session.acked_seq = state.session.acked_shown_seq = 0
+        start_catchup(state, effects, position, now_ms)
+        state.session.acked_seq = state.session.acked_visible_seq = 0
 
 
-def pump(state: PairState, fx: Effects, now_ms: int) -> None:
+def send_records(state: PairState, effects: Effects, now_ms: int) -> None:
     """Send as many records as the window allows.
 
     Records that are not yet durable are sent only while the in-step flag is set.
@@ -77,34 +77,34 @@ def pump(state: PairState, fx: Effects, now_ms: int) -> None:
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
     limit = state.last.seq if state.in_step else state.durable_seq
-    while session.next_seq <= limit and has_room(session):
-        batch = batch_from(state.recent, session.next_seq, limit)
+    while session.next_seq <= limit and window_is_open(session):
+        batch = build_batch(state.recent, session.next_seq, limit)
         if not batch:
             if not session.fetching:
                 session.fetching = True
-                fx.fetch.append(Fetch(session.link, session.next_seq - 1, limit))
+                effects.fetch.append(Fetch(session.link, session.next_seq - 1, limit))
             return
-        send_batch(state, fx, session, batch, now_ms)
+        send_batch(state, effects, session, batch, now_ms)
 
 
-def has_room(session: Session) -> bool:
+def window_is_open(session: Session) -> bool:
     """Return whether more records may be sent. The window bounds memory if the replica is slow."""
     count = session.next_seq - session.acked_seq
     return count <= WINDOW_RECORDS and session.unacked_bytes <= WINDOW_BYTES
 
 
 def send_batch(
-    state: PairState, fx: Effects, session: Session, batch: tuple[Record, ...], now_ms: int
+    state: PairState, effects: Effects, session: Session, batch: tuple[Record, ...], now_ms: int
 ) -> None:
     """Send one batch and count it against the window."""
     size = sum(len(r.payload) for r in batch)
     session.unacked.append((batch[-1].seq, size))
     session.unacked_bytes += size
     session.next_seq = batch[-1].seq + 1
-    send(state, fx, Records(state.wished.epoch, batch, state.durable_seq), now_ms)
+    send(state, effects, Records(state.desired.epoch, batch, state.durable_seq), now_ms)
 
 
-def batch_from(recent: dict[int, Record], first_seq: int, limit: int) -> tuple[Record, ...]:
+def build_batch(recent: dict[int, Record], first_seq: int, limit: int) -> tuple[Record, ...]:
     """Return consecutive records from memory, or an empty tuple if `first_seq` is only on disk."""
     batch: list[Record] = []
     size = 0
@@ -118,7 +118,11 @@ def batch_from(recent: dict[int, Record], first_seq: int, limit: int) -> tuple[R
 
 
 def on_fetched(
-    state: PairState, fx: Effects, after_seq: int, records: tuple[Record, ...] | None, now_ms: int
+    state: PairState,
+    effects: Effects,
+    after_seq: int,
+    records: tuple[Record, ...] | None,
+    now_ms: int,
 ) -> None:
     """Send records that were read from disk."""
     session = state.session
@@ -128,46 +132,46 @@ def on_fetched(
     if after_seq + 1 != session.next_seq:
         return
     if records is None:  # The records were trimmed in the meantime.
-        start_snapshot(state, fx, set_aside=False)
+        start_snapshot(state, effects, set_aside=False)
         return
     if records:  # If the result is empty, the next tick fetches again.
-        send_batch(state, fx, session, records, now_ms)
-        pump(state, fx, now_ms)
+        send_batch(state, effects, session, records, now_ms)
+        send_records(state, effects, now_ms)
 
 
-def on_ack(state: PairState, fx: Effects, message: Ack, now_ms: int) -> None:
+def on_ack(state: PairState, effects: Effects, message: Ack, now_ms: int) -> None:
     """Handle an acknowledgment: advance the window and decide writes."""
     session = state.session
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
     if message.durable_seq >= session.next_seq or message.shown_seq > message.durable_seq:
-        end_session(state, fx, "Ack of what was never sent")
+        end_session(state, effects, "Ack of what was never sent")
         return
-    if message.durable_seq > session.acked_seq or message.shown_seq > session.acked_shown_seq:
+    if message.durable_seq > session.acked_seq or message.shown_seq > session.acked_visible_seq:
         session.progress_ms = now_ms
     session.acked_seq = max(session.acked_seq, message.durable_seq)
     while session.unacked and session.unacked[0][0] <= session.acked_seq:
         session.unacked_bytes -= session.unacked.popleft()[1]
-    session.acked_shown_seq = max(session.acked_shown_seq, message.shown_seq)
-    come_closer(state, fx, now_ms)
-    decide(state, fx, now_ms)
-    pump(state, fx, now_ms)
+    session.acked_visible_seq = max(session.acked_visible_seq, message.shown_seq)
+    update_in_step(state, effects, now_ms)
+    advance_commit(state, effects, now_ms)
+    send_records(state, effects, now_ms)
 
 
-def come_closer(state: PairState, fx: Effects, now_ms: int) -> None:
+def update_in_step(state: PairState, effects: Effects, now_ms: int) -> None:
     """Set the in-step flag when the replica is close, and go live once the flag is durable."""
     session = state.session
     if session is None or session.phase not in (Phase.CATCHUP, Phase.LIVE):
         return
-    near = state.last.seq - session.acked_seq <= NEAR_RECORDS
-    if not state.wished.in_step and not state.durable.in_step and near:
+    near = state.last.seq - session.acked_seq <= MAX_IN_STEP_LAG
+    if not state.desired.in_step and not state.durable.in_step and near:
         state.barrier_seq = state.last.seq
-        save(state, fx, in_step=True)
+        save_state(state, effects, in_step=True)
     # Writes that the primary acknowledged alone must be durable and visible on the replica before
     # the session goes live.
-    caught_up = near and session.acked_shown_seq >= state.barrier_seq
+    caught_up = near and session.acked_visible_seq >= state.barrier_seq
     if state.in_step and session.phase is Phase.CATCHUP and caught_up:
         session.phase = Phase.LIVE
-        fx.notes.append(("in_step", f"replica {state.wished.peer_id} is in step"))
-        send(state, fx, InStep(), now_ms)
-        drain_held(state, fx, now_ms)
+        effects.notes.append(("in_step", f"replica {state.desired.peer_id} is in step"))
+        send(state, effects, InStep(), now_ms)
+        drain_held(state, effects, now_ms)

@@ -57,7 +57,7 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     url: Annotated[str, Meta(max_length=512)]
 
 
-class Refuse(msgspec.Struct, frozen=True, tag="refuse"):
+class Reject(msgspec.Struct, frozen=True, tag="refuse"):
     """Replica to primary: rejects a `Hello`."""
 
     reason: Annotated[str, Meta(max_length=512)]
@@ -72,7 +72,7 @@ class Records(msgspec.Struct, frozen=True, tag="records"):
     durable_seq: Seq
 
 
-class Durable(msgspec.Struct, frozen=True, tag="durable"):
+class PrimaryDurable(msgspec.Struct, frozen=True, tag="durable"):
     """Primary to replica: the primary's log is durable up to `seq`."""
 
     seq: Seq
@@ -122,26 +122,26 @@ class SnapshotEnd(msgspec.Struct, frozen=True, tag="snapshot_end"):
     row_count: Seq
 
 
-class SealRequest(msgspec.Struct, frozen=True, tag="seal_request"):
+class HandoverRequest(msgspec.Struct, frozen=True, tag="seal_request"):
     """Replica to primary: asks the primary to stop, so that the replica can be promoted."""
 
     pass
 
 
-class Sealed(msgspec.Struct, frozen=True, tag="sealed"):
+class HandoverReady(msgspec.Struct, frozen=True, tag="sealed"):
     """Primary to replica: the primary has stopped at `last`. If `leaving`, it is shutting down."""
 
     last: Position
     leaving: bool
 
 
-class SealRefused(msgspec.Struct, frozen=True, tag="seal_refused"):
+class HandoverRejected(msgspec.Struct, frozen=True, tag="seal_refused"):
     """Primary to replica: the primary cannot hand over now."""
 
     reason: Annotated[str, Meta(max_length=512)]
 
 
-class SealNoted(msgspec.Struct, frozen=True, tag="seal_noted"):
+class HandoverAck(msgspec.Struct, frozen=True, tag="seal_noted"):
     """Replica to primary: the final position of a primary that is shutting down is now durable."""
 
     pass
@@ -162,9 +162,9 @@ class Ping(msgspec.Struct, frozen=True, tag="ping"):
 Message = (
     Hello
     | Welcome
-    | Refuse
+    | Reject
     | Records
-    | Durable
+    | PrimaryDurable
     | Ack
     | InStep
     | TailRequest
@@ -172,10 +172,10 @@ Message = (
     | SnapshotBegin
     | SnapshotRows
     | SnapshotEnd
-    | SealRequest
-    | Sealed
-    | SealRefused
-    | SealNoted
+    | HandoverRequest
+    | HandoverReady
+    | HandoverRejected
+    | HandoverAck
     | Promoted
     | Ping
 )

@@ -33,7 +33,7 @@ import msgspec
 
 from secure_store.core.effects import (
     AppendLog,
-    Durable,
+    DurableState,
     Effects,
     InstallSnapshot,
     PersistOp,
@@ -44,16 +44,18 @@ from secure_store.core.effects import (
 from secure_store.core.messages import Message, Mode, Role, SnapshotBegin
 from secure_store.core.records import Position, Record
 
-WAIT_MS = 1_000  # How long a write waits for the replica, counted from its arrival.
-PING_MS = 250
-SILENCE_MS = 1_500  # A link is closed after this long without a message.
-SEAL_MS = 2_000  # How long a promotion waits for the old primary to hand over.
+REPLICA_WAIT_MS = 1_000  # How long a write waits for the replica, counted from its arrival.
+HEARTBEAT_INTERVAL_MS = 250
+LINK_TIMEOUT_MS = 1_500  # A link is closed after this long without a message.
+HANDOVER_TIMEOUT_MS = 2_000  # How long a promotion waits for the old primary to hand over.
 WINDOW_RECORDS = 4_096  # Maximum number of records that are sent but not acknowledged.
 WINDOW_BYTES = 16 << 20
 BATCH_RECORDS = 256
 BATCH_BYTES = 1 << 20
-NEAR_RECORDS = 256  # The in-step flag may be set if the replica lags by at most this many records.
-MAX_WAITING = 10_000  # Maximum number of held and undecided writes.
+MAX_IN_STEP_LAG = (
+    256  # The in-step flag may be set if the replica lags by at most this many records.
+)
+MAX_WAITING_WRITES = 10_000  # Maximum number of held and undecided writes.
 
 
 class Phase(Enum):
@@ -78,26 +80,26 @@ class Session:
 
     link: int
     dialed: bool
-    heard_ms: int
+    received_ms: int
     sent_ms: int
     phase: Phase = Phase.GREETING
     peer_last: Position = field(default_factory=Position)
     next_seq: int = 0  # On the primary: the next record to send.
     acked_seq: int = 0  # The last record that is durable on the replica.
-    acked_shown_seq: int = 0  # The last record that the replica knows to be on both disks.
+    acked_visible_seq: int = 0  # The last record that the replica knows to be on both disks.
     # (last sequence number, size in bytes) of each unacknowledged batch.
     unacked: deque[tuple[int, int]] = field(default_factory=deque)
     unacked_bytes: int = 0
     progress_ms: int = 0
     fetching: bool = False
-    told_sealed: bool = False
+    handover_sent: bool = False
     primary_durable_seq: int = 0  # On the replica: the last record that is durable on the primary.
     rows_staged: int = 0
     staging: SnapshotBegin | None = None  # On the replica: the snapshot being received.
 
 
 @dataclass(slots=True)
-class Waiting:
+class PendingWrite:
     """A write that has been appended but is not decided yet."""
 
     request: int
@@ -116,26 +118,30 @@ class PairState:
     node_id: str
     url: str
     wants_replica: bool  # True with --replica, or if a peer is known from an earlier run.
-    may_found: bool  # Whether a new node may start a cluster alone. False with --primary.
-    mode_wanted: Mode | None  # From --replication. None keeps the current mode.
+    may_bootstrap: bool  # Whether a new node may start a cluster alone. False with --primary.
+    requested_mode: Mode | None  # From --replication. None keeps the current mode.
     fresh_cluster_id: str
     genesis: bytes
-    durable: Durable
-    wished: Durable  # The latest state submitted to the disk. It becomes `durable` after the fsync.
+    durable: DurableState
+    desired: DurableState  # The latest state submitted to the disk. It becomes `durable` after the fsync.
     last: Position  # The last appended record.
     durable_seq: int
-    shown_seq: int
+    visible_seq: int
     confirmed: bool = True  # False after a restart in step, until the replica is reached.
-    open_seq: int = 0  # After a restart in step: the end of the log at that time.
-    making_until_ms: int = 0  # Until this time, writes wait for a link to be established.
+    restart_seq: int = 0  # After a restart in step: the end of the log at that time.
+    connect_deadline_ms: int = 0  # Until this time, writes wait for a link to be established.
     barrier_seq: int = 0  # The last record appended before the in-step flag was set.
-    sealed: bool = False
-    leaving: int | None = None
-    refused: str = ""  # If set, the nodes are incompatible and writes fail with this reason.
-    turned_away: str = ""  # The last reason sent in a `Reject`, to avoid logging it repeatedly.
+    handing_over: bool = False
+    shutdown_request: int | None = None
+    conflict_reason: str = (
+        ""  # If set, the nodes are incompatible and writes fail with this reason.
+    )
+    last_hello_rejection: str = (
+        ""  # The last reason sent in a `Reject`, to avoid logging it repeatedly.
+    )
     session: Session | None = None
     last_contact_ms: int | None = None
-    numbers: int = 0  # The number of the latest persist operation.
+    last_op_number: int = 0  # The number of the latest persist operation.
     in_flight: deque[PersistOp] = field(default_factory=deque)
     after_persist: list[tuple[int, int, Message | None]] = field(default_factory=list)
     # Records that may not be on both disks yet.
@@ -145,21 +151,21 @@ class PairState:
     held: deque[tuple[int, int]] = field(default_factory=deque)
     # Arrival times of writes that are admitted but not yet appended.
     admitted: dict[int, int] = field(default_factory=dict)
-    pending: deque[Waiting] = field(default_factory=deque)
+    pending: deque[PendingWrite] = field(default_factory=deque)
     # A promotion that waits for the handover, as (request, force, deadline_ms).
     promoting: tuple[int, bool, int] | None = None
     # A promotion that waits for the disk, as (request, forced).
-    promoted_by: tuple[int, bool] | None = None
+    persisting_promotion: tuple[int, bool] | None = None
 
     @property
     def is_primary(self) -> bool:
         """Whether the primary role is durable and no role change is in flight."""
-        return self.durable.role is Role.PRIMARY and self.wished.role is Role.PRIMARY
+        return self.durable.role is Role.PRIMARY and self.desired.role is Role.PRIMARY
 
     @property
     def in_step(self) -> bool:
         """Whether the in-step flag is durable and is not being cleared."""
-        return self.durable.in_step and self.wished.in_step
+        return self.durable.in_step and self.desired.in_step
 
     @property
     def degraded(self) -> bool:
@@ -167,47 +173,47 @@ class PairState:
         live = self.session is not None and self.session.phase is Phase.LIVE
         return self.is_primary and self.wants_replica and not live
 
-    def ambiguous(self) -> bool:
+    def has_unconfirmed_tail(self) -> bool:
         """Return whether records from before a restart in step are still undecided.
 
         These records may have been visible before the restart. Reads of the keys that they touch
         must wait, because they could otherwise return older data.
         """
-        return self.wished.role is Role.PRIMARY and self.shown_seq < self.open_seq
+        return self.desired.role is Role.PRIMARY and self.visible_seq < self.restart_seq
 
 
-def persist(state: PairState, fx: Effects, op: PersistOp) -> int:
+def persist(state: PairState, effects: Effects, op: PersistOp) -> int:
     """Submit a persist operation and return its number."""
     state.in_flight.append(op)
-    fx.persist.append(op)
+    effects.persist.append(op)
     return op.number
 
 
-def next_number(state: PairState) -> int:
+def next_op_number(state: PairState) -> int:
     """Allocate the number of the next persist operation."""
-    state.numbers += 1
-    return state.numbers
+    state.last_op_number += 1
+    return state.last_op_number
 
 
-def save(state: PairState, fx: Effects, **changes: object) -> int:
+def save_state(state: PairState, effects: Effects, **changes: object) -> int:
     """Change fields of the durable state, and return the number of the persist operation."""
-    state.wished = msgspec.structs.replace(state.wished, **changes)
-    return persist(state, fx, SaveState(next_number(state), state.wished))
+    state.desired = msgspec.structs.replace(state.desired, **changes)
+    return persist(state, effects, SaveState(next_op_number(state), state.desired))
 
 
-def append_records(state: PairState, fx: Effects, records: tuple[Record, ...]) -> int:
+def append_records(state: PairState, effects: Effects, records: tuple[Record, ...]) -> int:
     """Append records that are known to follow `state.last`, and return the operation number."""
     for record in records:
         state.recent[record.seq] = record
     state.last = records[-1].position
-    return persist(state, fx, AppendLog(next_number(state), records))
+    return persist(state, effects, AppendLog(next_op_number(state), records))
 
 
-def send(state: PairState, fx: Effects, message: Message, now_ms: int) -> None:
+def send(state: PairState, effects: Effects, message: Message, now_ms: int) -> None:
     """Send a message on the current link, if there is one."""
     if state.session is not None:
         state.session.sent_ms = now_ms
-        fx.send.append((state.session.link, message))
+        effects.send.append((state.session.link, message))
 
 
 def send_after(state: PairState, number: int, message: Message | None) -> None:
@@ -219,12 +225,12 @@ def send_after(state: PairState, number: int, message: Message | None) -> None:
         state.after_persist.append((number, state.session.link, message))
 
 
-def settle(state: PairState, number: int) -> list[PersistOp]:
+def complete_ops(state: PairState, number: int) -> list[PersistOp]:
     """Mark all persist operations up to `number` as durable, and return them."""
-    became: list[PersistOp] = []
+    completed: list[PersistOp] = []
     while state.in_flight and state.in_flight[0].number <= number:
         op = state.in_flight.popleft()
-        became.append(op)
+        completed.append(op)
         match op:
             case AppendLog(_, records):
                 state.durable_seq = max(state.durable_seq, records[-1].seq)
@@ -235,16 +241,16 @@ def settle(state: PairState, number: int) -> list[PersistOp]:
                 state.durable_seq = begin.position.seq
             case StageRows():
                 pass
-    return became
+    return completed
 
 
-def end_session(state: PairState, fx: Effects, why: str | None) -> None:
+def end_session(state: PairState, effects: Effects, reason: str | None) -> None:
     """End the session. Close its link, unless `reason` is None because it is already closed."""
     if state.session is None:
         return
-    if why is not None:
-        fx.close.append((state.session.link, why))
-    state.after_persist = [a for a in state.after_persist if a[1] != state.session.link]
+    if reason is not None:
+        effects.close.append((state.session.link, reason))
+    state.after_persist = [entry for entry in state.after_persist if entry[1] != state.session.link]
     state.session = None
 
 
@@ -255,38 +261,38 @@ def trim_recent(state: PairState, up_to_seq: int) -> None:
         state.recent_from += 1
 
 
-def reject_waiting(state: PairState, fx: Effects, reason: str, *, not_primary: bool) -> None:
+def reject_held(state: PairState, effects: Effects, reason: str, *, not_primary: bool) -> None:
     """Reject all held writes. They have not started, so clients can retry safely."""
     for request, _ in state.held:
-        fx.reject.append(Rejected(request, reason, not_primary))
+        effects.reject.append(Rejected(request, reason, not_primary))
     state.held.clear()
 
 
-def give_up_pending(state: PairState, fx: Effects, reason: str) -> None:
+def abandon_pending(state: PairState, effects: Effects, reason: str) -> None:
     """Report the outcome of all pending writes as unknown."""
-    for waiting in state.pending:
-        fx.unknown.append((waiting.request, reason))
+    for write in state.pending:
+        effects.unknown.append((write.request, reason))
     state.pending.clear()
 
 
-def demote(state: PairState, fx: Effects, epoch: int) -> None:
+def demote(state: PairState, effects: Effects, epoch: int) -> None:
     """Become a replica, because another node is the primary of a higher epoch.
 
     The undecided end of the log may have diverged, so it stays invisible.
     """
-    fx.notes.append(("demoted", f"epoch {epoch} has another primary"))
-    save(
+    effects.notes.append(("demoted", f"epoch {epoch} has another primary"))
+    save_state(
         state,
-        fx,
+        effects,
         role=Role.REPLICA,
         epoch=epoch,
         in_step=False,
         told_in_step=False,
         sealed=None,
-        shown_limit=state.shown_seq,
+        shown_limit=state.visible_seq,
     )
-    state.sealed = False
+    state.handing_over = False
     state.confirmed = True
-    state.refused = ""
-    reject_waiting(state, fx, "Not the primary", not_primary=True)
-    give_up_pending(state, fx, "This node is no longer the primary")
+    state.conflict_reason = ""
+    reject_held(state, effects, "Not the primary", not_primary=True)
+    abandon_pending(state, effects, "This node is no longer the primary")

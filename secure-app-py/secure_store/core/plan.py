@@ -15,14 +15,14 @@ import msgspec
 
 from secure_store.core import kv
 from secure_store.core.changes import (
-    Audited,
+    AuditInfo,
+    CacheResponse,
     Change,
+    KeySettings,
     MarkDeleted,
     PutPolicy,
     PutToken,
-    Remember,
     RevokeToken,
-    Settings,
     UseToken,
 )
 from secure_store.core.kv import KeyState
@@ -86,7 +86,7 @@ class SettingsOp:
     """Update a key's settings. `change` maps the current settings to the new ones."""
 
     key: str
-    change: Callable[[Settings], Settings]
+    change: Callable[[KeySettings], KeySettings]
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class RevokeOp:
 
 
 @dataclass(frozen=True, slots=True)
-class SpendOp:
+class UseTokenOp:
     """Consume one use of a token that has a use limit."""
 
     accessor: str
@@ -111,7 +111,7 @@ class AddOp:
 
 
 KeyOp = SetOp | DeleteOp | CheckOp | UndeleteOp | DestroyOp | ExpireOp | SettingsOp
-Op = KeyOp | RevokeOp | SpendOp | AddOp
+Op = KeyOp | RevokeOp | UseTokenOp | AddOp
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,12 +133,12 @@ class Condition:
 
     key: str
     versions: frozenset[int] = frozenset()
-    is_not: bool = False
+    negated: bool = False
 
     def holds(self, current: int) -> bool:
         """Return whether the condition holds. `current` is 0 if the key has no value."""
-        found = current in self.versions if self.versions else current > 0
-        return found is not self.is_not
+        is_match = current in self.versions if self.versions else current > 0
+        return is_match is not self.negated
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,13 +148,13 @@ class Write:
     ops: tuple[Op, ...]
     render: Callable[[list[int]], bytes]
     idempotency: Idempotency | None = None
-    audited: Audited | None = None
+    audit_info: AuditInfo | None = None
     conditions: tuple[Condition, ...] = ()
-    is_lenient: bool = False  # Skip operations on missing keys or versions instead of failing.
+    ignore_missing: bool = False  # Skip operations on missing keys or versions instead of failing.
 
 
 @dataclass(frozen=True, slots=True)
-class Planned:
+class WritePlan:
     """The changes to append, and the response to send once they are decided."""
 
     changes: tuple[Change, ...]
@@ -164,17 +164,17 @@ class Planned:
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class WriteResult:
     """The result of a decided write."""
 
     body: bytes
     version: int
     degraded: bool
     replayed: bool
-    line: int = 0  # Sequence number of the write's audit entry, or 0 if it has none yet.
+    audit_seq: int = 0  # Sequence number of the write's audit entry, or 0 if it has none yet.
 
 
-class Rejected(Exception):
+class WriteRejectedError(Exception):
     """The write was rejected before it started, so a retry is safe."""
 
     def __init__(self, reason: str, *, not_primary: bool) -> None:
@@ -183,19 +183,19 @@ class Rejected(Exception):
         self.not_primary = not_primary
 
 
-class OutcomeUnknown(Exception):
+class OutcomeUnknownError(Exception):
     """The write has started, and it may or may not be decided later."""
 
 
-class KeyReused(Exception):
+class IdempotencyKeyReusedError(Exception):
     """The idempotency key was already used for a different request."""
 
 
-class Full(Exception):
+class LimitExceededError(Exception):
     """The write would exceed the limit that the message names."""
 
 
-class ConditionFailed(Exception):
+class PreconditionFailedError(Exception):
     """A `Condition` does not hold. `current` is the key's current version, or 0."""
 
     def __init__(self, current: int) -> None:
@@ -203,17 +203,17 @@ class ConditionFailed(Exception):
         self.current = current
 
 
-class OpFailed(Exception):
+class OperationFailedError(Exception):
     """The operation at `index` failed, for the reason given by `cause`."""
 
-    def __init__(self, index: int, cause: kv.Conflict | kv.Missing) -> None:
+    def __init__(self, index: int, cause: kv.VersionConflictError | kv.MissingError) -> None:
         super().__init__(str(cause))
         self.index = index
         self.cause = cause
-        self.numbered = True  # Whether the error response includes `index`.
+        self.report_index = True  # Whether the error response includes `index`.
 
 
-class Stored(Protocol):
+class CachedResponse(Protocol):
     """A stored response to a request with an idempotency key."""
 
     @property
@@ -239,7 +239,7 @@ class HeadView(Protocol):
     def head_state(self, key: str) -> KeyState | None:
         """Return the state of a key, or None if it does not exist."""
 
-    def head_remembered(self, scope_hash: bytes) -> Stored | None:
+    def head_cached_response(self, scope_hash: bytes) -> CachedResponse | None:
         """Return the cached response for an idempotency scope, or None."""
 
     @property
@@ -247,7 +247,7 @@ class HeadView(Protocol):
         """All tokens."""
 
 
-def plan(write: Write, view: HeadView, now_ms: int) -> Planned:
+def plan(write: Write, view: HeadView, now_ms: int) -> WritePlan:
     """Plan a write, or replay the cached response if it is a retry.
 
     Raises:
@@ -256,54 +256,68 @@ def plan(write: Write, view: HeadView, now_ms: int) -> Planned:
         IdempotencyKeyReusedError: The idempotency key belongs to a different request.
         LimitExceededError: There are too many tokens.
     """
-    again = write.idempotency
-    if again is not None:
-        stored = view.head_remembered(again.scope_hash)
-        if stored is not None and now_ms < stored.expires_ms:
-            if stored.request_hash != again.request_hash:
-                raise KeyReused
-            return Planned((), stored.body, stored.version, replayed=True)
+    idempotency = write.idempotency
+    if idempotency is not None:
+        cached = view.head_cached_response(idempotency.scope_hash)
+        if cached is not None and now_ms < cached.expires_ms:
+            if cached.request_hash != idempotency.request_hash:
+                raise IdempotencyKeyReusedError
+            return WritePlan((), cached.body, cached.version, replayed=True)
     for condition in write.conditions:
         state = view.head_state(condition.key)
         current = state.current(now_ms) if state is not None else 0
         if not condition.holds(current):
-            raise ConditionFailed(current)
-    own: dict[str, KeyState | None] = {}
+            raise PreconditionFailedError(current)
+    updated_states: dict[str, KeyState | None] = {}
     changes: list[Change] = []
     versions: list[int] = []
     for index, op in enumerate(write.ops):
         try:
-            change, version = _plan_op(op, own, view, now_ms, is_expected=bool(write.conditions))
-        except (kv.Conflict, kv.Missing) as e:
-            if not (write.is_lenient and isinstance(e, kv.Missing)):
-                raise OpFailed(index, e) from None
+            change, version = _plan_op(
+                op, updated_states, view, now_ms, has_condition=bool(write.conditions)
+            )
+        except (kv.VersionConflictError, kv.MissingError) as e:
+            if not (write.ignore_missing and isinstance(e, kv.MissingError)):
+                raise OperationFailedError(index, e) from None
             change, version = None, 0
         versions.append(version)
         if change is not None:
             changes.append(change)
     body = write.render(versions)
     version = versions[-1] if versions else 0
-    if again is not None and changes:
+    if idempotency is not None and changes:
         changes.append(
-            Remember(again.scope_hash, again.request_hash, 200, body, version, again.expires_ms)
+            CacheResponse(
+                idempotency.scope_hash,
+                idempotency.request_hash,
+                200,
+                body,
+                version,
+                idempotency.expires_ms,
+            )
         )
-    if write.audited is not None and changes:
-        changes.append(write.audited)
-    return Planned(tuple(changes), body, version)
+    if write.audit_info is not None and changes:
+        changes.append(write.audit_info)
+    return WritePlan(tuple(changes), body, version)
 
 
 def _plan_op(
-    op: Op, own: dict[str, KeyState | None], view: HeadView, now_ms: int, *, is_expected: bool
+    op: Op,
+    updated_states: dict[str, KeyState | None],
+    view: HeadView,
+    now_ms: int,
+    *,
+    has_condition: bool,
 ) -> tuple[Change | None, int]:
     match op:
         case RevokeOp(accessor):
             if accessor not in view.head_tokens:
-                raise kv.Missing
+                raise kv.MissingError
             return RevokeToken(accessor), 0
-        case SpendOp(accessor):
+        case UseTokenOp(accessor):
             token = view.head_tokens.by_accessor.get(accessor)
             if token is None or token.uses_left <= 0:
-                raise kv.Missing
+                raise kv.MissingError
             return UseToken(accessor, token.uses_left - 1), 0
         case AddOp(PutToken() as token):
             return _plan_token(token, view.head_tokens), 0
@@ -311,7 +325,7 @@ def _plan_op(
             return change, 0
         case _:
             pass
-    state = own[op.key] if op.key in own else view.head_state(op.key)
+    state = updated_states[op.key] if op.key in updated_states else view.head_state(op.key)
     match op:
         case CheckOp(_, expected):
             kv.check_version(state, expected, now_ms)
@@ -325,26 +339,28 @@ def _plan_op(
                 ttl_ms=ttl_ms,
                 now_ms=now_ms,
                 newest=newest,
-                is_expected=is_expected,
+                has_condition=has_condition,
             )
-            own[key] = kv.apply(state, put)
+            updated_states[key] = kv.apply(state, put)
             return put, put.version
         case DeleteOp(key, expected, version):
             mark = kv.plan_delete(state, key, expected=expected, now_ms=now_ms, version=version)
-            own[key] = kv.apply(state, mark)
+            updated_states[key] = kv.apply(state, mark)
             return mark, mark.version
         case UndeleteOp(key, version):
             mark = kv.plan_undelete(state, key, version)
-            own[key] = kv.apply(state, mark)
+            updated_states[key] = kv.apply(state, mark)
             return mark, mark.version
         case DestroyOp(key, version):
-            gone = kv.plan_destroy(state, key, version)
-            own[key] = kv.apply(state, gone)
-            return gone, gone.version
-        case SettingsOp(key, changed):
-            settings = changed(kv.PLAIN if state is None else state.settings or kv.PLAIN)
+            destroy = kv.plan_destroy(state, key, version)
+            updated_states[key] = kv.apply(state, destroy)
+            return destroy, destroy.version
+        case SettingsOp(key, update):
+            settings = update(
+                kv.DEFAULT_SETTINGS if state is None else state.settings or kv.DEFAULT_SETTINGS
+            )
             mark = MarkDeleted(key, 0, now_ms, settings)
-            own[key] = kv.apply(state, mark)
+            updated_states[key] = kv.apply(state, mark)
             return mark, 0
         case ExpireOp(key, version):
             return kv.plan_expiry(state, key, version, now_ms), version
@@ -357,12 +373,12 @@ def _plan_token(token: PutToken, tokens: TokenSet) -> PutToken:
     parent's revocation and remain valid forever.
     """
     if len(tokens.by_accessor) >= MAX_TOKENS:
-        raise Full(f"There are {MAX_TOKENS} tokens already")
+        raise LimitExceededError(f"There are {MAX_TOKENS} tokens already")
     if is_static(token.parent):
         return token
     parent = tokens.by_accessor.get(token.parent)
     if parent is None:
-        raise kv.Missing
+        raise kv.MissingError
     if parent.expires_ms and not 0 < token.expires_ms <= parent.expires_ms:
         return msgspec.structs.replace(token, expires_ms=parent.expires_ms)
     return token

@@ -28,7 +28,7 @@ VERBS: tuple[Verb, ...] = ("read", "write", "delete", "list", "audit", "admin")
 
 MAX_KEY_BYTES = 256
 MAX_RULES = 256
-MAX_DECIDED = 8_192  # The cache is cleared whenever a policy changes.
+MAX_CACHED_DECISIONS = 8_192  # The cache is cleared whenever a policy changes.
 
 
 class Effect(Enum):
@@ -50,7 +50,7 @@ class PolicyError(ValueError):
     """A key, pattern or role name is invalid."""
 
 
-def check_path(path: str, what: str) -> None:
+def check_path(path: str, label: str) -> None:
     """Raise `PolicyError` unless `path` is 1 to 256 bytes of printable text without `..`.
 
     An ambiguous key such as `a/../b` could bypass a rule. A line break could forge a log line. Lone
@@ -59,15 +59,15 @@ def check_path(path: str, what: str) -> None:
     try:
         size = len(path.encode())
     except UnicodeEncodeError:
-        raise PolicyError(f"{what} is not valid Unicode text") from None
+        raise PolicyError(f"{label} is not valid Unicode text") from None
     if size == 0:
-        raise PolicyError(f"{what} must not be empty")
+        raise PolicyError(f"{label} must not be empty")
     if size > MAX_KEY_BYTES:
-        raise PolicyError(f"{what} must be at most {MAX_KEY_BYTES} bytes")
+        raise PolicyError(f"{label} must be at most {MAX_KEY_BYTES} bytes")
     if not path.isprintable():
-        raise PolicyError(f"{what} must not contain control characters")
+        raise PolicyError(f"{label} must not contain control characters")
     if path == ".." or ".." in path.split("/"):
-        raise PolicyError(f"{what} must not contain '..'")
+        raise PolicyError(f"{label} must not contain '..'")
 
 
 def check_key(key: str) -> None:
@@ -88,14 +88,14 @@ def check_pattern(pattern: str) -> None:
 
 def matches(pattern: str, key: str) -> bool:
     """Return whether a valid pattern matches a valid key."""
-    wanted = pattern.split("/")
-    given = key.split("/")
-    for index, segment in enumerate(wanted):
+    pattern_segments = pattern.split("/")
+    key_segments = key.split("/")
+    for index, segment in enumerate(pattern_segments):
         if segment == "*":
-            return len(given) > index
-        if index >= len(given) or (segment not in ("+", given[index])):
+            return len(key_segments) > index
+        if index >= len(key_segments) or (segment not in ("+", key_segments[index])):
             return False
-    return len(given) == len(wanted)
+    return len(key_segments) == len(pattern_segments)
 
 
 def specificity(pattern: str) -> tuple[int, ...]:
@@ -103,7 +103,7 @@ def specificity(pattern: str) -> tuple[int, ...]:
     return tuple(2 if s == "*" else 1 if s == "+" else 0 for s in pattern.split("/"))
 
 
-def deciding(rules: Iterable[Rule], verb: Verb, key: str) -> Rule | None:
+def find_deciding_rule(rules: Iterable[Rule], verb: Verb, key: str) -> Rule | None:
     """Return the rule that decides `verb` on `key`, or None if no rule matches.
 
     This scans all rules. Request handling uses the faster `PolicySet`.
@@ -121,13 +121,13 @@ def deciding(rules: Iterable[Rule], verb: Verb, key: str) -> Rule | None:
     return best
 
 
-def decide(rules: Iterable[Rule], verb: Verb, key: str) -> bool:
+def is_allowed(rules: Iterable[Rule], verb: Verb, key: str) -> bool:
     """Return whether the rules allow `verb` on `key`."""
-    rule = deciding(rules, verb, key)
+    rule = find_deciding_rule(rules, verb, key)
     return rule is not None and rule.effect is Effect.ALLOW
 
 
-class Branch:
+class TrieNode:
     """A node in the trie of a compiled policy.
 
     Attributes:
@@ -137,13 +137,13 @@ class Branch:
         exact: The decision for a key that ends at this node, if any.
     """
 
-    __slots__ = ("here", "literal", "plus", "star")
+    __slots__ = ("exact", "literal", "plus", "star")
 
     def __init__(self) -> None:
-        self.literal: dict[str, Branch] = {}
-        self.plus: Branch | None = None
+        self.literal: dict[str, TrieNode] = {}
+        self.plus: TrieNode | None = None
         self.star: bool | None = None
-        self.here: bool | None = None
+        self.exact: bool | None = None
 
 
 class CompiledRules:
@@ -157,26 +157,26 @@ class CompiledRules:
     __slots__ = ("_roots",)
 
     def __init__(self, rules: Iterable[Rule]) -> None:
-        self._roots: dict[str, Branch] = {verb: Branch() for verb in VERBS}
+        self._roots: dict[str, TrieNode] = {verb: TrieNode() for verb in VERBS}
         for rule in rules:
             allow = rule.effect is Effect.ALLOW
             for verb in rule.verbs:
                 self._insert(self._roots[verb], rule.pattern.split("/"), allow)
 
     @staticmethod
-    def _insert(branch: Branch, segments: list[str], allow: bool) -> None:
+    def _insert(node: TrieNode, segments: list[str], allow: bool) -> None:
         for segment in segments:
             if segment == "*":
-                branch.star = allow if branch.star is None else branch.star and allow
+                node.star = allow if node.star is None else node.star and allow
                 return
             if segment == "+":
-                branch.plus = branch.plus or Branch()
-                branch = branch.plus
+                node.plus = node.plus or TrieNode()
+                node = node.plus
             else:
-                branch = branch.literal.setdefault(segment, Branch())
-        branch.here = allow if branch.here is None else branch.here and allow
+                node = node.literal.setdefault(segment, TrieNode())
+        node.exact = allow if node.exact is None else node.exact and allow
 
-    def root(self, verb: Verb) -> Branch:
+    def root(self, verb: Verb) -> TrieNode:
         """Return the trie for one verb."""
         return self._roots[verb]
 
@@ -184,19 +184,19 @@ class CompiledRules:
         """Return whether `verb` on `key` is allowed. The result always equals `is_allowed()`."""
         return self._search(self._roots[verb], key.split("/"), 0) or False
 
-    def _search(self, branch: Branch, segments: list[str], depth: int) -> bool | None:
+    def _search(self, node: TrieNode, segments: list[str], depth: int) -> bool | None:
         if depth == len(segments):
-            return branch.here
-        literal = branch.literal.get(segments[depth])
+            return node.exact
+        literal = node.literal.get(segments[depth])
         if literal is not None:
-            verdict = self._search(literal, segments, depth + 1)
-            if verdict is not None:
-                return verdict
-        if branch.plus is not None:
-            verdict = self._search(branch.plus, segments, depth + 1)
-            if verdict is not None:
-                return verdict
-        return branch.star
+            decision = self._search(literal, segments, depth + 1)
+            if decision is not None:
+                return decision
+        if node.plus is not None:
+            decision = self._search(node.plus, segments, depth + 1)
+            if decision is not None:
+                return decision
+        return node.star
 
 
 BUILT_IN_ROLES: dict[str, tuple[Rule, ...]] = {
@@ -211,23 +211,23 @@ class PolicySet:
     def __init__(self, roles: dict[str, tuple[Rule, ...]] | None = None) -> None:
         self.roles: dict[str, tuple[Rule, ...]] = dict(BUILT_IN_ROLES if roles is None else roles)
         self._compiled: dict[tuple[str, ...], CompiledRules] = {}
-        self._decided: dict[tuple[tuple[str, ...], Verb, str], bool] = {}
+        self._decisions: dict[tuple[tuple[str, ...], Verb, str], bool] = {}
 
     def put(self, role: str, rules: tuple[Rule, ...]) -> None:
         """Replace the rules of a role. They must have passed `check_rules`."""
         self.roles[role] = rules
         self._compiled.clear()
-        self._decided.clear()
+        self._decisions.clear()
 
     def allows(self, roles: tuple[str, ...], verb: Verb, key: str) -> bool:
         """Return whether the combined rules of `roles` allow `verb` on `key`."""
-        question = (roles, verb, key)
-        verdict = self._decided.get(question)
-        if verdict is None:
-            if len(self._decided) >= MAX_DECIDED:
-                self._decided.clear()
-            verdict = self._decided[question] = self.compiled(roles).allows(verb, key)
-        return verdict
+        cache_key = (roles, verb, key)
+        decision = self._decisions.get(cache_key)
+        if decision is None:
+            if len(self._decisions) >= MAX_CACHED_DECISIONS:
+                self._decisions.clear()
+            decision = self._decisions[cache_key] = self.compiled(roles).allows(verb, key)
+        return decision
 
     def rules(self, roles: tuple[str, ...]) -> list[Rule]:
         """Return the combined rules of `roles`."""
@@ -235,12 +235,12 @@ class PolicySet:
 
     def compiled(self, roles: tuple[str, ...]) -> CompiledRules:
         """Return the combined rules of `roles` in compiled form."""
-        found = self._compiled.get(roles)
-        if found is None:
-            found = self._compiled[roles] = CompiledRules(self.rules(roles))
+        compiled = self._compiled.get(roles)
+        if compiled is None:
+            compiled = self._compiled[roles] = CompiledRules(self.rules(roles))
             if len(self._compiled) > 1024:
-                self._compiled = {roles: found}
-        return found
+                self._compiled = {roles: compiled}
+        return compiled
 
 
 def check_role_name(role: str) -> None:

@@ -9,40 +9,40 @@ from __future__ import annotations
 from itertools import takewhile
 
 from secure_store.core.admission import drain_held
-from secure_store.core.commit import decide
+from secure_store.core.commit import advance_commit
 from secure_store.core.effects import Effects
-from secure_store.core.log_shipping import come_closer, pump
-from secure_store.core.messages import Durable, Mode, Role
+from secure_store.core.log_shipping import send_records, update_in_step
+from secure_store.core.messages import Mode, PrimaryDurable, Role
 from secure_store.core.pair import (
-    WAIT_MS,
+    REPLICA_WAIT_MS,
     PairState,
+    PendingWrite,
     Phase,
-    Waiting,
     append_records,
     end_session,
-    save,
+    save_state,
     send,
 )
-from secure_store.core.records import Record, extend
+from secure_store.core.records import Record, next_record
 
 
-def found(state: PairState, fx: Effects) -> None:
+def bootstrap(state: PairState, effects: Effects) -> None:
     """Create a new cluster with this node as its primary, and append the genesis record."""
-    save(
+    save_state(
         state,
-        fx,
+        effects,
         role=Role.PRIMARY,
         cluster_id=state.fresh_cluster_id,
         epoch=1,
-        mode=state.mode_wanted or Mode.AVAILABLE,
+        mode=state.requested_mode or Mode.AVAILABLE,
     )
-    record = extend(state.fresh_cluster_id, state.last, 1, state.genesis)
-    append_records(state, fx, (record,))
-    fx.notes.append(("founded", f"cluster {state.fresh_cluster_id}"))
+    record = next_record(state.fresh_cluster_id, state.last, 1, state.genesis)
+    append_records(state, effects, (record,))
+    effects.notes.append(("founded", f"cluster {state.fresh_cluster_id}"))
 
 
 def append(
-    state: PairState, fx: Effects, entries: tuple[tuple[int, bytes], ...], now_ms: int
+    state: PairState, effects: Effects, entries: tuple[tuple[int, bytes], ...], now_ms: int
 ) -> None:
     """Append the plans of the admitted writes.
 
@@ -51,48 +51,50 @@ def append(
     last = state.last
     records: list[Record] = []
     for request, payload in entries:
-        record = extend(state.wished.cluster_id, last, state.wished.epoch, payload)
+        record = next_record(state.desired.cluster_id, last, state.desired.epoch, payload)
         last = record.position
         records.append(record)
         arrived_ms = state.admitted.pop(request, now_ms)
-        state.pending.append(Waiting(request, record.seq, arrived_ms))
+        state.pending.append(PendingWrite(request, record.seq, arrived_ms))
     state.admitted.clear()
     if records:
-        append_records(state, fx, tuple(records))
-        pump(state, fx, now_ms)
+        append_records(state, effects, tuple(records))
+        send_records(state, effects, now_ms)
 
 
-def on_durable(state: PairState, fx: Effects, now_ms: int) -> None:
+def on_durable(state: PairState, effects: Effects, now_ms: int) -> None:
     """Handle a completed fsync: notify the replica, then decide, send and admit writes."""
     session = state.session
     if session is not None and session.phase in (Phase.CATCHUP, Phase.LIVE):
-        send(state, fx, Durable(state.durable_seq), now_ms)
-    come_closer(state, fx, now_ms)
-    decide(state, fx, now_ms)
-    pump(state, fx, now_ms)
-    drain_held(state, fx, now_ms)
+        send(state, effects, PrimaryDurable(state.durable_seq), now_ms)
+    update_in_step(state, effects, now_ms)
+    advance_commit(state, effects, now_ms)
+    send_records(state, effects, now_ms)
+    drain_held(state, effects, now_ms)
 
 
-def tick(state: PairState, fx: Effects, now_ms: int) -> None:
+def tick(state: PairState, effects: Effects, now_ms: int) -> None:
     """Handle a timer tick, and time out writes that the replica has not acknowledged.
 
     In `available` mode, the primary continues alone. In `strict` mode, it reports the outcome of
     overdue writes as unknown.
     """
-    drain_held(state, fx, now_ms)
-    pump(state, fx, now_ms)
+    drain_held(state, effects, now_ms)
+    send_records(state, effects, now_ms)
     if not (state.pending and state.in_step):
         return
     session = state.session
     progress_ms = session.progress_ms if session is not None else 0
-    if max(state.pending[0].arrived_ms, progress_ms) + WAIT_MS > now_ms:
+    if max(state.pending[0].arrived_ms, progress_ms) + REPLICA_WAIT_MS > now_ms:
         return
     if session is not None and session.phase in (Phase.CATCHUP, Phase.LIVE):
-        end_session(state, fx, "the replica does not answer")
-    if state.durable.mode is Mode.AVAILABLE and state.confirmed and not state.sealed:
-        save(state, fx, in_step=False)  # The writes are acknowledged once this change is durable.
+        end_session(state, effects, "the replica does not answer")
+    if state.durable.mode is Mode.AVAILABLE and state.confirmed and not state.handing_over:
+        save_state(
+            state, effects, in_step=False
+        )  # The writes are acknowledged once this change is durable.
         return
-    overdue = list(takewhile(lambda w: w.arrived_ms + WAIT_MS <= now_ms, state.pending))
-    for waiting in overdue:
+    overdue = list(takewhile(lambda w: w.arrived_ms + REPLICA_WAIT_MS <= now_ms, state.pending))
+    for write in overdue:
         state.pending.popleft()
-        fx.unknown.append((waiting.request, "Replica did not confirm in time"))
+        effects.unknown.append((write.request, "Replica did not confirm in time"))

@@ -9,78 +9,78 @@ segment that neither mentions.
 
 from __future__ import annotations
 
-from secure_store.core.policy import VERBS, Branch, CompiledRules, Verb
+from secure_store.core.policy import VERBS, CompiledRules, TrieNode, Verb
 
 MAX_STEPS = 50_000
-_OTHER = "\0"  # No valid pattern contains this segment.
+_UNMENTIONED_SEGMENT = "\0"  # No valid pattern contains this segment.
 
 # The state of a trie search after some segments, from most to least specific. A trie node may still
 # yield a decision. A bool is the decision of a `*` rule, which applies to any further segments.
-_Left = tuple[Branch | bool, ...]
+_SearchState = tuple[TrieNode | bool, ...]
 
 
-def outranks(child: CompiledRules, parent: CompiledRules) -> bool:
+def exceeds_permissions(child: CompiledRules, parent: CompiledRules) -> bool:
     """Return whether `child` allows any operation that `parent` denies.
 
     To fail safe, this also returns True if the comparison needs more than `MAX_STEPS` steps.
     """
-    return any(_exceeds(verb, child, parent) for verb in VERBS)
+    return any(_exceeds_for_verb(verb, child, parent) for verb in VERBS)
 
 
-def _exceeds(verb: Verb, child: CompiledRules, parent: CompiledRules) -> bool:
+def _exceeds_for_verb(verb: Verb, child: CompiledRules, parent: CompiledRules) -> bool:
     start = ((child.root(verb),), (parent.root(verb),))
-    seen: set[tuple[_Left, _Left]] = {start}
-    waiting: list[tuple[_Left, _Left]] = [start]
+    seen: set[tuple[_SearchState, _SearchState]] = {start}
+    stack: list[tuple[_SearchState, _SearchState]] = [start]
     steps = 0
-    while waiting:
-        mine, theirs = waiting.pop()
-        for segment in _segments(mine, theirs):
+    while stack:
+        child_state, parent_state = stack.pop()
+        for segment in _segments_to_try(child_state, parent_state):
             steps += 1
             if steps > MAX_STEPS:
                 return True
-            after = (_step(mine, segment), _step(theirs, segment))
-            if _verdict(after[0]) and not _verdict(after[1]):
+            next_states = (_step(child_state, segment), _step(parent_state, segment))
+            if _decision(next_states[0]) and not _decision(next_states[1]):
                 return True
-            if not after[0] or after[1][:1] == (True,) or after in seen:
+            if not next_states[0] or next_states[1][:1] == (True,) or next_states in seen:
                 continue  # Below this prefix, the child has nothing or the parent has everything.
-            if all(isinstance(x, bool) for x in (*after[0], *after[1])):
+            if all(isinstance(x, bool) for x in (*next_states[0], *next_states[1])):
                 continue  # All longer keys get the same decisions.
-            seen.add(after)
-            waiting.append(after)
+            seen.add(next_states)
+            stack.append(next_states)
     return False
 
 
-def _segments(mine: _Left, theirs: _Left) -> set[str]:
-    return {_OTHER}.union(
-        *(branch.literal for branch in (*mine, *theirs) if not isinstance(branch, bool))
+def _segments_to_try(child_state: _SearchState, parent_state: _SearchState) -> set[str]:
+    return {_UNMENTIONED_SEGMENT}.union(
+        *(node.literal for node in (*child_state, *parent_state) if not isinstance(node, bool))
     )
 
 
-def _step(left: _Left, segment: str) -> _Left:
+def _step(state: _SearchState, segment: str) -> _SearchState:
     """Advance a search by one segment.
 
     Anything after a `*` decision is unreachable and is dropped.
     """
-    after: list[Branch | bool] = []
-    for each in left:
-        if isinstance(each, bool):
-            after.append(each)
+    next_state: list[TrieNode | bool] = []
+    for item in state:
+        if isinstance(item, bool):
+            next_state.append(item)
             break
-        literal = each.literal.get(segment)
+        literal = item.literal.get(segment)
         if literal is not None:
-            after.append(literal)
-        if each.plus is not None:
-            after.append(each.plus)
-        if each.star is not None:
-            after.append(each.star)
+            next_state.append(literal)
+        if item.plus is not None:
+            next_state.append(item.plus)
+        if item.star is not None:
+            next_state.append(item.star)
             break
-    return tuple(after)
+    return tuple(next_state)
 
 
-def _verdict(left: _Left) -> bool:
+def _decision(state: _SearchState) -> bool:
     """Return the decision for a key that ends at this search state."""
-    for each in left:
-        verdict = each if isinstance(each, bool) else each.here
-        if verdict is not None:
-            return verdict
+    for item in state:
+        decision = item if isinstance(item, bool) else item.exact
+        if decision is not None:
+            return decision
     return False

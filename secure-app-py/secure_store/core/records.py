@@ -44,12 +44,12 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 def record_hash(cluster_id: str, epoch: int, seq: int, prev_hash: bytes, payload: bytes) -> bytes:
     """Return a record's SHA-256 hash. Lengths are encoded so that the input is unambiguous."""
     name = cluster_id.encode()
-    head = b"secure-store/record/1\0%d\0" % len(name) + name
+    prefix = b"secure-store/record/1\0%d\0" % len(name) + name
     numbers = epoch.to_bytes(8, "big") + seq.to_bytes(8, "big")
-    return hashlib.sha256(head + numbers + prev_hash + payload).digest()
+    return hashlib.sha256(prefix + numbers + prev_hash + payload).digest()
 
 
-def extend(cluster_id: str, last: Position, epoch: int, payload: bytes) -> Record:
+def next_record(cluster_id: str, last: Position, epoch: int, payload: bytes) -> Record:
     """Build the record that follows `last`."""
     seq = last.seq + 1
     digest = record_hash(cluster_id, epoch, seq, last.hash, payload)
@@ -58,10 +58,12 @@ def extend(cluster_id: str, last: Position, epoch: int, payload: bytes) -> Recor
 
 def follows(cluster_id: str, last: Position, records: Iterable[Record]) -> bool:
     """Return whether `records` continue from `last` with valid hashes and nondecreasing epochs."""
-    for r in records:
-        if r.seq != last.seq + 1 or r.epoch < last.epoch or r.prev_hash != last.hash:
+    for record in records:
+        if record.seq != last.seq + 1 or record.epoch < last.epoch or record.prev_hash != last.hash:
             return False
-        if r.hash != record_hash(cluster_id, r.epoch, r.seq, r.prev_hash, r.payload):
+        if record.hash != record_hash(
+            cluster_id, record.epoch, record.seq, record.prev_hash, record.payload
+        ):
             return False
-        last = r.position
+        last = record.position
     return True

@@ -61,14 +61,14 @@ class TokenSet:
 
     def expired(self, now_ms: int, limit: int) -> list[str]:
         """Return up to `limit` accessors of tokens that expired before `now_ms`, oldest first."""
-        found: list[tuple[int, str]] = []
-        while self._expiring and self._expiring[0][0] < now_ms and len(found) < limit:
+        entries: list[tuple[int, str]] = []
+        while self._expiring and self._expiring[0][0] < now_ms and len(entries) < limit:
             entry = heapq.heappop(self._expiring)
             if entry[1] in self.by_accessor:
-                found.append(entry)
-        for entry in found:  # Keep the entries until their revocation is applied.
+                entries.append(entry)
+        for entry in entries:  # Keep the entries until their revocation is applied.
             heapq.heappush(self._expiring, entry)
-        return [accessor for _, accessor in found]
+        return [accessor for _, accessor in entries]
 
     def find(self, hashed: bytes, now_ms: int) -> Principal | None:
         """Return the principal for a token hash, or None if the token is not valid now."""
@@ -101,25 +101,25 @@ class TokenSet:
             case UseToken(accessor, uses_left):
                 token = self.by_accessor.get(accessor)
                 if token is not None:
-                    spent = msgspec.structs.replace(token, uses_left=uses_left)
-                    self.by_accessor[accessor] = spent
+                    updated = msgspec.structs.replace(token, uses_left=uses_left)
+                    self.by_accessor[accessor] = updated
                 return []
             case RevokeToken(accessor):
                 return self._revoke(accessor)
 
     def _revoke(self, accessor: str) -> list[str]:
-        gone: list[str] = []
-        doomed = [accessor]
-        while doomed:
-            each = doomed.pop()
-            token = self.by_accessor.pop(each, None)
-            doomed.extend(sorted(self._children.pop(each, ())))
+        revoked: list[str] = []
+        stack = [accessor]
+        while stack:
+            current = stack.pop()
+            token = self.by_accessor.pop(current, None)
+            stack.extend(sorted(self._children.pop(current, ())))
             if token is not None:
-                gone.append(each)
+                revoked.append(current)
                 self._by_hash.pop(token.token_hash, None)
                 siblings = self._children.get(token.parent)
                 if siblings is not None:
-                    siblings.discard(each)
+                    siblings.discard(current)
                     if not siblings:
                         del self._children[token.parent]
-        return gone
+        return revoked

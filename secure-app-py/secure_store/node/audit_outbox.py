@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 
-from secure_store.core.audit import Told
-from secure_store.core.changes import Audited, Change, decode_changes
+from secure_store.core.audit import AuditWatermark
+from secure_store.core.changes import AuditInfo, Change, decode_changes
 from secure_store.core.records import Record
 from secure_store.storage.audit_log import AuditLog
 
@@ -27,12 +27,12 @@ class AuditOutbox:
         # By record: what the last run wrote of records whose decision this run has not seen yet.
         self._found: dict[int, set[tuple[str, str]]] = {}
         # Decided, in order, with the line that must be durable before it may be saved.
-        self._due: deque[tuple[Told, int]] = deque()
-        self._told = Told()
+        self._due: deque[tuple[AuditWatermark, int]] = deque()
+        self._told = AuditWatermark()
         self._shown_seq = 0
         self.installs = 0
 
-    def recover(self, told: Told, kept: Iterable[Record], shown_seq: int) -> int:
+    def recover(self, told: AuditWatermark, kept: Iterable[Record], shown_seq: int) -> int:
         """Write the lines that a crash has lost: of records after `told`, decided up to
         `shown_seq`; gives how many. (What is decided later gets its line then, once.)"""
         self._told = told
@@ -59,18 +59,18 @@ class AuditOutbox:
         self._shown_seq = seq
         found = self._found.pop(seq, set())
         line = 0
-        if changes and isinstance(audited := changes[-1], Audited):
+        if changes and isinstance(audited := changes[-1], AuditInfo):
             line = self._write(audited, seq, epoch, detail, found)
         after = self._audit.noted_seq
         # A start looks behind the saved line only: it must not pass those that were found.
-        told = Told(seq, self._told.line if self._found else after)
+        told = AuditWatermark(seq, self._told.line if self._found else after)
         if self._due and self._due[-1][1] == after and self._due[-1][0].line == told.line:
             self._due.pop()
         self._due.append((told, after))
         return line
 
     def _write(
-        self, audited: Audited, seq: int, epoch: int, detail: str, found: set[tuple[str, str]]
+        self, audited: AuditInfo, seq: int, epoch: int, detail: str, found: set[tuple[str, str]]
     ) -> int:
         if audited.node != self._node_id:
             return 0
@@ -91,12 +91,12 @@ class AuditOutbox:
         )
         return self._audit.noted_seq
 
-    def settled(self) -> Told:
+    def settled(self) -> AuditWatermark:
         """What may be saved now. (Called every tick, so that little waits here.)"""
         while self._due and self._due[0][1] <= self._audit.seq:
             self._told = self._due.popleft()[0]
         if not (self._due or self._found) and self._audit.seq - self._told.line > MARK_LINES:
-            self._told = Told(self._told.record, self._audit.seq)
+            self._told = AuditWatermark(self._told.record, self._audit.seq)
         return self._told
 
     def replaced(self, seq: int) -> None:
@@ -104,5 +104,5 @@ class AuditOutbox:
         self._due.clear()
         self._found.clear()
         self._shown_seq = seq
-        self._told = Told(seq, self._told.line)
+        self._told = AuditWatermark(seq, self._told.line)
         self.installs += 1

@@ -17,24 +17,24 @@ from secure_store import explain
 from secure_store.core import machine, plan
 from secure_store.core.changes import Change, decode_changes, encode_changes
 from secure_store.core.effects import (
-    Append,
     AppendLog,
-    Arrive,
     Effects,
     Event,
     Fetched,
     InstallSnapshot,
-    Leave,
     LinkDown,
     LinkUp,
     LookedUp,
     Persisted,
     Promote,
-    Promotion,
+    PromotionResult,
     Received,
     SendSnapshot,
+    Shutdown,
     SnapshotSent,
     Tick,
+    WritesArrived,
+    WritesPlanned,
 )
 from secure_store.core.messages import (
     DISK_FULL,
@@ -136,8 +136,8 @@ class Engine:
         self._viewed_seq = applied
         self._keep(tuple(recovered))
         writer.start()
-        if self.state.wished.role is Role.REPLICA:
-            self.apart.because(f"nothing is heard of the primary {self.state.wished.peer_url}")
+        if self.state.desired.role is Role.REPLICA:
+            self.apart.because(f"nothing is heard of the primary {self.state.desired.peer_url}")
         self._stepping = True
         self._run(fx)
         self._stepping = False
@@ -146,7 +146,7 @@ class Engine:
 
     # --- the clients' side --------------------------------------------------------------------
 
-    async def write(self, write: plan.Write) -> plan.Written:
+    async def write(self, write: plan.Write) -> plan.WriteResult:
         """Decide one write. Raises plan's errors: Rejected, OutcomeUnknown, OpFailed, KeyReused,
         Full."""
         request, future = self.waiting.write(write)
@@ -158,9 +158,9 @@ class Engine:
     def _arrive(self) -> None:
         arrived, self._arriving = tuple(self._arriving), []
         self._batching.proposed(len(arrived))
-        self.feed(Arrive(arrived, clock_ms()))
+        self.feed(WritesArrived(arrived, clock_ms()))
 
-    async def promote(self, *, force: bool) -> Promotion:
+    async def promote(self, *, force: bool) -> PromotionResult:
         request, future = self.waiting.promotion()
         self.feed(Promote(request, force, clock_ms()))
         return await future
@@ -168,7 +168,7 @@ class Engine:
     async def leave(self) -> None:
         """Seal, if there is an in-step replica to seal for."""
         request, future = self.waiting.leave()
-        self.feed(Leave(request, clock_ms()))
+        self.feed(Shutdown(request, clock_ms()))
         await future
 
     async def stop(self) -> None:
@@ -266,7 +266,7 @@ class Engine:
             self._spawn(self._send_snapshot(wanted))
         if fx.reset:
             self._reset()
-        lines = self._show(fx.shown) if fx.shown is not None else {}
+        lines = self._show(fx.visible) if fx.visible is not None else {}
         if fx.admit:
             self._admit(fx.admit)
         self.waiting.answer(fx, lines)
@@ -338,8 +338,8 @@ class Engine:
     def _reset(self) -> None:
         """A snapshot has replaced the tables."""
         self.view.reset()
-        self._node.on_reset(self.state.shown_seq)
-        self._viewed_seq = self.state.shown_seq
+        self._node.on_reset(self.state.visible_seq)
+        self._viewed_seq = self.state.visible_seq
         for record, changes in self._undecided:
             self._view_head(record, changes)
 
@@ -353,24 +353,24 @@ class Engine:
                 planned = plan.plan(self.waiting.asked(request), self.view, now_ms)
                 payload = encode_changes(planned.changes)  # before anything has seen them
             except Exception as e:  # noqa: BLE001 - a refusal, damaged data, or a bug: this one's
-                self.waiting.after(seq, self.state.shown_seq, request, e)
+                self.waiting.after(seq, self.state.visible_seq, request, e)
                 continue
             self.waiting.planned(request, planned)
             if not planned.changes:
-                self.waiting.after(seq, self.state.shown_seq, request, None)
+                self.waiting.after(seq, self.state.visible_seq, request, None)
                 continue
             seq += 1
             self.view.append(planned.changes, seq)
             self._viewed_seq = seq
             self._planned.append((seq, planned.changes))
             entries.append((request, payload))
-        self._events.appendleft(Append(tuple(entries), clock_ms()))
+        self._events.appendleft(WritesPlanned(tuple(entries), clock_ms()))
 
     # --- following the role -------------------------------------------------------------------
 
     def _follow_role(self) -> None:
         """Only a primary dials, and only if it has somebody to dial."""
-        mine = self.state.wished
+        mine = self.state.desired
         target = None
         if mine.role is Role.PRIMARY and self.state.wants_replica:
             target = self._replica_flag or mine.peer_url

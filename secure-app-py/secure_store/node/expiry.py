@@ -13,15 +13,15 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 
-from secure_store.core.admission import is_open
-from secure_store.core.changes import Audited
+from secure_store.core.admission import can_admit
+from secure_store.core.changes import AuditInfo
 from secure_store.core.plan import (
     ExpireOp,
-    OpFailed,
-    OutcomeUnknown,
-    Rejected,
+    OperationFailedError,
+    OutcomeUnknownError,
     RevokeOp,
     Write,
+    WriteRejectedError,
 )
 from secure_store.metrics import Metrics
 from secure_store.node.engine import Engine, clock_ms, wall_ms
@@ -82,16 +82,16 @@ class Sweeper:
     def _may_write(self) -> bool:
         """Whether a write would be begun at once: to be tidy is no reason to wait for a replica
         that is away, or to go on alone."""
-        return is_open(self._engine.state, clock_ms())
+        return can_admit(self._engine.state, clock_ms())
 
     async def _expire(self, values: Sequence[tuple[str, int]]) -> bool:
         """Destroy these; False if that is not possible now. The line that tells of it is part of
         the record, as that of a client's write is."""
         keys = " ".join(self._audit_key(key) for key in dict.fromkeys(key for key, _ in values))
         who = f"node:{self._node_id}"
-        told = Audited(self._node_id, "expire", "", keys, "", wall_ms(), who)
+        told = AuditInfo(self._node_id, "expire", "", keys, "", wall_ms(), who)
         ops = tuple(ExpireOp(key, version) for key, version in values)
-        done = await self._write(Write(ops, lambda _: b"", audited=told))
+        done = await self._write(Write(ops, lambda _: b"", audit_info=told))
         if done:
             self._metrics.values_expired += len(values)
         return done
@@ -110,7 +110,7 @@ class Sweeper:
         """False: not now. The next look finds what is left."""
         try:
             await self._engine.write(write)
-        except (Rejected, OutcomeUnknown, OpFailed) as e:
+        except (WriteRejectedError, OutcomeUnknownError, OperationFailedError) as e:
             log.debug("what expired goes later: %r", e)
             return False
         return True

@@ -23,14 +23,14 @@ from secure_store.core.changes import (
     PutToken,
     RevokeToken,
 )
-from secure_store.core.cluster_clock import AgreedTime
-from secure_store.core.effects import Promotion
+from secure_store.core.cluster_clock import ConservativeClock
+from secure_store.core.effects import PromotionResult
 from secure_store.core.kv import KeyState
-from secure_store.core.limiter import Limiter
+from secure_store.core.limiter import AuthFailureLimiter
 from secure_store.core.messages import DISK_FULL, Role
 from secure_store.core.pair import PairState
 from secure_store.core.policy import PolicySet, Rule, Verb
-from secure_store.core.privilege_check import outranks
+from secure_store.core.privilege_check import exceeds_permissions
 from secure_store.core.records import Position
 from secure_store.core.tokens import Principal, plain_hash, token_hash
 from secure_store.metrics import Metrics
@@ -83,7 +83,7 @@ class Node:
         self.metrics = Metrics()
         self.events = EventHub()
         self.watches = WatchHub()
-        self.limiter = Limiter()
+        self.limiter = AuthFailureLimiter()
         self._view = View(open_reader(), base_roles)
         self.audit = audit = AuditLog(
             config.node_id,
@@ -105,7 +105,7 @@ class Node:
         self._hmac_keys = config.audit_keys == "hmac"
         self.outbox = AuditOutbox(config.node_id, audit)
         self._showing = Showing(self, self.events)
-        self._other = OtherNode(tls, lambda: state.wished.peer_url or config.replica or "")
+        self._other = OtherNode(tls, lambda: state.desired.peer_url or config.replica or "")
         # Names of keys are for those who may read the log, not for all who may listen to /events.
         self.lecture = Explainer(log, lambda *_, **__: None)
         self._known: dict[bytes, Principal] = {}  # by a token's hash; void with any change of one
@@ -118,7 +118,7 @@ class Node:
             slow_motion=config.classroom,
         )
 
-    def begin(self, agreed: AgreedTime) -> None:
+    def begin(self, agreed: ConservativeClock) -> None:
         """What goes on by itself, once the engine runs."""
         self.reseal()
         self._sweeper = Sweeper(
@@ -128,7 +128,7 @@ class Node:
             self.metrics,
             note=self.system_note,
             audit_key=self.audit_key,
-            now_ms=lambda: agreed.look(wall_ms(), clock_ms()),
+            now_ms=lambda: agreed.update(wall_ms(), clock_ms()),
         )
 
     # --- who, and may they --------------------------------------------------------------------
@@ -141,14 +141,14 @@ class Node:
         known = self._known.get(digest)
         if (
             known is not None
-            and not self.engine.state.ambiguous()
+            and not self.engine.state.has_unconfirmed_tail()
             and not 0 < known.expires_ms <= wall_ms()
         ):
             return known
         static = self._static.get(digest)
         hashed = token_hash(view.token_key or b"", token)
         found = view.tokens.find(hashed, wall_ms())
-        if found is not None and self.engine.state.ambiguous():
+        if found is not None and self.engine.state.has_unconfirmed_tail():
             found = view.head_tokens.find(hashed, wall_ms())  # a revocation may be open: it counts
         principal = static or found
         if principal is not None and principal.uses_left < 0:
@@ -166,7 +166,9 @@ class Node:
 
     def allows(self, principal: Principal, verb: Verb, key: str) -> bool:
         allowed = _grants(self._view.policies, principal, verb, key)
-        if allowed and self.engine.state.ambiguous():  # a stricter policy may be open: it counts
+        if (
+            allowed and self.engine.state.has_unconfirmed_tail()
+        ):  # a stricter policy may be open: it counts
             return _grants(self._view.head_policies, principal, verb, key)
         return allowed
 
@@ -183,13 +185,13 @@ class Node:
         policies = self._view.policies
         wanted = policies.compiled(roles)
         bounds = (principal.roles, *principal.ceilings)
-        return any(outranks(wanted, policies.compiled(bound)) for bound in bounds)
+        return any(exceeds_permissions(wanted, policies.compiled(bound)) for bound in bounds)
 
     def is_primary_here(self) -> bool:
-        return self.engine.state.wished.role is not Role.REPLICA
+        return self.engine.state.desired.role is not Role.REPLICA
 
     def primary_url(self) -> str | None:
-        return self.engine.state.wished.peer_url or self._config.primary
+        return self.engine.state.desired.peer_url or self._config.primary
 
     # --- reads --------------------------------------------------------------------------------
 
@@ -199,26 +201,26 @@ class Node:
             return self._view.current(key, wall_ms())
         state = self._view.state(key)
         found = state.find(version) if state is not None else None
-        if found is None or not found.readable(wall_ms()):
+        if found is None or not found.is_readable(wall_ms()):
             return None
         text = self._view.value(key, version)
         return None if text is None else (version, text)
 
     def is_unsettled(self) -> bool:
         """Whether a restart leaves anything open (see `settled`)."""
-        return self.engine.state.ambiguous()
+        return self.engine.state.has_unconfirmed_tail()
 
     async def settled(self, key: str, *, prefix: bool = False) -> None:
         """Wait, up to 1 s, while a restart leaves open what was last written to this key (or to
         keys with this prefix); raises OutcomeUnknown if it stays open."""
         state = self.engine.state
-        if not state.ambiguous():
+        if not state.has_unconfirmed_tail():
             return
         is_open = self._view.is_open_under if prefix else self._view.is_open
         deadline = time.monotonic() + OPEN_WAIT_S
-        while state.ambiguous() and is_open(key, state.shown_seq):
+        while state.has_unconfirmed_tail() and is_open(key, state.visible_seq):
             if time.monotonic() >= deadline:
-                raise plan.OutcomeUnknown("The last write to this key is not decided yet")
+                raise plan.OutcomeUnknownError("The last write to this key is not decided yet")
             await asyncio.sleep(0.01)
 
     def list_keys(
@@ -229,7 +231,9 @@ class Node:
         keys: list[str] = []
         now_ms = wall_ms()
         for scanned, (key, state) in enumerate(self._view.scan(prefix, after), 1):
-            if (deleted or state.newest.readable(now_ms)) and self.allows(principal, "list", key):
+            if (deleted or state.newest.is_readable(now_ms)) and self.allows(
+                principal, "list", key
+            ):
                 if len(keys) == limit:
                     return Listing(tuple(keys), keys[-1])
                 keys.append(key)
@@ -269,7 +273,7 @@ class Node:
 
     def watch_position(self) -> bytes:
         """Where a watch begins, for who comes back before it has seen an event."""
-        position = self._view.position(self.engine.state.shown_seq)
+        position = self._view.position(self.engine.state.visible_seq)
         return b"" if position is None else b"id: %s\n\n" % event_id(position)
 
     def changes_after(self, last_id: str) -> list[tuple[tuple[Change, ...], Position]] | None:
@@ -277,7 +281,7 @@ class Node:
         parsed = parse_event_id(last_id)
         if parsed is None:
             return None
-        return self._view.decided_after(*parsed, self.engine.state.shown_seq)
+        return self._view.decided_after(*parsed, self.engine.state.visible_seq)
 
     # --- writes -------------------------------------------------------------------------------
 
@@ -292,10 +296,10 @@ class Node:
     def _refuse_unless_repeated(self, write: plan.Write) -> None:
         """The repetition of a write that was done must not be told that it was not."""
         again = write.idempotency
-        if again is None or self._view.head_remembered(again.scope_hash) is None:
-            raise plan.Rejected(DISK_FULL, not_primary=False)
+        if again is None or self._view.head_cached_response(again.scope_hash) is None:
+            raise plan.WriteRejectedError(DISK_FULL, not_primary=False)
 
-    async def write(self, write: plan.Write) -> plan.Written:
+    async def write(self, write: plan.Write) -> plan.WriteResult:
         metrics = self.metrics
         metrics.writes += 1
         try:
@@ -304,18 +308,18 @@ class Node:
             ):
                 self._refuse_unless_repeated(write)
             written = await self.engine.write(write)
-        except plan.Rejected:
+        except plan.WriteRejectedError:
             metrics.writes_rejected += 1
             raise
-        except plan.OutcomeUnknown:
+        except plan.OutcomeUnknownError:
             metrics.writes_unknown += 1
             raise
         metrics.writes_degraded += written.degraded
-        if written.line and (filed := self.audit.written(written.line)) is not None:
+        if written.audit_seq and (filed := self.audit.written(written.audit_seq)) is not None:
             try:
                 await filed
             except AuditUnavailable:
-                raise plan.OutcomeUnknown("Audit log unavailable") from None
+                raise plan.OutcomeUnknownError("Audit log unavailable") from None
         return written
 
     async def founded(self) -> None:
@@ -324,7 +328,7 @@ class Node:
             return
         await self.engine.write(plan.Write((), lambda _: b""))  # a first write founds it
         if self._view.token_key is None:
-            raise plan.Rejected("The store is not founded yet", not_primary=False)
+            raise plan.WriteRejectedError("The store is not founded yet", not_primary=False)
 
     def new_token_hash(self, token: str) -> bytes:
         return token_hash(self._view.token_key or b"", token)
@@ -334,7 +338,7 @@ class Node:
         scope = principal.name.encode() + b"\0" + idempotency_key.encode()
         return hmac.digest(key, b"idempotency\0" + scope, "sha256")
 
-    async def promote(self, *, force: bool) -> Promotion:
+    async def promote(self, *, force: bool) -> PromotionResult:
         promotion = await self.engine.promote(force=force)
         if not promotion.ok:
             raise PromotionRefused(promotion)
@@ -466,7 +470,7 @@ class Node:
     @property
     def other_id(self) -> str:
         """The other node's name, as far as it is known."""
-        return self.engine.state.wished.peer_id
+        return self.engine.state.desired.peer_id
 
     async def ask_other(self, target: str, headers: Mapping[str, str]) -> tuple[int, bytes] | None:
         """What it answers to a GET with this client's token; None: nothing."""
@@ -501,7 +505,7 @@ class Node:
 
     # --- state --------------------------------------------------------------------------------
 
-    def not_ready_because(self) -> str | None:
+    def not_ready_reason(self) -> str | None:
         if self.cannot_follow():  # its primary waits for as long as this is said
             return DISK_FULL
         reason = report.not_ready_reason(self.engine.state, self.audit.unavailable())

@@ -8,7 +8,7 @@ from collections import deque
 from typing import NamedTuple
 
 from secure_store.core import plan
-from secure_store.core.effects import Effects, Promotion
+from secure_store.core.effects import Effects, PromotionResult
 
 BARRIER_S = 1.5
 
@@ -18,10 +18,10 @@ class _Begun:
 
     __slots__ = ("future", "planned", "write")
 
-    def __init__(self, write: plan.Write, future: asyncio.Future[plan.Written]) -> None:
+    def __init__(self, write: plan.Write, future: asyncio.Future[plan.WriteResult]) -> None:
         self.write = write
         self.future = future
-        self.planned: plan.Planned | None = None
+        self.planned: plan.WritePlan | None = None
 
 
 class _Barrier(NamedTuple):
@@ -40,7 +40,7 @@ class Waiting:
         self._loop = asyncio.get_running_loop()
         self._requests = 0
         self._writes: dict[int, _Begun] = {}
-        self._promotions: dict[int, asyncio.Future[Promotion]] = {}
+        self._promotions: dict[int, asyncio.Future[PromotionResult]] = {}
         self._leaving: dict[int, asyncio.Future[None]] = {}
         self._barriers: deque[_Barrier] = deque()
 
@@ -48,14 +48,14 @@ class Waiting:
         self._requests += 1
         return self._requests
 
-    def write(self, write: plan.Write) -> tuple[int, asyncio.Future[plan.Written]]:
+    def write(self, write: plan.Write) -> tuple[int, asyncio.Future[plan.WriteResult]]:
         """A write has come: its number, and what to wait for."""
         request = self._next()
-        future: asyncio.Future[plan.Written] = self._loop.create_future()
+        future: asyncio.Future[plan.WriteResult] = self._loop.create_future()
         self._writes[request] = _Begun(write, future)
         return request, future
 
-    def promotion(self) -> tuple[int, asyncio.Future[Promotion]]:
+    def promotion(self) -> tuple[int, asyncio.Future[PromotionResult]]:
         request = self._next()
         future = self._promotions[request] = self._loop.create_future()
         return request, future
@@ -70,7 +70,7 @@ class Waiting:
     def asked(self, request: int) -> plan.Write:
         return self._writes[request].write
 
-    def planned(self, request: int, planned: plan.Planned) -> None:
+    def planned(self, request: int, planned: plan.WritePlan) -> None:
         self._writes[request].planned = planned
 
     def after(self, seq: int, shown_seq: int, request: int, error: Exception | None) -> None:
@@ -106,11 +106,11 @@ class Waiting:
                 written = _written(begun.planned, degraded=done.degraded, line=line)
                 begun.future.set_result(written)
         for request, reason in fx.unknown:
-            self._fail(request, plan.OutcomeUnknown(reason))
+            self._fail(request, plan.OutcomeUnknownError(reason))
         for rejected in fx.reject:
             self._fail(
                 rejected.request,
-                plan.Rejected(rejected.reason, not_primary=rejected.not_primary),
+                plan.WriteRejectedError(rejected.reason, not_primary=rejected.not_primary),
             )
         if fx.unknown:
             self._fail_barriers(time.monotonic())
@@ -118,7 +118,7 @@ class Waiting:
             waiting = self._promotions.pop(promotion.request, None)
             if waiting is not None and not waiting.done():
                 waiting.set_result(promotion)
-        for request in fx.left:
+        for request in fx.shutdown_ready:
             leaving = self._leaving.pop(request, None)
             if leaving is not None and not leaving.done():
                 leaving.set_result(None)
@@ -132,7 +132,7 @@ class Waiting:
         """Nobody waits any longer for a write; each may still be decided."""
         for begun in self._writes.values():
             if not begun.future.done():
-                begun.future.set_exception(plan.OutcomeUnknown(reason))
+                begun.future.set_exception(plan.OutcomeUnknownError(reason))
 
     def tick(self) -> None:
         """Time passed: what rests on others for too long is given up."""
@@ -141,9 +141,9 @@ class Waiting:
     def _fail_barriers(self, older_than_s: float) -> None:
         """What these answers rest on is not decided in time. They changed nothing: say so."""
         while self._barriers and self._barriers[0].since_s <= older_than_s:
-            late = plan.Rejected("Replica did not confirm in time", not_primary=False)
+            late = plan.WriteRejectedError("Replica did not confirm in time", not_primary=False)
             self._fail(self._barriers.popleft().request, late)
 
 
-def _written(planned: plan.Planned, *, degraded: bool, line: int) -> plan.Written:
-    return plan.Written(planned.body, planned.version, degraded, planned.replayed, line)
+def _written(planned: plan.WritePlan, *, degraded: bool, line: int) -> plan.WriteResult:
+    return plan.WriteResult(planned.body, planned.version, degraded, planned.replayed, line)

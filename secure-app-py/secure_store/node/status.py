@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from secure_store.config import Config
-from secure_store.core.admission import refusal
+from secure_store.core.admission import rejection_reason
 from secure_store.core.messages import Role
 from secure_store.core.pair import PairState, Phase
 
@@ -15,17 +15,17 @@ def not_ready_because(state: PairState, audit_failure: str | None) -> str | None
     now_ms = time.monotonic_ns() // 1_000_000
     if audit_failure is not None:
         return f"audit log: {audit_failure}"
-    match state.wished.role:
+    match state.desired.role:
         case Role.PRIMARY:
             if not state.is_primary:
                 return "starting"
-            if reason := refusal(state, now_ms):
+            if reason := rejection_reason(state, now_ms):
                 return reason
-            if state.degraded and now_ms < state.making_until_ms:
+            if state.degraded and now_ms < state.connect_deadline_ms:
                 return "a link to the replica is being made"
-        case Role.REPLICA if state.shown_seq == 0:
+        case Role.REPLICA if state.visible_seq == 0:
             return "nothing has come from the primary yet"
-        case Role.UNJOINED if not state.may_found:
+        case Role.UNJOINED if not state.may_bootstrap:
             return "the primary has not been met yet"
     return None
 
@@ -33,7 +33,7 @@ def not_ready_because(state: PairState, audit_failure: str | None) -> str | None
 def replication(state: PairState, config: Config, apart: str) -> dict[str, object]:
     """GET /replication. `apart`: what keeps the two nodes apart, "" for nothing."""
     session = state.session
-    mine = state.wished
+    mine = state.desired
     contact = state.last_contact_ms
     body: dict[str, object] = {
         "role": mine.role.value,
@@ -44,15 +44,15 @@ def replication(state: PairState, config: Config, apart: str) -> dict[str, objec
         "degraded": state.degraded,
         "last_seq": state.last.seq,
         "durable_seq": state.durable_seq,
-        "shown_seq": state.shown_seq,
+        "shown_seq": state.visible_seq,
         "link": session.phase.value if session is not None else "down",
         "last_contact_ms_ago": (
             None if contact is None else time.monotonic_ns() // 1_000_000 - contact
         ),
         "peer": {"id": mine.peer_id, "url": mine.peer_url or config.replica or ""},
-        "refused": state.refused or None,
+        "refused": state.conflict_reason or None,
         "apart": apart or None,
-        "sealed": state.sealed or mine.sealed is not None,
+        "sealed": state.handing_over or mine.sealed is not None,
     }
     if mine.role is Role.PRIMARY and session is not None:
         live = session.phase in (Phase.CATCHUP, Phase.LIVE)
@@ -64,8 +64,8 @@ def gauges(state: PairState) -> dict[str, int]:
     """The pair machine's part of the metrics."""
     return {
         "last_seq": state.last.seq,
-        "shown_seq": state.shown_seq,
-        "epoch": state.wished.epoch,
+        "shown_seq": state.visible_seq,
+        "epoch": state.desired.epoch,
         "is_primary": int(state.is_primary),
         "degraded": int(state.degraded),
         "link_up": int(state.session is not None),

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from secure_store.core.audit import Begin, as_written, read_line
+from secure_store.core.audit import StartMarker, normalize_line, parse_line
 from secure_store.storage.audit_files import older_numbers, segment_name, segments
 from secure_store.vendor.nodekit.system.files import (
     copy_mode_and_owner,
@@ -29,10 +29,10 @@ def begin_path(log: Path) -> Path:
     return log.with_name(f"{log.name}.begin")
 
 
-def read_begin(log: Path) -> Begin | None:
+def read_begin(log: Path) -> StartMarker | None:
     """What the log says of its beginning (to be checked against its first line). Raises OSError."""
     try:
-        return msgspec.json.decode(begin_path(log).read_bytes(), type=Begin)
+        return msgspec.json.decode(begin_path(log).read_bytes(), type=StartMarker)
     except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError):
         return None  # then it must begin with entry 1
 
@@ -58,7 +58,7 @@ def archive(
         return None
     if going:
         _copy_all(log, [segment for segment, _, _ in going], folder)
-    begin = Begin(seq, hashlib.sha256(line).hexdigest(), why).sealed(key)
+    begin = StartMarker(seq, hashlib.sha256(line).hexdigest(), why).with_mac(key)
     write_durably(begin_path(log), msgspec.json.encode(begin), like=log)
     for segment, _, _ in going:
         unlink(segment)
@@ -81,8 +81,8 @@ def _copy_all(log: Path, going: list[Path], folder: Path) -> None:
 def _first(segment: Path) -> tuple[int, bytes] | None:
     """The number of a segment's first entry, and the line."""
     with segment.open("rb") as f:
-        raw = as_written(f.readline())
-    parsed = read_line(raw)
+        raw = normalize_line(f.readline())
+    parsed = parse_line(raw)
     return None if parsed is None else (parsed[0].seq, raw)
 
 

@@ -18,7 +18,7 @@ from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
-from secure_store.core.audit import FIRST_MAC, Line, mac_of, read_line
+from secure_store.core.audit import FIRST_MAC, AuditLine, compute_mac, parse_line
 from secure_store.vendor.nodekit.system.files import (
     copy_mode_and_owner,
     rename,
@@ -202,7 +202,7 @@ def raw_lines(path: Path) -> Iterator[bytes]:
 class End:
     """Where a sink ends: the last whole line, and what hangs torn after it."""
 
-    def __init__(self, line: Line | None, torn: bytes, *, fits: bool) -> None:
+    def __init__(self, line: AuditLine | None, torn: bytes, *, fits: bool) -> None:
         self.seq = line.seq if line is not None else 0
         self.mac = bytes.fromhex(line.mac) if line is not None else FIRST_MAC
         self.torn = torn
@@ -225,13 +225,13 @@ def read_end(path: Path, key: bytes) -> End:
             break
     fits = True
     while whole:
-        last = read_line(whole.pop())
+        last = parse_line(whole.pop())
         if last is None:  # somebody was here; go on after the last line that can be read
             fits = False
             continue
-        before = read_line(whole[-1]) if whole else None
+        before = parse_line(whole[-1]) if whole else None
         previous = bytes.fromhex(before[0].mac) if before is not None else FIRST_MAC
-        fits = fits and mac_of(key, previous, last[1]).hex() == last[0].mac
+        fits = fits and compute_mac(key, previous, last[1]).hex() == last[0].mac
         return End(last[0], torn, fits=fits)
     return End(None, torn, fits=fits)
 
@@ -250,7 +250,7 @@ def set_torn_aside(path: Path, torn: bytes) -> None:
     sync_directory(path.parent)
 
 
-def entries_after(path: Path, after_seq: int) -> Iterator[tuple[Line, bytes]]:
+def entries_after(path: Path, after_seq: int) -> Iterator[tuple[AuditLine, bytes]]:
     """The lines after entry `after_seq` that can be read, each as its fields and as it stands.
 
     Found by halving (numbers grow along the files), so that a page costs the same in a long log.
@@ -259,14 +259,14 @@ def entries_after(path: Path, after_seq: int) -> Iterator[tuple[Line, bytes]]:
     start = 0
     for index, segment in enumerate(files):
         with segment.open("rb") as f:
-            parsed = read_line(f.readline())
+            parsed = parse_line(f.readline())
         if parsed is not None and parsed[0].seq <= after_seq + 1:
             start = index
     for segment in files[start:]:
         with segment.open("rb") as f:
             f.seek(_offset_before(f, after_seq))
             for raw in f:
-                parsed = read_line(raw)
+                parsed = parse_line(raw)
                 if parsed is not None and parsed[0].seq > after_seq:
                     yield parsed[0], raw
 
@@ -278,8 +278,8 @@ def newest_record(path: Path, key: bytes, after_seq: int) -> tuple[int, int, int
     previous = FIRST_MAC
     for line, raw in entries_after(path, max(0, after_seq - 1)):
         if line.seq > after_seq and (line.epoch, line.record) > newest[:2]:
-            parsed = read_line(raw)
-            if parsed is not None and mac_of(key, previous, parsed[1]).hex() == line.mac:
+            parsed = parse_line(raw)
+            if parsed is not None and compute_mac(key, previous, parsed[1]).hex() == line.mac:
                 newest = (line.epoch, line.record, line.seq)
         previous = bytes.fromhex(line.mac)
     return newest
@@ -293,7 +293,7 @@ def _offset_before(f: BinaryIO, after_seq: int) -> int:
         f.seek(middle)
         f.readline()  # the rest of the line that we fell into
         begin = f.tell()
-        parsed = read_line(f.readline())
+        parsed = parse_line(f.readline())
         if parsed is not None and parsed[0].seq <= after_seq and begin < high:
             low = begin
         else:

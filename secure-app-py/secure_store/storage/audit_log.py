@@ -29,7 +29,7 @@ from pathlib import Path
 import msgspec
 
 from secure_store.config import ConfigError
-from secure_store.core.audit import Chainer, Checkpoint, Entry
+from secure_store.core.audit import AuditEntry, Checkpoint, LineEncoder
 from secure_store.storage.audit_files import (
     Sink,
     entries_after,
@@ -70,7 +70,7 @@ class AuditLog:
         self._node_id = node_id
         self._log_id = log_id
         self._key = keyring.audit_mac_key
-        self._chainer = Chainer(self._key)
+        self._chainer = LineEncoder(self._key)
         self._signer = keyring.signer
         self._path = paths[0]
         self._on_state = on_state  # (failure or None) on the loop, when it changes
@@ -192,7 +192,7 @@ class AuditLog:
         if self._reads:
             self._chain_reads()  # they came before
         seq = self._last[0] + 1
-        entry = Entry(
+        entry = AuditEntry(
             action=action,
             addr=addr,
             detail=detail,
@@ -207,7 +207,7 @@ class AuditLog:
             ts=self.stamp(at_ms),
             who=who,
         )
-        line, mac = self._chainer.line(self._last[1], entry)
+        line, mac = self._chainer.encode(self._last[1], entry)
         self._last = end = (seq, mac)
         self._look_after()
         haste = Haste.SYNCED if urgent else Haste.BATCHED
@@ -227,11 +227,11 @@ class AuditLog:
         if not reads:
             return
         seq, mac = self._last
-        chain, node = self._chainer.line, self._node_id
+        chain, node = self._chainer.encode, self._node_id
         lines: list[bytes] = []
         for action, addr, request_id, who, key, at_ms in reads:
             seq += 1
-            entry = Entry(
+            entry = AuditEntry(
                 action=action,
                 addr=addr,
                 key=key,

@@ -27,9 +27,9 @@ from typing import BinaryIO
 import msgspec
 
 from secure_store.config import ConfigError, typed
-from secure_store.core.audit import Told
-from secure_store.core.effects import Durable
-from secure_store.core.kv import Damaged
+from secure_store.core.audit import AuditWatermark
+from secure_store.core.effects import DurableState
+from secure_store.core.kv import CorruptDataError
 from secure_store.core.messages import Role
 from secure_store.storage.audit_files import read_end
 from secure_store.storage.data_dir import RESTORING, Identity
@@ -114,7 +114,7 @@ def create(data_dir: Path, keyring_of: Keyring, out: Path, *, node: str, made_at
     except OSError as e:
         is_outs = not e.filename or Path(e.filename).parent == out.parent
         raise BackupError(f"{out.parent if is_outs else e.filename}: {e.strerror}") from None
-    except (sqlite3.Error, Damaged) as e:
+    except (sqlite3.Error, CorruptDataError) as e:
         is_outs = getattr(e, "sqlite_errorname", "") in _NOT_WRITTEN
         raise BackupError(f"{out.parent if is_outs else data_dir}: {e}") from None
     finally:
@@ -239,7 +239,7 @@ def _check_database(database_path: Path, keyring: Keyring, manifest: Manifest, p
         database.begin_read()
         problems = list(database.inspect())
         last, durable = database.last(), database.load_state()
-    except (sqlite3.Error, Damaged) as e:
+    except (sqlite3.Error, CorruptDataError) as e:
         raise BackupError(f"{path} is damaged: {e}") from None
     finally:
         database.close()
@@ -273,7 +273,7 @@ def restore(
         manifest, keyring = verify(path, master, scratch)
         try:
             _reincarnate(scratch, keyring, fresh_cluster_id, keep_tokens=keep_tokens, now_ms=now_ms)
-        except (sqlite3.Error, Damaged) as e:
+        except (sqlite3.Error, CorruptDataError) as e:
             raise BackupError(f"{path}: {e}") from None
         identity = Identity("secure_store", node)
         write_durably(scratch / "identity.json", msgspec.json.encode(identity))
@@ -315,14 +315,16 @@ def _reincarnate(
         database.begin()
         tail = database.read_log(database.applied().seq, 1 << 62, 1 << 62)
         if tail is None:
-            raise Damaged("the log has a gap")
+            raise CorruptDataError("the log has a gap")
         database.apply(tail, database.load_tokens(), now_ms)
         if not keep_tokens:
             database.drop_tokens()
         database.drop_log(position)
-        database.save_told(Told(position.seq, 0))
+        database.save_told(AuditWatermark(position.seq, 0))
         database.save_state(
-            Durable(role=Role.PRIMARY, cluster_id=cluster_id, epoch=was.epoch + 1, mode=was.mode)
+            DurableState(
+                role=Role.PRIMARY, cluster_id=cluster_id, epoch=was.epoch + 1, mode=was.mode
+            )
         )
         database.commit()
     keyring.renew_audit_keys()
@@ -332,7 +334,7 @@ def _reincarnate(
         database.commit()
         database.begin_read()
         if problems := list(database.inspect()):
-            raise Damaged(problems[0])
+            raise CorruptDataError(problems[0])
         database.end_read()
         database.db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 

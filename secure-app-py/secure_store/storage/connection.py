@@ -23,7 +23,7 @@ from pathlib import Path
 import msgspec
 
 from secure_store.config import ConfigError
-from secure_store.core.kv import Damaged
+from secure_store.core.kv import CorruptDataError
 from secure_store.core.records import ORIGIN, Position
 from secure_store.storage.keyring import ID_BYTES, NONCE_BYTES, Keyring
 
@@ -248,7 +248,7 @@ class Connection:
             return _decode_tally(self.keyring.open(meta_name(_TALLY), row[0]))
         for table in ("meta", "log", "keys", "vals", "tokens", "policies", "remembered", "due"):
             if self.db.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone():  # noqa: S608 - constant
-                raise Damaged("the tally of the stored rows is missing")
+                raise CorruptDataError("the tally of the stored rows is missing")
         return None
 
     def _load_tally(self) -> None:

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import msgspec
 
-from secure_store.core.audit import Told
-from secure_store.core.effects import Durable
-from secure_store.core.kv import Damaged
+from secure_store.core.audit import AuditWatermark
+from secure_store.core.effects import DurableState
+from secure_store.core.kv import CorruptDataError
 from secure_store.core.records import ORIGIN, Position, Record, follows
 from secure_store.storage.connection import (
     HEAD,
@@ -33,28 +33,28 @@ from secure_store.vendor.nodekit.cli import progress
 from secure_store.vendor.nodekit.system.files import replace, sync, sync_directory, write_private
 
 _decode_record = msgspec.msgpack.Decoder(Record).decode
-_decode_told = msgspec.msgpack.Decoder(Told).decode
-_decode_durable = msgspec.msgpack.Decoder(Durable).decode
+_decode_told = msgspec.msgpack.Decoder(AuditWatermark).decode
+_decode_durable = msgspec.msgpack.Decoder(DurableState).decode
 _decode_row = msgspec.msgpack.Decoder(Row).decode
 
 
 class Database(Fold):
     """One connection to everything that a node stores."""
 
-    def save_state(self, state: Durable) -> None:
+    def save_state(self, state: DurableState) -> None:
         self.put_meta("pair", encode(state))
 
-    def load_state(self) -> Durable:
+    def load_state(self) -> DurableState:
         raw = self.get_meta("pair")
-        return Durable() if raw is None else _decode_durable(raw)
+        return DurableState() if raw is None else _decode_durable(raw)
 
-    def save_told(self, told: Told) -> None:
+    def save_told(self, told: AuditWatermark) -> None:
         self.put_meta("told", encode(told))
 
-    def load_told(self) -> Told:
+    def load_told(self) -> AuditWatermark:
         """Which decided records have their audit line (see node/audit_outbox.py)."""
         raw = self.get_meta("told")
-        return Told() if raw is None else _decode_told(raw)
+        return AuditWatermark() if raw is None else _decode_told(raw)
 
     # --- log ----------------------------------------------------------------------------------
 
@@ -130,19 +130,19 @@ class Database(Fold):
                 marks ^= self.mark(name, head)
                 rows += 1
         except (TypeError, AttributeError):  # a flipped byte made a name or a blob something else
-            raise Damaged("a stored row is of a wrong type") from None
+            raise CorruptDataError("a stored row is of a wrong type") from None
         if tally is None:
             return  # nothing is stored
         if rows != tally.rows:
-            raise Damaged(f"{tally.rows} rows were stored and {rows} are there")
+            raise CorruptDataError(f"{tally.rows} rows were stored and {rows} are there")
         if marks.to_bytes(MARK_BYTES, "big") != tally.marks:
-            raise Damaged("stored rows were replaced by others")
+            raise CorruptDataError("stored rows were replaced by others")
         begins = tally.log_end.seq - tally.log_rows + 1
         found = [seq for (seq,) in self.db.execute("SELECT seq FROM log ORDER BY seq")]
         if found != list(range(begins, tally.log_end.seq + 1)):
-            raise Damaged(f"the log had {tally.log_rows} records from record {begins} on")
+            raise CorruptDataError(f"the log had {tally.log_rows} records from record {begins} on")
         if self.last() != tally.log_end:
-            raise Damaged(f"the log ended at record {tally.log_end.seq}, and does no more")
+            raise CorruptDataError(f"the log ended at record {tally.log_end.seq}, and does no more")
 
     def _heads(self) -> Iterator[tuple[bytes, bytes]]:
         """(name, the first bytes of the sealed part) of each row that the tally counts."""
@@ -173,16 +173,16 @@ class Database(Fold):
         try:
             cluster_id = self.load_state().cluster_id
             self.applied()
-        except (Damaged, msgspec.MsgspecError) as e:
+        except (CorruptDataError, msgspec.MsgspecError) as e:
             yield f"the pair's state: {e}"
         try:
             self.check_rows()
-        except (Damaged, msgspec.MsgspecError) as e:
+        except (CorruptDataError, msgspec.MsgspecError) as e:
             yield f"the stored rows: {e}"
         for seq, sealed in self.db.execute("SELECT seq, sealed FROM log ORDER BY seq"):
             try:
                 record = self._open_record(seq, sealed)
-            except (Damaged, msgspec.MsgspecError) as e:
+            except (CorruptDataError, msgspec.MsgspecError) as e:
                 yield f"log record {seq}: {e}"
                 last = None
                 continue
@@ -197,7 +197,7 @@ class Database(Fold):
             try:
                 if next(rows, None) is None:
                     break
-            except (Damaged, msgspec.MsgspecError) as e:
+            except (CorruptDataError, msgspec.MsgspecError) as e:
                 yield f"a stored row: {e}"
                 break
         for (problem,) in self.db.execute("PRAGMA integrity_check"):
@@ -237,7 +237,7 @@ class Database(Fold):
             [(self.keyring.seal(b"staged", row),) for row in rows],
         )
 
-    def install(self, position: Position, state: Durable) -> None:
+    def install(self, position: Position, state: DurableState) -> None:
         """Make the staged rows the state at `position`, instead of everything that was there."""
         self.db.execute("DELETE FROM log")
         for table in FOLD_TABLES:
@@ -248,7 +248,7 @@ class Database(Fold):
         self.db.execute("DELETE FROM staged")
         self.put_meta("applied", encode(position))
         self.log_emptied(position)
-        self.save_told(Told(position.seq, self.load_told().line))
+        self.save_told(AuditWatermark(position.seq, self.load_told().line))
         self.save_state(state)
 
     # --- making another store of it (backup.py) -------------------------------------------------

@@ -33,7 +33,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from secure_store.config import ConfigError
-from secure_store.core.kv import Damaged
+from secure_store.core.kv import CorruptDataError
 from secure_store.vendor.nodekit.formats.encoding import read_stripped
 from secure_store.vendor.nodekit.system.files import (
     is_private,
@@ -69,7 +69,7 @@ class Keyring:
         self._lock = threading.Lock()
         self._raw = {int(i): self._unwrap(f"data/{i}", w) for i, w in file.data_keys.items()}
         if not self._raw:
-            raise Damaged("the keyring holds no data key")
+            raise CorruptDataError("the keyring holds no data key")
         self._ciphers = {i: AESGCM(raw) for i, raw in self._raw.items()}
         self._active = max(self._ciphers)
         self._nonces: deque[bytes] = deque()  # each is taken out once, by whichever thread
@@ -103,16 +103,16 @@ class Keyring:
     def open(self, name: bytes, sealed: bytes) -> bytes:
         """What `seal` was given under this name; raises Damaged for anything else."""
         if not isinstance(sealed, bytes):  # SQLite keeps whatever a flipped type byte says
-            raise Damaged("stored data is of a wrong type")
+            raise CorruptDataError("stored data is of a wrong type")
         number = sealed[:ID_BYTES]
         cipher = self._ciphers.get(int.from_bytes(number, "big"))
         nonce = sealed[ID_BYTES : ID_BYTES + NONCE_BYTES]
         if cipher is None or len(sealed) < OVERHEAD_BYTES:
-            raise Damaged("stored data is sealed under no known key")
+            raise CorruptDataError("stored data is sealed under no known key")
         try:
             return cipher.decrypt(nonce, sealed[ID_BYTES + NONCE_BYTES :], number + name)
         except InvalidTag:
-            raise Damaged("stored data does not open") from None
+            raise CorruptDataError("stored data does not open") from None
 
     def derive(self, purpose: bytes) -> bytes:
         """A key of its own for `purpose`; a rotation does not change it."""
@@ -175,7 +175,7 @@ class Keyring:
         try:
             return self._master.decrypt(wrapped[:NONCE_BYTES], wrapped[NONCE_BYTES:], name.encode())
         except (InvalidTag, ValueError):
-            raise Damaged(f"the master key does not open {name!r}") from None
+            raise CorruptDataError(f"the master key does not open {name!r}") from None
 
     @classmethod
     def open_or_make(cls, path: Path, master: bytes) -> Keyring:
@@ -188,7 +188,7 @@ class Keyring:
             return cls(path, master, msgspec.json.decode(raw, type=_File))
         except (msgspec.MsgspecError, UnicodeDecodeError, ValueError) as e:
             raise ConfigError(f"{path} is damaged: {e}") from None
-        except Damaged as e:
+        except CorruptDataError as e:
             raise ConfigError(f"{path}: {e}") from None
 
     @classmethod

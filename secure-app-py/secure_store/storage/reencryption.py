@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from secure_store.config import typed
-from secure_store.core.kv import Damaged
+from secure_store.core.kv import CorruptDataError
 from secure_store.storage.connection import (
     HEAD,
     expiring,
@@ -127,7 +127,7 @@ class Reseal:
         name = table.seal_name(*identity)
         try:
             anew = database.keyring.seal(name, database.keyring.open(name, sealed))
-        except Damaged:
+        except CorruptDataError:
             self.damaged += 1
             return 0
         database.db.execute(table.write, (anew, identity[0]))

@@ -12,7 +12,8 @@ import msgspec
 
 from secure_store.core import kv
 from secure_store.core.changes import (
-    Audited,
+    AuditInfo,
+    CacheResponse,
     Change,
     Destroy,
     Genesis,
@@ -20,12 +21,11 @@ from secure_store.core.changes import (
     PutPolicy,
     PutToken,
     PutValue,
-    Remember,
     RevokeToken,
     UseToken,
     decode_changes,
 )
-from secure_store.core.kv import Damaged, KeyState
+from secure_store.core.kv import CorruptDataError, KeyState
 from secure_store.core.records import ORIGIN, Position, Record
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.connection import (
@@ -39,7 +39,7 @@ from secure_store.storage.connection import (
     value_name,
 )
 
-OtherChange = PutToken | RevokeToken | UseToken | PutPolicy | Remember | Audited | Genesis
+OtherChange = PutToken | RevokeToken | UseToken | PutPolicy | CacheResponse | AuditInfo | Genesis
 FOLD_TABLES = ("keys", "vals", "tokens", "policies", "remembered", "due")
 
 _decode_state = msgspec.msgpack.Decoder(KeyState).decode
@@ -57,7 +57,7 @@ class Remembered(msgspec.Struct, frozen=True, array_like=True):
     expires_ms: int
 
     @classmethod
-    def of(cls, said: Remember) -> Remembered:
+    def of(cls, said: CacheResponse) -> Remembered:
         return cls(said.request_hash, said.status, said.body, said.version, said.expires_ms)
 
 
@@ -212,12 +212,12 @@ class Fold(Connection):
                     self._put_named("tokens", change.accessor, token)
             case PutPolicy(role):
                 self._put_named("policies", role, encode(change))
-            case Remember(scope_hash):
+            case CacheResponse(scope_hash):
                 kept = encode(Remembered.of(change))
                 self._put_remembered(scope_hash.hex(), change.expires_ms, kept)
             case Genesis(token_key):
                 self.put_meta("token_key", token_key)
-            case Audited():
+            case AuditInfo():
                 pass  # told by the log, see node/audit_outbox.py
 
     def _key_row(self, key: str) -> tuple[KeyState | None, bytes]:
@@ -337,4 +337,4 @@ class Fold(Connection):
             case "remembered":
                 self._put_remembered(row.name, row.number, row.payload)
             case _:
-                raise Damaged("a snapshot row of an unknown table")
+                raise CorruptDataError("a snapshot row of an unknown table")

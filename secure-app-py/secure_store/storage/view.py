@@ -14,14 +14,14 @@ from itertools import takewhile
 
 from secure_store.core import kv
 from secure_store.core.changes import (
-    Audited,
+    AuditInfo,
+    CacheResponse,
     Change,
     Destroy,
     MarkDeleted,
     PutPolicy,
     PutToken,
     PutValue,
-    Remember,
     RevokeToken,
     UseToken,
     decode_changes,
@@ -97,13 +97,13 @@ class View:
         for key in self._database.due(now_ms, limit):
             try:
                 state = self.head_state(key)
-            except kv.Damaged:
+            except kv.CorruptDataError:
                 continue  # whoever reads it is told; nothing is known of its versions
             if state is not None:
                 found += [(key, v.number) for v in state.versions if v.is_due(now_ms)]
         return found
 
-    def head_remembered(self, scope_hash: bytes) -> Remembered | None:
+    def head_cached_response(self, scope_hash: bytes) -> Remembered | None:
         return self._remembered.get(scope_hash) or self._database.remembered(scope_hash)
 
     def append(self, changes: tuple[Change, ...], seq: int) -> None:
@@ -114,7 +114,7 @@ class View:
                     self._head.put(change.key, kv.apply(self.head_state(change.key), change), seq)
                 case PutToken() | RevokeToken() | UseToken():
                     self.head_tokens.apply(change)
-                case Remember():
+                case CacheResponse():
                     self._remembered[change.scope_hash] = Remembered.of(change)
                     self._remembered_order.append((seq, change.scope_hash))
                 case PutPolicy(role, rules):
@@ -171,7 +171,7 @@ class View:
                     self.tokens.apply(change)
                 case PutPolicy(role, rules):
                     self.policies.put(role, rules)
-                case Remember() | Audited():
+                case CacheResponse() | AuditInfo():
                     pass
                 case _:
                     self.token_key = change.token_key
@@ -206,12 +206,12 @@ class View:
             cached = self._cache.get(key)
             if cached is not None:
                 state, text = cached
-                if state is None or text is None or not state.newest.readable(now_ms):
+                if state is None or text is None or not state.newest.is_readable(now_ms):
                     return None
                 self._cache.move_to_end(key)
                 return state.newest.number, text
         state = self.state(key)
-        if state is None or not state.newest.readable(now_ms):
+        if state is None or not state.newest.is_readable(now_ms):
             return None
         text = self.value(key, state.newest.number)
         if text is not None and key not in self._shown.states:

@@ -31,7 +31,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from secure_store.core.audit import Told
+from secure_store.core.audit import AuditWatermark
 from secure_store.core.effects import (
     AppendLog,
     InstallSnapshot,
@@ -154,7 +154,7 @@ class Writer:
         self._backlog.put(decided)
         self._fold_later()
 
-    def note_told(self, told: Told, installs: int) -> None:
+    def note_told(self, told: AuditWatermark, installs: int) -> None:
         """Save this with what is folded next; it is void once a snapshot has been installed that it
         does not know of (`installs`: how many it does)."""
         with self._wake:

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from secure_store.core.audit import Chainer, Checkpoint, Entry, read_line
+from secure_store.core.audit import AuditEntry, Checkpoint, LineEncoder, parse_line
 from secure_store.node.audit_checkpoints import log_id_of
 from secure_store.storage.keyring import open_keyring
 from store_support.cluster import (
@@ -334,12 +334,12 @@ def rewritten(lines: list[bytes], key: bytes) -> list[bytes]:
     """The same log with entry 5 told differently, chained anew by somebody who has the key."""
     made, mac = list(lines[:4]), bytes.fromhex(json.loads(lines[3])["mac"])
     for raw in lines[4:]:
-        parsed = read_line(raw)
+        parsed = parse_line(raw)
         assert parsed is not None
         fields = {k: v for k, v in msgspec.structs.asdict(parsed[0]).items() if k != "mac"}
         if fields["seq"] == 5:
             fields["who"] = "somebody else"
-        line, mac = Chainer(key).line(mac, Entry(**fields))
+        line, mac = LineEncoder(key).encode(mac, AuditEntry(**fields))
         made.append(line)
     return made
 

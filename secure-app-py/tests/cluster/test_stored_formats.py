@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.core.changes import Settings
+from secure_store.core.changes import KeySettings
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import open_keyring
 from secure_store.storage.view import View
@@ -96,5 +96,5 @@ def test_settings_of_keys_are_kept(tmp_path: Path) -> None:
         assert [version.number for version in written.versions] == [2, 3]
         assert empty.current(0) == 0
         for state in (written, empty):
-            assert state.settings == Settings(2, must_expect=True, notes={"owner": "ops"})
+            assert state.settings == KeySettings(2, must_expect=True, notes={"owner": "ops"})
         assert database.agreed_ms(0) > 0

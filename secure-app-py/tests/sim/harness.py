@@ -72,7 +72,7 @@ class WipedPrimaryHarness(PairHarness):
         await world.sleep_ms(world.rng.uniform(300, 1_500))
         while True:
             node = world.node("B")
-            if node is not None and node.state.wished.role is Role.PRIMARY:
+            if node is not None and node.state.desired.role is Role.PRIMARY:
                 break
             reply = world.promise(timeout_ms=5_000)
             world.tell("B", lambda node, r=reply: node.promote(True, r))

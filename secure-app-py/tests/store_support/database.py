@@ -13,10 +13,10 @@ from secure_store.core.changes import (
     PutValue,
     encode_changes,
 )
-from secure_store.core.effects import Durable
+from secure_store.core.effects import DurableState
 from secure_store.core.messages import Role
 from secure_store.core.policy import Rule
-from secure_store.core.records import ORIGIN, Record, extend
+from secure_store.core.records import ORIGIN, Record, next_record
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
@@ -28,7 +28,7 @@ VALUE = b'"a secret value"'
 def make_records(*changes, start=ORIGIN) -> tuple[Record, ...]:
     made = []
     for change in changes:
-        made.append(extend("c", start, 1, encode_changes((change,))))
+        made.append(next_record("c", start, 1, encode_changes((change,))))
         start = made[-1].position
     return tuple(made)
 
@@ -50,7 +50,7 @@ def make_database(path: Path) -> tuple[Database, Keyring]:
     database.begin()
     database.append(some)
     database.apply(some, TokenSet(), 0)
-    database.save_state(Durable(role=Role.PRIMARY, cluster_id="c", epoch=1))
+    database.save_state(DurableState(role=Role.PRIMARY, cluster_id="c", epoch=1))
     database.commit()
     return database, keyring
 

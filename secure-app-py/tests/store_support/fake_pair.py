@@ -15,7 +15,7 @@ import msgspec
 from aiohttp import web
 
 from secure_store.core import kv, plan
-from secure_store.core.changes import PutValue, Remember
+from secure_store.core.changes import CacheResponse, PutValue
 from secure_store.core.tokens import TokenSet
 from testkit.sim.streams import StreamLoop
 from testkit.sim.virtual_loop import Process
@@ -33,19 +33,19 @@ class Decided:
         self.primary = 0
         self.states: dict[str, kv.KeyState | None] = {}
         self.values: dict[tuple[str, int], bytes] = {}
-        self.answers: dict[bytes, Remember] = {}
+        self.answers: dict[bytes, CacheResponse] = {}
         self.head_tokens = TokenSet()
 
     def head_state(self, key: str) -> kv.KeyState | None:
         return self.states.get(key)
 
-    def head_remembered(self, scope_hash: bytes) -> Remember | None:
+    def head_cached_response(self, scope_hash: bytes) -> CacheResponse | None:
         return self.answers.get(scope_hash)
 
-    def write(self, write: plan.Write, now_ms: int) -> plan.Planned:
+    def write(self, write: plan.Write, now_ms: int) -> plan.WritePlan:
         planned = plan.plan(write, self, now_ms)
         for change in planned.changes:
-            if isinstance(change, Remember):
+            if isinstance(change, CacheResponse):
                 self.answers[change.scope_hash] = change
             else:
                 assert isinstance(change, kv.KeyChange)
@@ -121,8 +121,8 @@ class PlayedPair:
                 return self._elsewhere(index, request)
         try:
             written = self.decided.write(_write(request, raw), self._now_ms())
-        except plan.OpFailed as e:
-            if isinstance(e.cause, kv.Conflict):
+        except plan.OperationFailedError as e:
+            if isinstance(e.cause, kv.VersionConflictError):
                 return _json(409, {"error": "Version mismatch", "current_version": e.cause.current})
             return _json(404, {"error": "Key not found"})
         self._met["repeated"] += written.replayed

@@ -7,15 +7,12 @@ from typing import Any
 
 from secure_store.core import machine
 from secure_store.core.effects import (
-    Append,
     AppendLog,
-    Arrive,
-    Durable,
+    DurableState,
     Effects,
     Event,
     Fetched,
     InstallSnapshot,
-    Leave,
     LinkDown,
     LinkUp,
     LookedUp,
@@ -23,9 +20,12 @@ from secure_store.core.effects import (
     Promote,
     Received,
     SaveState,
+    Shutdown,
     SnapshotSent,
     StageRows,
     Tick,
+    WritesArrived,
+    WritesPlanned,
 )
 from secure_store.core.invariants import check_chain
 from secure_store.core.messages import Message, Role, SnapshotBegin, SnapshotEnd, SnapshotRows
@@ -66,7 +66,7 @@ class SimNode:
         self.disk = disk
         applied: Position = disk.get("applied", ORIGIN)
         log: list[Record] = [r for r in disk.log() if r.seq > applied.seq]
-        durable: Durable = disk.get("durable", Durable())
+        durable: DurableState = disk.get("durable", DurableState())
         check_chain(durable.cluster_id, disk.log())
         settings = self.harness.settings
         self.undecided = list(log)
@@ -75,10 +75,10 @@ class SimNode:
             url=self.host.name,
             durable=durable,
             last=log[-1].position if log else applied,
-            shown_seq=applied.seq,
+            visible_seq=applied.seq,
             has_replica_flag=self.host.name in self.harness.flagged,
-            may_found=False,
-            mode_wanted=settings.mode if self.host.name in self.harness.flagged else None,
+            may_bootstrap=False,
+            requested_mode=settings.mode if self.host.name in self.harness.flagged else None,
             fresh_cluster_id=f"cluster-{self.life:x}",
             genesis=b"genesis",
             now_ms=self.host.now_ms(),
@@ -92,7 +92,7 @@ class SimNode:
         self.host.set_timer("dial", 1)
 
     def on_stop(self) -> None:
-        self.feed(Leave(0, self.host.now_ms()))
+        self.feed(Shutdown(0, self.host.now_ms()))
 
     def on_timer(self, name: str) -> None:
         if name == "tick":
@@ -120,7 +120,7 @@ class SimNode:
 
     def dial(self) -> None:
         """As transport/link.py: only a primary dials, one connection at a time."""
-        mine = self.state.wished
+        mine = self.state.desired
         if mine.role is not Role.PRIMARY or not self.state.wants_replica:
             return
         for stream in list(self.streams.values()):
@@ -224,11 +224,11 @@ class SimNode:
             self.send_snapshot(wanted)
         if fx.reset:
             self.harness.forget_shown(self)
-        if fx.shown is not None:
-            self.show(fx.shown)
+        if fx.visible is not None:
+            self.show(fx.visible)
         if fx.admit:
             entries = tuple((r, self.waiting[r][0]) for r in fx.admit)
-            self.events.insert(0, Append(entries, self.host.now_ms()))
+            self.events.insert(0, WritesPlanned(entries, self.host.now_ms()))
         for done in fx.done:
             payload, reply = self.waiting.pop(done.request)
             self.harness.acknowledged(self, payload, done)
@@ -274,7 +274,7 @@ class SimNode:
                     self.install(begin, saved)
         self.disk.sync(ops[-1].number if ops else 0)
 
-    def install(self, begin: SnapshotBegin, saved: Durable) -> None:
+    def install(self, begin: SnapshotBegin, saved: DurableState) -> None:
         if begin.set_aside:
             aside = (*self.disk.get("fold", ()), *(r.payload for r in self.disk.log()))
             self.disk.put("quarantine", self.disk.get("quarantine", ()) + aside)
@@ -343,7 +343,7 @@ class SimNode:
     def submit(self, payload: bytes, reply: Any) -> None:
         self.requests += 1
         self.waiting[self.requests] = (payload, reply)
-        self.feed(Arrive((self.requests,), self.host.now_ms()))
+        self.feed(WritesArrived((self.requests,), self.host.now_ms()))
 
     def promote(self, force: bool, reply: Any) -> None:
         self.requests += 1

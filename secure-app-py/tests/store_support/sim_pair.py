@@ -63,11 +63,11 @@ class PairHarness(Harness[SimNode]):
 
     def acknowledged(self, node: SimNode, payload: bytes, done: Any) -> None:
         state = node.state
-        self.acked.append((payload, state.wished.epoch, done.seq, done.degraded))
+        self.acked.append((payload, state.desired.epoch, done.seq, done.degraded))
         node.host.cover("degraded_ack" if done.degraded else "ack")
         latest = max(epoch for _, epoch, _, _ in self.acked)
         if not self.forced:
-            assert state.wished.epoch == latest, "an old primary acknowledged a write"
+            assert state.desired.epoch == latest, "an old primary acknowledged a write"
         record = next((r for r in node.disk.log() if r.seq == done.seq), None)
         if record is None or not state.wants_replica:
             return
@@ -101,12 +101,12 @@ class PairHarness(Harness[SimNode]):
     def check_reads(self, state: PairState) -> None:
         """What the primary of the newest epoch lets reads see never goes back, restarts included
         (while its log's end is open, reads of it wait)."""
-        if not state.is_primary or state.ambiguous():
+        if not state.is_primary or state.has_unconfirmed_tail():
             return
         self.newest_epoch = max(self.newest_epoch, state.durable.epoch)
         if state.durable.epoch == self.newest_epoch:
-            assert state.shown_seq >= self.read_seq, "a read went back in time"
-            self.read_seq = state.shown_seq
+            assert state.visible_seq >= self.read_seq, "a read went back in time"
+            self.read_seq = state.visible_seq
 
     async def writer(self, me: str) -> None:
         world = self.world
@@ -133,7 +133,7 @@ class PairHarness(Harness[SimNode]):
             target = world.rng.choice(world.names)
             force = self.settings.force and world.rng.random() < 0.8
             node = world.node(target)
-            if force and node is not None and node.state.wished.role is Role.REPLICA:
+            if force and node is not None and node.state.desired.role is Role.REPLICA:
                 self.forced = True
             reply = world.promise(timeout_ms=5_000)
             world.tell(target, lambda node, f=force, r=reply: node.promote(f, r))
@@ -145,7 +145,7 @@ class PairHarness(Harness[SimNode]):
         nodes = self.world.nodes
         states = {name: node.state for name, node in nodes.items()}
         primaries = [n for n in nodes.values() if n.state.is_primary]
-        assert len(primaries) == 1, f"primaries: {[s.wished for s in states.values()]}"
+        assert len(primaries) == 1, f"primaries: {[s.desired for s in states.values()]}"
         (primary,) = primaries
         assert not primary.state.refused, primary.state.refused
         replica = next(n for n in nodes.values() if n is not primary)

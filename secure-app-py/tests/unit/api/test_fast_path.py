@@ -17,8 +17,8 @@ import pytest
 
 from secure_store import config as configuration
 from secure_store.api.app import SecureApi
-from secure_store.core.kv import Damaged
-from secure_store.core.limiter import MAX_INVALID, Limiter
+from secure_store.core.kv import CorruptDataError
+from secure_store.core.limiter import MAX_INVALID, AuthFailureLimiter
 from secure_store.core.tokens import Principal
 from secure_store.metrics import Metrics
 from secure_store.vendor.nodekit.http.server import HttpServer
@@ -66,7 +66,7 @@ class StubService:
 
     def __init__(self) -> None:
         self.audit = StubAudit()
-        self.metrics, self.limiter = Metrics(), Limiter()
+        self.metrics, self.limiter = Metrics(), AuthFailureLimiter()
         self.tokens = {"good": ADMIN, "limited": LIMITED}
         self.is_primary = True
         self.degraded = self.unsettled = False
@@ -102,7 +102,7 @@ class StubService:
 
     def read(self, key: str, version: int | None) -> tuple[int, bytes] | None:
         if key == "broken":
-            raise Damaged("flipped")
+            raise CorruptDataError("flipped")
         return (7, b'{"x":[1,"\\u00e9"]}') if key in ("a", "a/b-c.d~e:f@g_h") else None
 
     def is_degraded(self) -> bool:

@@ -5,16 +5,16 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from secure_store.api import access
-from secure_store.core.kv import Missing
-from secure_store.core.plan import OpFailed
+from secure_store.core.kv import MissingError
+from secure_store.core.plan import OperationFailedError
 from secure_store.vendor.nodekit.http.errors import ApiError
 
 
 async def test_a_request_that_finds_the_last_use_taken_is_refused(monkeypatch):
     monkeypatch.setattr(access, "require_primary", lambda service: None)
     asked = Mock()
-    asked.service.write = AsyncMock(side_effect=OpFailed(0, Missing()))
-    asked.service.limiter.invalid.return_value = 0
+    asked.service.write = AsyncMock(side_effect=OperationFailedError(0, MissingError()))
+    asked.service.limiter.record_failure.return_value = 0
     with pytest.raises(ApiError) as refused:
         await access.spend(asked)
     assert (refused.value.status, asked.principal) == (401, access.NOBODY)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from secure_store.core.policy import MAX_DECIDED, Effect, PolicySet, Rule
+from secure_store.core.policy import MAX_CACHED_DECISIONS, Effect, PolicySet, Rule
 
 
 def test_a_remembered_verdict_is_void_once_any_policy_changes() -> None:
@@ -16,7 +16,7 @@ def test_a_remembered_verdict_is_void_once_any_policy_changes() -> None:
 
 def test_remembered_verdicts_are_bounded() -> None:
     policies = PolicySet({"r": (Rule("k/+", ("read",)),)})
-    for n in range(MAX_DECIDED + 10):
+    for n in range(MAX_CACHED_DECISIONS + 10):
         assert policies.allows(("r",), "read", f"k/{n}")
         assert not policies.allows(("r",), "write", f"k/{n}")
-    assert len(policies._decided) <= MAX_DECIDED
+    assert len(policies._decisions) <= MAX_CACHED_DECISIONS

@@ -6,9 +6,9 @@ from contextlib import closing
 from pathlib import Path
 
 from secure_store.core.changes import PutValue, encode_changes
-from secure_store.core.cluster_clock import WINDOW_MS, AgreedTime
-from secure_store.core.effects import Durable
-from secure_store.core.records import ORIGIN, extend
+from secure_store.core.cluster_clock import WINDOW_MS, ConservativeClock
+from secure_store.core.effects import DurableState
+from secure_store.core.records import ORIGIN, next_record
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
@@ -18,26 +18,26 @@ NOON_MS = 1_800_000_000_000
 
 
 def test_an_hour_ahead_for_some_seconds_is_not_believed() -> None:
-    time = AgreedTime(NOON_MS, 0)
+    time = ConservativeClock(NOON_MS, 0)
     for steady_ms in range(0, 3 * WINDOW_MS, 2_000):
         is_wrong = 100_000 <= steady_ms < 130_000
         wall_ms = NOON_MS + steady_ms + (HOUR_MS if is_wrong else 0)
-        assert time.look(wall_ms, steady_ms) == NOON_MS + steady_ms
+        assert time.update(wall_ms, steady_ms) == NOON_MS + steady_ms
 
 
 def test_a_start_with_a_wrong_clock_goes_on_from_the_last_record() -> None:
-    time = AgreedTime(NOON_MS, 50_000)
-    assert time.look(NOON_MS + HOUR_MS, 51_000) == NOON_MS + 1_000
-    assert time.look(NOON_MS + 2_000, 52_000) == NOON_MS + 2_000
+    time = ConservativeClock(NOON_MS, 50_000)
+    assert time.update(NOON_MS + HOUR_MS, 51_000) == NOON_MS + 1_000
+    assert time.update(NOON_MS + 2_000, 52_000) == NOON_MS + 2_000
 
 
 def test_a_clock_that_stays_ahead_is_believed_in_the_end_and_one_that_goes_back_at_once() -> None:
-    time = AgreedTime(0, 0)  # nothing is stored that says when
+    time = ConservativeClock(0, 0)  # nothing is stored that says when
     for steady_ms in range(0, WINDOW_MS + 1, 10_000):
-        assert time.look(NOON_MS + steady_ms, steady_ms) == steady_ms
+        assert time.update(NOON_MS + steady_ms, steady_ms) == steady_ms
     later = WINDOW_MS + 10_000
-    assert time.look(NOON_MS + later, later) == NOON_MS + later
-    assert time.look(NOON_MS - HOUR_MS, later) == NOON_MS - HOUR_MS
+    assert time.update(NOON_MS + later, later) == NOON_MS + later
+    assert time.update(NOON_MS - HOUR_MS, later) == NOON_MS - HOUR_MS
 
 
 def test_a_clock_that_is_wrong_at_a_write_and_at_the_next_start_is_not_believed(
@@ -46,13 +46,13 @@ def test_a_clock_that_is_wrong_at_a_write_and_at_the_next_start_is_not_believed(
     keyring = Keyring.open_or_make(tmp_path / "keyring.json", b"m" * 32)
     wrong_ms = NOON_MS + HOUR_MS
     with closing(Database(tmp_path / "store.db", keyring, writable=True)) as database:
-        time = AgreedTime(database.agreed_ms(NOON_MS), 0)
+        time = ConservativeClock(database.agreed_ms(NOON_MS), 0)
         written = PutValue("k", 1, b"1", wrong_ms, wrong_ms + 1)
-        record = extend("c", ORIGIN, 1, encode_changes((written,)))
+        record = next_record("c", ORIGIN, 1, encode_changes((written,)))
         with database.transaction():
             database.append((record,))
-            database.save_state(Durable())
-            database.apply((record,), TokenSet(), time.look(wrong_ms, 1_000))
+            database.save_state(DurableState())
+            database.apply((record,), TokenSet(), time.update(wrong_ms, 1_000))
     with closing(Database(tmp_path / "store.db", keyring)) as database:
-        again = AgreedTime(database.agreed_ms(wrong_ms), 5)
-    assert again.look(wrong_ms, 5) == NOON_MS + 1_000
+        again = ConservativeClock(database.agreed_ms(wrong_ms), 5)
+    assert again.update(wrong_ms, 5) == NOON_MS + 1_000

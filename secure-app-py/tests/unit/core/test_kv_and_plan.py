@@ -10,21 +10,27 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from secure_store.core import kv
-from secure_store.core.changes import PutToken, Remember, Settings, decode_changes, encode_changes
-from secure_store.core.kv import Conflict, KeyState, Missing, Version
+from secure_store.core.changes import (
+    CacheResponse,
+    KeySettings,
+    PutToken,
+    decode_changes,
+    encode_changes,
+)
+from secure_store.core.kv import KeyState, MissingError, Version, VersionConflictError
 from secure_store.core.plan import (
     AddOp,
     CheckOp,
     DeleteOp,
     DestroyOp,
     Idempotency,
-    KeyReused,
-    OpFailed,
+    IdempotencyKeyReusedError,
+    OperationFailedError,
     RevokeOp,
     SetOp,
     SettingsOp,
-    SpendOp,
     UndeleteOp,
+    UseTokenOp,
     Write,
     plan,
 )
@@ -42,13 +48,13 @@ class HeadView:
     def head_state(self, key: str) -> KeyState | None:
         return self.states.get(key)
 
-    def head_remembered(self, scope: bytes):
+    def head_cached_response(self, scope: bytes):
         return self.answers.get(scope)
 
     def do(self, *ops, now_ms: int = 1000, again: Idempotency | None = None):
         planned = plan(Write(ops, lambda v: repr(v).encode(), again), self, now_ms)
         for change in decode_changes(encode_changes(planned.changes)):
-            if isinstance(change, Remember):
+            if isinstance(change, CacheResponse):
                 self.answers[change.scope_hash] = SimpleNamespace(
                     request_hash=change.request_hash,
                     body=change.body,
@@ -77,9 +83,9 @@ def test_versions_grow_and_twenty_are_kept() -> None:
 def test_expected_version_is_what_a_read_gives_and_zero_is_nothing() -> None:
     view = HeadView()
     view.do(SetOp("k", b"1", expected=0))
-    with pytest.raises(OpFailed) as failed:
+    with pytest.raises(OperationFailedError) as failed:
         view.do(SetOp("k", b"2", expected=0))
-    assert isinstance(failed.value.cause, Conflict)
+    assert isinstance(failed.value.cause, VersionConflictError)
     assert failed.value.cause.current == 1
     view.do(SetOp("k", b"2", expected=1))
     view.do(DeleteOp("k"))
@@ -92,13 +98,13 @@ def test_a_deleted_version_comes_back_and_a_destroyed_one_does_not() -> None:
     view.do(SetOp("k", b"1"))
     view.do(DeleteOp("k"))
     assert view.current("k") == 0
-    with pytest.raises(OpFailed):
+    with pytest.raises(OperationFailedError):
         view.do(DeleteOp("k"))
     view.do(UndeleteOp("k", None))
     assert view.current("k") == 1
     view.do(DestroyOp("k", 1))
     assert view.current("k") == 0
-    with pytest.raises(OpFailed):
+    with pytest.raises(OperationFailedError):
         view.do(UndeleteOp("k", 1))
     view.do(DestroyOp("k", None))
     assert view.states["k"] is None
@@ -116,7 +122,7 @@ def test_a_transaction_sees_its_own_changes_and_fails_whole() -> None:
     view = HeadView()
     planned = view.do(SetOp("a", b"1"), SetOp("a", b"2", expected=1), CheckOp("a", 2))
     assert planned.body == b"[1, 2, 2]"
-    with pytest.raises(OpFailed) as failed:
+    with pytest.raises(OperationFailedError) as failed:
         view.do(SetOp("b", b"1"), CheckOp("a", 9))
     assert failed.value.index == 1
     assert "b" not in view.states
@@ -130,7 +136,7 @@ def test_a_repeated_request_gets_its_first_answer_and_another_one_is_refused() -
     assert second.replayed
     assert second.body == first.body
     assert second.changes == ()
-    with pytest.raises(KeyReused):
+    with pytest.raises(IdempotencyKeyReusedError):
         view.do(SetOp("k", b"2"), again=Idempotency(b"scope", b"other", 5000))
     assert not view.do(SetOp("k", b"1"), now_ms=5000, again=again).replayed, "it has expired"
 
@@ -148,7 +154,7 @@ def test_revoking_a_token_revokes_what_was_made_with_it() -> None:
     assert list(view.head_tokens.by_accessor) == ["d"]
     for accessor in ("a", "b", "c"):
         assert view.head_tokens.find(accessor.encode() * 4, 0) is None
-    with pytest.raises(OpFailed):
+    with pytest.raises(OperationFailedError):
         view.do(RevokeOp("a"))
 
 
@@ -156,10 +162,10 @@ def test_uses_are_counted_and_a_spent_or_expired_token_is_nobody() -> None:
     view = HeadView()
     view.do(AddOp(token("a", uses=2)))
     view.do(AddOp(token("e", expires_ms=100)))
-    view.do(SpendOp("a"))
-    view.do(SpendOp("a"))
-    with pytest.raises(OpFailed):
-        view.do(SpendOp("a"))
+    view.do(UseTokenOp("a"))
+    view.do(UseTokenOp("a"))
+    with pytest.raises(OperationFailedError):
+        view.do(UseTokenOp("a"))
     assert view.head_tokens.find(b"aaaa", 0) is None
     assert view.head_tokens.find(b"eeee", 99) is not None
     assert view.head_tokens.find(b"eeee", 100) is None
@@ -173,7 +179,7 @@ def test_a_child_lives_no_longer_than_its_parent_and_needs_it_alive() -> None:
         assert view.head_tokens.by_accessor["c"].expires_ms == given_ms
         view.do(RevokeOp("c"))
     view.do(RevokeOp("p"))
-    with pytest.raises(OpFailed):
+    with pytest.raises(OperationFailedError):
         view.do(AddOp(token("orphan", "p")))
 
 
@@ -193,7 +199,7 @@ def test_all_tokens_made_with_a_static_one_can_be_revoked_by_its_name() -> None:
         view.do(AddOp(each))
     view.do(RevokeOp("file:ops"))
     assert list(view.head_tokens.by_accessor) == ["c"]
-    with pytest.raises(OpFailed):
+    with pytest.raises(OperationFailedError):
         view.do(RevokeOp("file:ops"))
 
 
@@ -214,12 +220,12 @@ def test_numbers_only_grow_and_a_plan_is_checked_against_what_a_read_gives(some)
         before = view.current(op.key)
         try:
             planned = view.do(op)
-        except OpFailed as e:
+        except OperationFailedError as e:
             refused = e.cause
         else:
             refused = None
         if refused is not None:
-            assert isinstance(refused, (Conflict, Missing))
+            assert isinstance(refused, (VersionConflictError, MissingError))
             if isinstance(op, SetOp):
                 assert op.expected not in (None, before)
             continue
@@ -236,18 +242,18 @@ def test_numbers_only_grow_and_a_plan_is_checked_against_what_a_read_gives(some)
 
 
 def test_a_version_says_whether_it_is_readable() -> None:
-    assert Version(1, 0).readable(10)
-    assert not Version(1, 0, expires_ms=10).readable(10)
-    assert not Version(1, 0, deleted_ms=1).readable(10)
-    assert not Version(1, 0, destroyed=True).readable(10)
+    assert Version(1, 0).is_readable(10)
+    assert not Version(1, 0, expires_ms=10).is_readable(10)
+    assert not Version(1, 0, deleted_ms=1).is_readable(10)
+    assert not Version(1, 0, destroyed=True).is_readable(10)
 
 
 def test_settings_hold_for_every_version_and_come_before_the_first() -> None:
     view = HeadView()
-    made = Settings(max_versions=2, must_expect=True, ttl_ms=500, notes={"a": "b"})
+    made = KeySettings(max_versions=2, must_expect=True, ttl_ms=500, notes={"a": "b"})
     view.do(SettingsOp("k", lambda _: made))
     assert view.current("k") == 0
-    with pytest.raises(OpFailed):
+    with pytest.raises(OperationFailedError):
         view.do(SetOp("k", b"1"))
     assert view.do(SetOp("k", b"1", newest=0)).version == 1
     assert (view.current("k", 1499), view.current("k", 1500)) == (1, 0)
@@ -263,7 +269,7 @@ def test_the_newest_version_counts_also_when_it_cannot_be_read() -> None:
     view.do(SetOp("k", b"1"))
     view.do(DeleteOp("k"))
     for wrong in (-1, 0, 2):
-        with pytest.raises(OpFailed):
+        with pytest.raises(OperationFailedError):
             view.do(SetOp("k", b"2", newest=wrong))
     assert view.do(SetOp("k", b"2", newest=1)).version == 2
 
@@ -279,7 +285,7 @@ def test_a_node_of_the_release_before_reads_settings_as_nothing() -> None:
     class State(msgspec.Struct, array_like=True):
         versions: tuple[Version, ...]
 
-    change = HeadView().do(SettingsOp("k", lambda _: Settings(notes={"a": "b"}))).changes[0]
+    change = HeadView().do(SettingsOp("k", lambda _: KeySettings(notes={"a": "b"}))).changes[0]
     read = msgspec.msgpack.decode(encode_changes((change,)), type=tuple[MarkDeleted])
     assert read[0] == MarkDeleted("k", 0, 1000)
     raw = msgspec.msgpack.encode(kv.apply(None, change))  # type: ignore[arg-type]  # of a key

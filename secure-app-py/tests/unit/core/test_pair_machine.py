@@ -8,11 +8,9 @@ from collections import deque
 import pytest
 
 from secure_store.core import machine
-from secure_store.core.admission import refusal
+from secure_store.core.admission import rejection_reason
 from secure_store.core.effects import (
-    Append,
-    Arrive,
-    Durable,
+    DurableState,
     Effects,
     Fetched,
     LinkDown,
@@ -22,11 +20,13 @@ from secure_store.core.effects import (
     Promote,
     Received,
     Tick,
+    WritesArrived,
+    WritesPlanned,
 )
 from secure_store.core.invariants import check_node
-from secure_store.core.messages import Hello, Mode, Refuse, Role, Sealed
+from secure_store.core.messages import HandoverReady, Hello, Mode, Reject, Role
 from secure_store.core.pair import Phase
-from secure_store.core.records import ORIGIN, Position, extend, follows
+from secure_store.core.records import ORIGIN, Position, follows, next_record
 
 
 class Pair:
@@ -45,12 +45,12 @@ class Pair:
             self.states[name], fx = machine.start(
                 node_id=name,
                 url=name,
-                durable=Durable(),
+                durable=DurableState(),
                 last=ORIGIN,
-                shown_seq=0,
+                visible_seq=0,
                 has_replica_flag=name == "A",
-                may_found=False,
-                mode_wanted=mode if name == "A" else None,
+                may_bootstrap=False,
+                requested_mode=mode if name == "A" else None,
                 fresh_cluster_id="c",
                 genesis=b"g",
                 now_ms=0,
@@ -73,7 +73,7 @@ class Pair:
             self.feed(name, Fetched(fetch.link, fetch.after_seq, tuple(kept), self.now_ms))
         if fx.admit:
             entries = tuple((request, b"p%d" % request) for request in fx.admit)
-            self.feed(name, Append(entries, self.now_ms))
+            self.feed(name, WritesPlanned(entries, self.now_ms))
         check_node(self.states[name])
         self.out[name] += [*fx.done, *fx.reject, *fx.unknown, *fx.promotions]
 
@@ -104,7 +104,7 @@ class Pair:
         self.settle()
 
     def write(self, request: int) -> None:
-        self.feed("A", Arrive((request,), self.now_ms))
+        self.feed("A", WritesArrived((request,), self.now_ms))
 
     def later(self, by_ms: int) -> None:
         """Time passes, tick by tick, with pings heard."""
@@ -175,7 +175,7 @@ def test_nothing_is_acknowledged_alone_between_the_wish_and_the_mark(pair: Pair)
     pair.write(1)
     record = pair.disk["A"]
     pair.later(1_100)
-    assert not pair.states["A"].wished.in_step
+    assert not pair.states["A"].desired.in_step
     pair.feed("A", Persisted(record, pair.now_ms))
     assert pair.states["A"].durable_seq == 2
     assert pair.out["A"] == [], "a crash now would leave a mark that says: in step"
@@ -240,20 +240,20 @@ def test_a_seal_waits_until_the_replica_has_everything(pair: Pair) -> None:
     pair.write(1)
     pair.feed("B", Promote(9, False, 0))
     pair.deliver()
-    assert not any(isinstance(m, Sealed) for _, m in pair.seen)
+    assert not any(isinstance(m, HandoverReady) for _, m in pair.seen)
     pair.write(2)
     assert pair.out["A"][-1].reason == "The primary is handing over"
     pair.settle()
-    assert next(m for _, m in pair.seen if isinstance(m, Sealed)).last.seq == 2
+    assert next(m for _, m in pair.seen if isinstance(m, HandoverReady)).last.seq == 2
     assert pair.states["B"].is_primary
     assert pair.states["B"].durable.epoch == 2
-    assert pair.states["A"].wished.role is Role.REPLICA
+    assert pair.states["A"].desired.role is Role.REPLICA
     assert any(getattr(o, "ok", False) for o in pair.out["B"])
 
 
 def test_ready_is_what_a_clients_write_would_meet() -> None:
     def says(pair: Pair, name: str = "A") -> str:
-        return refusal(pair.states[name], pair.now_ms)
+        return rejection_reason(pair.states[name], pair.now_ms)
 
     pair = Pair()
     pair.sync()
@@ -300,10 +300,10 @@ def test_a_primary_of_an_old_epoch_is_turned_away_and_follows(pair: Pair) -> Non
     hello = next(m for _, m in reversed(pair.seen) if isinstance(m, Hello))
     pair.mail.clear()
     pair.feed("B", Received(7, hello, 0))
-    refused = next(m for _, m in reversed(pair.seen) if isinstance(m, Refuse))
+    refused = next(m for _, m in reversed(pair.seen) if isinstance(m, Reject))
     assert refused.epoch == 2
     pair.feed("A", Received(2, refused, 0))
-    assert pair.states["A"].wished.role is Role.REPLICA
+    assert pair.states["A"].desired.role is Role.REPLICA
 
 
 def test_another_clusters_replica_stops_the_writes() -> None:
@@ -311,17 +311,19 @@ def test_another_clusters_replica_stops_the_writes() -> None:
     pair.sync()
     pair.feed("A", LinkUp(1, True, 0))
     pair.mail.clear()
-    pair.feed("A", Received(1, Refuse("Replica belongs to another cluster", 1), 0))
+    pair.feed("A", Received(1, Reject("Replica belongs to another cluster", 1), 0))
     pair.write(1)
     assert pair.out["A"][0].reason == "Replica belongs to another cluster"
 
 
 def test_a_history_is_named_by_its_position() -> None:
-    one = extend("c", ORIGIN, 1, b"x")
-    two = extend("c", one.position, 1, b"y")
+    one = next_record("c", ORIGIN, 1, b"x")
+    two = next_record("c", one.position, 1, b"y")
     assert follows("c", ORIGIN, (one, two))
     assert not follows("d", ORIGIN, (one, two)), "another cluster"
     assert not follows("c", ORIGIN, (two,)), "a gap"
     assert not follows("c", Position(1, 1, b"z" * 32), (two,)), "another past"
-    late = extend("c", one.position, 3, b"y")
-    assert not follows("c", late.position, (extend("c", late.position, 2, b"z"),)), "back in time"
+    late = next_record("c", one.position, 3, b"y")
+    assert not follows("c", late.position, (next_record("c", late.position, 2, b"z"),)), (
+        "back in time"
+    )

@@ -19,11 +19,11 @@ from secure_store.core.policy import (
     check_pattern,
     check_role_name,
     check_rules,
-    decide,
-    deciding,
+    find_deciding_rule,
+    is_allowed,
     matches,
 )
-from secure_store.core.privilege_check import outranks
+from secure_store.core.privilege_check import exceeds_permissions
 
 
 @pytest.mark.parametrize(
@@ -60,17 +60,17 @@ def test_the_most_specific_rule_decides() -> None:
         Rule("a/+/c", ("read",)),
         Rule("a/b/c", ("read",), Effect.DENY),
     )
-    assert decide(rules, "read", "x")
-    assert not decide(rules, "read", "a/x")
-    assert decide(rules, "read", "a/x/c")
-    assert not decide(rules, "read", "a/b/c")
-    assert not decide(rules, "write", "x"), "default deny"
+    assert is_allowed(rules, "read", "x")
+    assert not is_allowed(rules, "read", "a/x")
+    assert is_allowed(rules, "read", "a/x/c")
+    assert not is_allowed(rules, "read", "a/b/c")
+    assert not is_allowed(rules, "write", "x"), "default deny"
 
 
 def test_deny_wins_between_equally_specific_rules_in_either_order() -> None:
     allow, deny = Rule("a/*", ("read",)), Rule("a/*", ("read",), Effect.DENY)
     for rules in ((allow, deny), (deny, allow)):
-        assert not decide(rules, "read", "a/b")
+        assert not is_allowed(rules, "read", "a/b")
         assert not CompiledRules(rules).allows("read", "a/b")
 
 
@@ -133,7 +133,7 @@ rules = st.builds(
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(rules, max_size=12), keys, st.sampled_from(VERBS))
 def test_the_tree_agrees_with_the_naive_evaluator(some: list[Rule], key: str, verb: str) -> None:
-    assert CompiledRules(some).allows(verb, key) is decide(some, verb, key)
+    assert CompiledRules(some).allows(verb, key) is is_allowed(some, verb, key)
 
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
@@ -141,14 +141,14 @@ def test_the_tree_agrees_with_the_naive_evaluator(some: list[Rule], key: str, ve
 def test_the_order_of_rules_does_not_matter(some: list[Rule], key: str, verb: str, rng) -> None:
     shuffled = list(some)
     rng.shuffle(shuffled)
-    assert decide(some, verb, key) is decide(shuffled, verb, key)
+    assert is_allowed(some, verb, key) is is_allowed(shuffled, verb, key)
 
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(rules, max_size=8), rules, keys, st.sampled_from(VERBS))
 def test_a_further_denial_never_allows_more(some, denial: Rule, key: str, verb: str) -> None:
     denied = Rule(denial.pattern, denial.verbs, Effect.DENY)
-    assert not (decide([*some, denied], verb, key) and not decide(some, verb, key))
+    assert not (is_allowed([*some, denied], verb, key) and not is_allowed(some, verb, key))
 
 
 segments = st.sampled_from(["a", "b", "+"])
@@ -168,7 +168,7 @@ KEYS = ["/".join(parts) for n in range(1, 6) for parts in itertools.product("abz
 def test_outranking_is_what_trying_every_key_says(child: list[Rule], parent: list[Rule]) -> None:
     mine, theirs = CompiledRules(child), CompiledRules(parent)
     exceeds = any(mine.allows("read", key) and not theirs.allows("read", key) for key in KEYS)
-    assert outranks(mine, theirs) is exceeds
+    assert exceeds_permissions(mine, theirs) is exceeds
 
 
 def test_a_policy_that_is_hard_to_compare_is_taken_to_outrank() -> None:
@@ -179,14 +179,14 @@ def test_a_policy_that_is_hard_to_compare_is_taken_to_outrank() -> None:
     ]
     denied = [Rule(r.pattern, r.verbs, Effect.DENY) for r in hard]
     child = CompiledRules([*hard, Rule("x", ("read",))])
-    assert outranks(child, CompiledRules([*denied, Rule("*", ("read",)), *hard]))
-    assert not outranks(child, CompiledRules([Rule("*", VERBS)]))
+    assert exceeds_permissions(child, CompiledRules([*denied, Rule("*", ("read",)), *hard]))
+    assert not exceeds_permissions(child, CompiledRules([Rule("*", VERBS)]))
 
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(some_rules, st.sampled_from(KEYS))
 def test_the_rule_that_is_named_is_the_one_that_decides(rules: list[Rule], key: str) -> None:
-    named = deciding(rules, "read", key)
-    assert decide(rules, "read", key) is (named is not None and named.effect is Effect.ALLOW)
-    assert CompiledRules(rules).allows("read", key) is decide(rules, "read", key)
+    named = find_deciding_rule(rules, "read", key)
+    assert is_allowed(rules, "read", key) is (named is not None and named.effect is Effect.ALLOW)
+    assert CompiledRules(rules).allows("read", key) is is_allowed(rules, "read", key)
     assert named is None or matches(named.pattern, key)

@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from secure_store.core.audit import Code, Told, verify
-from secure_store.core.changes import Audited, PutValue, encode_changes
-from secure_store.core.records import ORIGIN, Record, extend
+from secure_store.core.audit import AuditWatermark, VerifyCode, verify
+from secure_store.core.changes import AuditInfo, PutValue, encode_changes
+from secure_store.core.records import ORIGIN, Record, next_record
 from secure_store.node.audit_outbox import MARK_LINES, AuditOutbox
 from secure_store.storage.audit_files import raw_lines
 from secure_store.storage.audit_log import AuditLog
@@ -25,9 +25,9 @@ def history(count: int, *, node: str = "nodeA") -> list[tuple[tuple, Record]]:
     for n in range(1, count + 1):
         changes = (
             PutValue(f"k{n}", 1, b"1", n, 0),
-            Audited(node, "set_value", "127.0.0.1", f"k{n}", f"req-{n}", 1_000 + n, "me"),
+            AuditInfo(node, "set_value", "127.0.0.1", f"k{n}", f"req-{n}", 1_000 + n, "me"),
         )
-        record = extend("c", last, 1, encode_changes(changes))
+        record = next_record("c", last, 1, encode_changes(changes))
         last = record.position
         made.append((changes, record))
     return made
@@ -51,7 +51,7 @@ class World:
 
     def records(self) -> list[int]:
         """The record numbers that the log tells of; the chain must be whole."""
-        assert verify(raw_lines(self.path), self.keyring.audit_mac_key).code is Code.OK
+        assert verify(raw_lines(self.path), self.keyring.audit_mac_key).code is VerifyCode.OK
         found = [msgspec.json.decode(raw).get("record", 0) for raw in raw_lines(self.path)]
         return [number for number in found if number]
 
@@ -61,7 +61,7 @@ def world(tmp_path: Path) -> World:
     return World(tmp_path)
 
 
-async def run(world: World, made: list[tuple[tuple, Record]]) -> Told:
+async def run(world: World, made: list[tuple[tuple, Record]]) -> AuditWatermark:
     """Decide everything, and stop in order; what could have been saved."""
     audit, outbox = world.open()
     for changes, record in made:
@@ -91,7 +91,7 @@ async def test_lines_that_a_power_cut_lost_are_written_at_the_start_once(world: 
     for expected in (2, 0):  # the second start finds nothing to do
         audit, outbox = world.open()
         kept = [record for _, record in made]
-        assert outbox.recover(Told(1, 1), kept, 6) == expected
+        assert outbox.recover(AuditWatermark(1, 1), kept, 6) == expected
         audit.stop()
         assert world.records() == [1, 2, 3, 4, 5, 6]
 
@@ -101,7 +101,7 @@ async def test_what_is_decided_after_the_start_gets_its_line_then_and_only_once(
     await run(world, made[:4])
     world.lose_lines(2)  # 3 and 4 are lost, 5 was never decided
     audit, outbox = world.open()
-    assert outbox.recover(Told(), [record for _, record in made], 3) == 1
+    assert outbox.recover(AuditWatermark(), [record for _, record in made], 3) == 1
     for changes, record in made:
         outbox.shown(changes, record.seq)  # the engine shows what is not in the tables yet
     audit.stop()
@@ -114,7 +114,7 @@ async def test_a_line_that_is_there_is_not_written_again_when_its_record_is_deci
     made = history(3)
     await run(world, made)
     audit, outbox = world.open()
-    assert outbox.recover(Told(), [record for _, record in made], 1) == 0
+    assert outbox.recover(AuditWatermark(), [record for _, record in made], 1) == 0
     for changes, record in made:
         assert outbox.shown(changes, record.seq) == 0
     audit.stop()
@@ -126,8 +126,8 @@ async def test_the_node_that_took_the_request_tells_of_it_and_no_other(world: Wo
     audit, outbox = world.open()
     for changes, record in made:
         assert outbox.shown(changes, record.seq) == 0
-    assert outbox.recover(Told(), [record for _, record in made], 3) == 0
-    assert outbox.settled() == Told(3, 0)
+    assert outbox.recover(AuditWatermark(), [record for _, record in made], 3) == 0
+    assert outbox.settled() == AuditWatermark(3, 0)
     audit.stop()
     assert world.records() == []
 
@@ -136,10 +136,10 @@ async def test_another_history_with_the_same_numbers_has_lines_of_its_own(world:
     await run(world, history(4))
     audit, outbox = world.open()
     old = [record for _, record in history(4)]
-    outbox.recover(Told(1, 1), old, 1)
+    outbox.recover(AuditWatermark(1, 1), old, 1)
     outbox.replaced(2)  # a snapshot up to record 2: records 3 and 4 were quarantined
-    assert (outbox.settled(), outbox.installs) == (Told(2, 1), 1)
-    changes = (Audited("nodeA", "set_value", "", "other", "other-3", 9_000, "me"),)
+    assert (outbox.settled(), outbox.installs) == (AuditWatermark(2, 1), 1)
+    changes = (AuditInfo("nodeA", "set_value", "", "other", "other-3", 9_000, "me"),)
     assert outbox.shown(changes, 3) > 0
     audit.stop()
     assert world.records() == [1, 2, 3, 4, 3]
@@ -149,13 +149,13 @@ async def test_only_what_is_durable_may_be_saved_as_told(world: World) -> None:
     made = history(2)
     audit, outbox = world.open()
     outbox.shown(*_of(made[0]))
-    assert outbox.settled() == Told()
+    assert outbox.settled() == AuditWatermark()
     durable = audit.note(
         "x", addr="", outcome="denied", request_id="", status=403, who="", urgent=True
     )
     assert durable is not None
     await durable
-    assert outbox.settled() == Told(1, 1)
+    assert outbox.settled() == AuditWatermark(1, 1)
     audit.stop()
 
 
@@ -173,7 +173,7 @@ async def test_a_start_looks_at_few_lines_however_much_was_read(world: World) ->
     await durable
     outbox.settled()
     marked = outbox.settled()
-    assert marked == Told(1, audit.seq)
+    assert marked == AuditWatermark(1, audit.seq)
     audit.stop()
 
 
@@ -195,6 +195,6 @@ async def test_lines_that_wait_for_their_records_decision_are_found_by_the_next_
     assert saved.record == 4
     audit, outbox = world.open()
     assert outbox.recover(saved, [record for _, record in made], 6) == 0
-    assert outbox.settled() == Told(6, audit.noted_seq)
+    assert outbox.settled() == AuditWatermark(6, audit.noted_seq)
     audit.stop()
     assert world.records() == [1, 2, 3, 4, 5, 6]

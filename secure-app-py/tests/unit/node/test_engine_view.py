@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-from secure_store.core.changes import PutToken, PutValue, Remember
+from secure_store.core.changes import CacheResponse, PutToken, PutValue
 from secure_store.core.plan import SetOp, Write
 from secure_store.node.engine import Engine
 from secure_store.storage.database import Database
@@ -47,7 +47,7 @@ async def test_records_that_are_decided_as_they_come_are_planned_on_all_the_same
     own = make_records(PutValue("tail", 1, b"1", 1, 0), start=before)
     engine._keep(own)
     engine._show(own[-1].seq)
-    remember = Remember(b"s" * 32, b"r" * 32, 200, b"{}", 2, 2**53)
+    remember = CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 2, 2**53)
     token = PutToken("made", b"i" * 32, ("user",), "name", 1, 0, -1, "")
     taken = make_records(PutValue("tail", 2, b"2", 1, 0), remember, token, start=own[-1].position)
     engine._keep(taken)
@@ -55,7 +55,7 @@ async def test_records_that_are_decided_as_they_come_are_planned_on_all_the_same
     state = view.head_state("tail")
     assert state is not None
     assert state.newest.number == 2
-    assert view.head_remembered(b"s" * 32) is not None
+    assert view.head_cached_response(b"s" * 32) is not None
     assert "made" in view.head_tokens
     await asyncio.sleep(0)
     database.close()

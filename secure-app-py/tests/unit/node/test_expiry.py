@@ -14,8 +14,8 @@ import pytest
 
 from secure_store.core import plan
 from secure_store.core.changes import Genesis, decode_changes, encode_changes
-from secure_store.core.kv import Damaged
-from secure_store.core.records import ORIGIN, Position, Record, extend
+from secure_store.core.kv import CorruptDataError
+from secure_store.core.records import ORIGIN, Position, Record, next_record
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
@@ -82,7 +82,7 @@ class Run:
         self.commit((Genesis(b"t" * 32),))
 
     def commit(self, changes: tuple) -> None:
-        record = extend("c", self.last, 1, encode_changes(changes))
+        record = next_record("c", self.last, 1, encode_changes(changes))
         self.last = record.position
         for node in self.nodes:
             node.append(record)
@@ -90,7 +90,7 @@ class Run:
     def write(self, *ops: plan.Op) -> bool:
         try:
             planned = plan.plan(plan.Write(ops, lambda _: b""), self.nodes[0].view, self.now_ms)
-        except plan.OpFailed:
+        except plan.OperationFailedError:
             return False
         if planned.changes:
             self.commit(planned.changes)
@@ -193,7 +193,7 @@ def test_an_index_row_that_was_taken_away_is_found(tmp_path: Path) -> None:
     node = run.nodes[0]
     node.fold()
     node.database.db.execute("DELETE FROM due")
-    with pytest.raises(Damaged):
+    with pytest.raises(CorruptDataError):
         node.database.check_rows()
 
 

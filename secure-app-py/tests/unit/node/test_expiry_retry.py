@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from secure_store.core import kv
-from secure_store.core.plan import OpFailed, Write
+from secure_store.core.plan import OperationFailedError, Write
 from secure_store.metrics import Metrics
 from secure_store.node import expiry
 from secure_store.node.expiry import Sweeper
@@ -40,14 +40,14 @@ class Refuses:
     async def write(self, write: Write) -> None:
         self.writes += 1
         if self.writes == 1:
-            raise OpFailed(0, kv.Missing())
+            raise OperationFailedError(0, kv.MissingError())
         self.view.left.clear()
         self.done.set()
 
 
 async def test_a_pass_that_failed_is_not_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(expiry, "EXPIRY_S", 0.001)
-    monkeypatch.setattr(expiry, "is_open", lambda state, now_ms: True)
+    monkeypatch.setattr(expiry, "can_admit", lambda state, now_ms: True)
     view, metrics = Due(), Metrics()
     engine = Refuses(view)
     sweeper = Sweeper(

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from secure_store.config import ConfigError
-from secure_store.core.audit import FIRST_MAC, Chainer, Code, Entry, verify
+from secure_store.core.audit import FIRST_MAC, AuditEntry, LineEncoder, VerifyCode, verify
 from secure_store.storage import audit_files
 from secure_store.storage.anchors import AnchorError, Anchors, read_anchors
 from secure_store.storage.audit_archive import archive, read_begin
@@ -53,7 +53,7 @@ def note(log: AuditLog, name: str, *, urgent: bool = True) -> asyncio.Future[Non
     )
 
 
-def verdict(keyring: Keyring, path: Path, *heads) -> Code:
+def verdict(keyring: Keyring, path: Path, *heads) -> VerifyCode:
     return verify(raw_lines(path), keyring.audit_mac_key, heads).code
 
 
@@ -65,7 +65,7 @@ async def test_an_urgent_line_is_in_the_file_when_its_future_is_done(keyring, tm
     assert path.read_bytes().count(b"\n") == 2
     assert log.seq == 2
     log.stop()
-    assert verdict(keyring, path) is Code.OK
+    assert verdict(keyring, path) is VerifyCode.OK
 
 
 async def test_many_urgent_lines_share_an_fsync(keyring, tmp_path) -> None:
@@ -82,12 +82,12 @@ async def test_a_restart_continues_the_chain_and_sets_a_torn_line_aside(keyring,
     log.stop()
     with path.open("ab") as f:
         f.write(b'{"action":"half')
-    assert verdict(keyring, path) is Code.TORN
+    assert verdict(keyring, path) is VerifyCode.TORN
     again = opened(keyring, path)
     assert (again.torn, again.seq) == (15, 1)
     await note(again, "two")
     again.stop()
-    assert verdict(keyring, path) is Code.OK
+    assert verdict(keyring, path) is VerifyCode.OK
     assert (
         (tmp_path / next(p.name for p in tmp_path.glob("*.torn-*"))).read_bytes().endswith(b"half")
     )
@@ -102,7 +102,7 @@ async def test_every_sink_has_the_same_lines_also_one_that_was_behind(keyring, t
     await note(log, "y")
     log.stop()
     assert one.read_bytes() == two.read_bytes()
-    assert verdict(keyring, two) is Code.OK
+    assert verdict(keyring, two) is VerifyCode.OK
 
 
 async def test_without_a_writable_sink_requests_are_refused_and_nothing_is_lost(
@@ -133,7 +133,7 @@ async def test_without_a_writable_sink_requests_are_refused_and_nothing_is_lost(
     log.stop()
     actions = [line.split(b'"')[3] for line in raw_lines(path)]
     assert actions == [b"before", b"during", b"after"]
-    assert verdict(keyring, path) is Code.OK
+    assert verdict(keyring, path) is VerifyCode.OK
 
 
 async def test_segments_rotate_without_a_gap_and_are_read_as_one(keyring, tmp_path) -> None:
@@ -144,7 +144,7 @@ async def test_segments_rotate_without_a_gap_and_are_read_as_one(keyring, tmp_pa
         await note(log, f"a{i}")
     log.stop()
     assert len(segments(path)) > 3
-    assert verdict(keyring, path) is Code.OK
+    assert verdict(keyring, path) is VerifyCode.OK
     found = read_entries(path, 10, 5)
     assert [f.split(b'"seq":')[1].split(b",")[0] for f in found] == [
         b"11",
@@ -154,7 +154,7 @@ async def test_segments_rotate_without_a_gap_and_are_read_as_one(keyring, tmp_pa
         b"15",
     ]
     segments(path)[1].unlink()
-    assert verdict(keyring, path) is Code.DELETE
+    assert verdict(keyring, path) is VerifyCode.DELETE
 
 
 async def test_signed_heads_kept_elsewhere_expose_a_cut(keyring, tmp_path) -> None:
@@ -166,10 +166,10 @@ async def test_signed_heads_kept_elsewhere_expose_a_cut(keyring, tmp_path) -> No
     anchors.keep(log.signed_checkpoint())
     log.stop()
     _, heads = read_anchors(anchors.path)
-    assert verdict(keyring, path, *heads) is Code.OK
+    assert verdict(keyring, path, *heads) is VerifyCode.OK
     lines = list(raw_lines(path))
     path.write_bytes(b"".join(lines[:3]))
-    assert verdict(keyring, path, *heads) is Code.CUT
+    assert verdict(keyring, path, *heads) is VerifyCode.CUT
     with pytest.raises(AnchorError):
         Anchors(tmp_path / "elsewhere", "nodeA", b"x" * 32)
     raw = anchors.path.read_bytes()
@@ -203,7 +203,7 @@ async def test_a_sink_that_hangs_does_not_hold_up_one_that_works(keyring, tmp_pa
     stuck.free.set()
     log.stop()
     assert (tmp_path / "a.log").read_bytes() == (tmp_path / "b.log").read_bytes()
-    assert verdict(keyring, tmp_path / "b.log") is Code.OK
+    assert verdict(keyring, tmp_path / "b.log") is VerifyCode.OK
 
 
 async def test_if_every_sink_hangs_requests_are_refused_within_a_second(keyring, tmp_path) -> None:
@@ -228,7 +228,7 @@ async def test_if_every_sink_hangs_requests_are_refused_within_a_second(keyring,
     log.stop()
     assert states == ["the audit disk hangs", None]
     assert b"1000 requests were refused" in path.read_bytes()
-    assert verdict(keyring, path) is Code.OK
+    assert verdict(keyring, path) is VerifyCode.OK
 
 
 async def test_what_a_failed_fsync_left_in_doubt_is_written_anew(keyring, tmp_path) -> None:
@@ -254,7 +254,7 @@ async def test_what_a_failed_fsync_left_in_doubt_is_written_anew(keyring, tmp_pa
                 await asyncio.sleep(0.01)
         await note(log, "two")
     log.stop()
-    assert verdict(keyring, path) is Code.OK
+    assert verdict(keyring, path) is VerifyCode.OK
     assert [line.split(b'"')[3] for line in raw_lines(path)] == [b"one", b"two"]
 
 
@@ -278,7 +278,7 @@ async def test_lines_of_writes_are_in_the_file_before_anybody_is_told(keyring, t
             await asyncio.sleep(0.01)
     assert log.fsyncs < 5, "they are synced together"
     log.stop()
-    assert verdict(keyring, path) is Code.OK
+    assert verdict(keyring, path) is VerifyCode.OK
 
 
 async def test_while_a_file_is_not_ready_its_thread_writes_and_the_order_holds(
@@ -307,7 +307,7 @@ async def test_while_a_file_is_not_ready_its_thread_writes_and_the_order_holds(
     assert 19 <= waited < 150, "mostly nobody had to wait"
     log.stop()
     assert len(segments(path)) > 3
-    assert verdict(keyring, path) is Code.OK
+    assert verdict(keyring, path) is VerifyCode.OK
     assert len(list(raw_lines(path))) == log.noted_seq
 
 
@@ -334,7 +334,7 @@ async def test_a_line_appended_during_an_fsync_is_not_taken_for_durable(keyring,
         free.set()
         await first
     log.stop()
-    assert verdict(keyring, path) is Code.OK
+    assert verdict(keyring, path) is VerifyCode.OK
 
 
 def test_what_is_appended_during_an_fsync_is_written_anew_if_the_next_one_fails(tmp_path) -> None:
@@ -376,7 +376,7 @@ def test_a_page_deep_in_a_long_log_is_found_without_reading_all_of_it(keyring, t
     path = tmp_path / "audit.log"
     mac, lines = FIRST_MAC, []
     for seq in range(1, 5_001):
-        entry = Entry(
+        entry = AuditEntry(
             action="get",
             addr="",
             node="n",
@@ -387,7 +387,7 @@ def test_a_page_deep_in_a_long_log_is_found_without_reading_all_of_it(keyring, t
             ts="",
             who="x" * (seq % 90),
         )
-        line, mac = Chainer(keyring.audit_mac_key).line(mac, entry)
+        line, mac = LineEncoder(keyring.audit_mac_key).encode(mac, entry)
         lines.append(line)
     path.write_bytes(b"".join(lines))
     for after in (0, 1, 2_499, 4_990, 4_999):
@@ -432,9 +432,9 @@ async def test_a_denial_is_in_a_file_though_somebody_took_the_log_away(
     assert stat.S_IMODE(path.stat().st_mode) == 0o640
     log.stop()
     key, away = keyring.audit_mac_key, tmp_path / "away"
-    assert verdict(keyring, path) in (Code.DELETE, Code.EDIT)
+    assert verdict(keyring, path) in (VerifyCode.DELETE, VerifyCode.EDIT)
     assert archive(path, away, key, up_to_seq=2, why="accepted") is not None
-    assert verify(raw_lines(path), key, (), read_begin(path)).code is Code.OK
+    assert verify(raw_lines(path), key, (), read_begin(path)).code is VerifyCode.OK
 
 
 async def test_a_full_disk_and_an_emptied_file_leave_no_gap_of_nuls(keyring, tmp_path) -> None:
@@ -477,7 +477,7 @@ async def test_a_log_that_vanished_while_the_node_was_down_is_missed_at_its_star
     await note(again, "three")
     assert again.seq > 3, "no number is signed for two entries"
     again.stop()
-    assert verdict(keyring, path) is Code.DELETE
+    assert verdict(keyring, path) is VerifyCode.DELETE
 
 
 async def test_older_segments_are_moved_away_and_both_parts_are_whole(keyring, tmp_path) -> None:
@@ -493,7 +493,7 @@ async def test_older_segments_are_moved_away_and_both_parts_are_whole(keyring, t
         done = archive(path, away, key, up_to_seq=up_to_seq, why="archived")
         return 0 if done is None else done[0] - 1
 
-    def both() -> tuple[Code, Code]:
+    def both() -> tuple[VerifyCode, VerifyCode]:
         parts = [verify(raw_lines(p), key, (), read_begin(p)) for p in (path, away / "audit.log")]
         assert parts[0].entries == log.seq
         return parts[0].code, parts[1].code
@@ -502,26 +502,26 @@ async def test_older_segments_are_moved_away_and_both_parts_are_whole(keyring, t
     assert moved(up_to_seq=3) == 0, "a start still needs them"
     first = moved()
     assert 10 < first < 20
-    assert both() == (Code.OK, Code.OK)
+    assert both() == (VerifyCode.OK, VerifyCode.OK)
     assert moved() == 0
     await entries(20)
     older = segments(path)
     (away / "audit.log.000099").write_bytes(older[0].read_bytes())  # a try that came to no end
     assert moved() > first
-    assert both() == (Code.OK, Code.OK)
+    assert both() == (VerifyCode.OK, VerifyCode.OK)
     log.stop()
     again = opened(keyring, path, tmp_path / "copy.log")
     await note(again, "goes on")
     again.stop()
-    assert verify(raw_lines(path), key, (), read_begin(path)).code is Code.OK
-    assert verdict(keyring, path) is Code.DELETE
+    assert verify(raw_lines(path), key, (), read_begin(path)).code is VerifyCode.OK
+    assert verdict(keyring, path) is VerifyCode.DELETE
     _, *lines = raw_lines(path)  # somebody deletes an entry, and says that it was moved away
     begin = read_begin(path)
     assert begin is not None
     digest = hashlib.sha256(lines[0]).hexdigest()
     forged = msgspec.structs.replace(begin, seq=begin.seq + 1, line_sha256=digest)
     for said in (begin, forged):
-        assert verify(lines, key, (), said).code is Code.DELETE
+        assert verify(lines, key, (), said).code is VerifyCode.DELETE
 
 
 @pytest.mark.parametrize(
@@ -541,6 +541,6 @@ async def test_a_log_that_was_saved_as_text_is_not_called_edited(keyring, tmp_pa
     raw = path.read_bytes()
     path.write_bytes(save(raw))
     found = verify(raw_lines(path), keyring.audit_mac_key)
-    assert (found.code, found.is_text, found.entries) == (Code.OK, True, 2)
+    assert (found.code, found.is_text, found.entries) == (VerifyCode.OK, True, 2)
     path.write_bytes(save(raw.replace(b"one", b"eno")))
-    assert verdict(keyring, path) is Code.EDIT
+    assert verdict(keyring, path) is VerifyCode.EDIT

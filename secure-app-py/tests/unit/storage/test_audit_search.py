@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.core.audit import FIRST_MAC, Chainer, Entry
+from secure_store.core.audit import FIRST_MAC, AuditEntry, LineEncoder
 from secure_store.storage.audit_files import search_entries, segment_name
 
 LINES = 50
@@ -15,11 +15,11 @@ LINES = 50
 @pytest.fixture
 def log(tmp_path: Path) -> Path:
     """Fifty lines in two files; each tenth tells of Budi."""
-    chainer, mac = Chainer(bytes(32)), FIRST_MAC
+    chainer, mac = LineEncoder(bytes(32)), FIRST_MAC
     path = tmp_path / "audit.log"
     for seq in range(1, LINES + 1):
         who = "Budi" if seq % 10 == 0 else "anna"
-        entry = Entry(
+        entry = AuditEntry(
             action="get",
             addr="",
             node="nodeA",
@@ -30,7 +30,7 @@ def log(tmp_path: Path) -> Path:
             ts="2026-01-01T00:00:00.000Z",
             who=who,
         )
-        line, mac = chainer.line(mac, entry)
+        line, mac = chainer.encode(mac, entry)
         with (segment_name(path, 1) if seq <= 20 else path).open("ab") as f:
             f.write(line)
     return path

@@ -13,8 +13,15 @@ from pathlib import Path
 import pytest
 
 from secure_store.config import ConfigError
-from secure_store.core.audit import FIRST_MAC, Chainer, Checkpoint, Code, Entry, verify
-from secure_store.core.kv import Damaged
+from secure_store.core.audit import (
+    FIRST_MAC,
+    AuditEntry,
+    Checkpoint,
+    LineEncoder,
+    VerifyCode,
+    verify,
+)
+from secure_store.core.kv import CorruptDataError
 from secure_store.storage.anchors import AnchorError, Anchors, read_anchors
 from secure_store.storage.audit_files import raw_lines
 from secure_store.storage.database import Database
@@ -22,14 +29,19 @@ from secure_store.storage.keyring import Keyring
 from store_support.database import make_database, read_contents
 
 KEY = b"k" * 32
-BROKEN = (Damaged, ConfigError, sqlite3.Error, UnicodeDecodeError)  # (a name SQLite quotes)
+BROKEN = (
+    CorruptDataError,
+    ConfigError,
+    sqlite3.Error,
+    UnicodeDecodeError,
+)  # (a name SQLite quotes)
 STRIDE = 1 if os.environ.get("SOAK") else 11
 
 
 def chain(count: int) -> tuple[list[bytes], list[Checkpoint]]:
     mac, lines, heads = FIRST_MAC, [], []
     for seq in range(1, count + 1):
-        entry = Entry(
+        entry = AuditEntry(
             action="set_value",
             addr="127.0.0.1",
             key=f"k{seq}",
@@ -42,13 +54,13 @@ def chain(count: int) -> tuple[list[bytes], list[Checkpoint]]:
             ts="2026-01-01T00:00:00.000Z",
             who="demo:admin",
         )
-        line, mac = Chainer(KEY).line(mac, entry)
+        line, mac = LineEncoder(KEY).encode(mac, entry)
         lines.append(line)
         heads.append(Checkpoint("log", mac.hex(), "n", seq))
     return lines, heads
 
 
-def judge(older: bytes | None, newer: bytes, *heads: Checkpoint) -> Code:
+def judge(older: bytes | None, newer: bytes, *heads: Checkpoint) -> VerifyCode:
     """What is found in these two segments (their bytes; None: the file is gone), read as
     `raw_lines` reads files."""
     return verify([*io.BytesIO(older or b""), *io.BytesIO(newer)], KEY, heads).code
@@ -60,7 +72,7 @@ def test_every_flipped_byte_of_the_audit_files_is_found_anchored_or_not(tmp_path
     for name, raw in zip(("audit.log.000001", "audit.log"), whole, strict=True):
         (tmp_path / name).write_bytes(raw)
     assert list(raw_lines(tmp_path / "audit.log")) == lines
-    assert judge(*whole) is judge(*whole, *heads) is Code.OK
+    assert judge(*whole) is judge(*whole, *heads) is VerifyCode.OK
     for which, raw in enumerate(whole):
         for at in range(len(raw)):
             for bit in (0x01, 0x80) if at % 5 else (0x20, raw[at] ^ 0x0A or 0x04):
@@ -68,8 +80,8 @@ def test_every_flipped_byte_of_the_audit_files_is_found_anchored_or_not(tmp_path
                 flipped[at] ^= bit
                 found = list(whole)
                 found[which] = bytes(flipped)
-                assert judge(*found) is not Code.OK, (which, at, bit)
-                assert judge(*found, heads[-1]) is not Code.OK, (which, at, bit)
+                assert judge(*found) is not VerifyCode.OK, (which, at, bit)
+                assert judge(*found, heads[-1]) is not VerifyCode.OK, (which, at, bit)
 
 
 def test_every_cut_of_the_audit_files_is_found_up_to_the_last_anchor() -> None:
@@ -78,13 +90,15 @@ def test_every_cut_of_the_audit_files_is_found_up_to_the_last_anchor() -> None:
     borders = {0, len(lines[3]), len(lines[3] + lines[4])}
     for keep in range(len(raw)):
         cut = raw[:keep]
-        assert judge(first, cut, heads[-1]) is Code.CUT
+        assert judge(first, cut, heads[-1]) is VerifyCode.CUT
         # Without an anchor beyond it, a tail that is gone whole is not missed: that is documented.
-        assert judge(first, cut) is (Code.OK if keep in borders else Code.TORN)
-        assert judge(first, cut, heads[2]) is (Code.OK if keep in borders else Code.TORN)
+        assert judge(first, cut) is (VerifyCode.OK if keep in borders else VerifyCode.TORN)
+        assert judge(first, cut, heads[2]) is (
+            VerifyCode.OK if keep in borders else VerifyCode.TORN
+        )
     for keep in range(len(first)):  # in the middle of the log no cut is only a torn line
-        assert judge(first[:keep], raw) in (Code.DELETE, Code.EDIT), keep
-    assert judge(None, raw) is Code.DELETE
+        assert judge(first[:keep], raw) in (VerifyCode.DELETE, VerifyCode.EDIT), keep
+    assert judge(None, raw) is VerifyCode.DELETE
 
 
 def test_every_flipped_byte_of_the_anchors_is_refused_or_takes_nothing_away(tmp_path) -> None:

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.core.audit import Told
-from secure_store.core.changes import Audited, PutValue, encode_changes
-from secure_store.core.effects import Durable
-from secure_store.core.records import ORIGIN, Position, extend
+from secure_store.core.audit import AuditWatermark
+from secure_store.core.changes import AuditInfo, PutValue, encode_changes
+from secure_store.core.effects import DurableState
+from secure_store.core.records import ORIGIN, Position, next_record
 from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.database import Database
@@ -39,9 +39,9 @@ class Node:
             number = self.last.seq + 1
             changes = (
                 PutValue(f"k{number}", 1, b"1", 1, 0),
-                Audited("nodeA", "set_value", "", f"k{number}", f"r{number}", 1, "me"),
+                AuditInfo("nodeA", "set_value", "", f"k{number}", f"r{number}", 1, "me"),
             )
-            record = extend("c", self.last, self.epoch, encode_changes(changes))
+            record = next_record("c", self.last, self.epoch, encode_changes(changes))
             with database.transaction():
                 database.append((record,))
             outbox.shown(changes, record.seq, record.epoch)
@@ -49,7 +49,7 @@ class Node:
         audit.stop()
         if told:
             with database.transaction():
-                database.save_told(Told(self.last.seq, audit.noted_seq))
+                database.save_told(AuditWatermark(self.last.seq, audit.noted_seq))
         database.close()
 
     def copy(self) -> Path:
@@ -97,7 +97,7 @@ async def test_a_history_that_was_replaced_by_one_of_a_higher_epoch_is_no_rollba
     node.write(5, told=False)  # (killed before it could note how far its lines are)
     database = Database(node.path, node.keyring, writable=True)
     with database.transaction():
-        database.install(Position(2, 3, b"h" * 32), Durable(epoch=2, cluster_id="c"))
+        database.install(Position(2, 3, b"h" * 32), DurableState(epoch=2, cluster_id="c"))
     database.close()
     assert node.verdict() == ""
     node.last, node.epoch = Position(2, 3, b"h" * 32), 2

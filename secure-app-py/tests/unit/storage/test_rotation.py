@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.core.changes import PutValue, Remember
+from secure_store.core.changes import CacheResponse, PutValue
 from secure_store.storage import keyring as keyrings
 from secure_store.storage import reencryption
 from secure_store.storage.database import Database
@@ -54,7 +54,9 @@ def test_after_a_pass_no_row_is_under_an_old_key_and_everything_reads_as_before(
 ) -> None:
     monkeypatch.setattr(reencryption, "SLICE_BYTES", 300)  # many slices
     database, keyring = make_database(tmp_path)
-    more = make_records(Remember(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50), start=database.last())
+    more = make_records(
+        CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50), start=database.last()
+    )
     database.begin()
     database.append(more)
     database.apply(more, database.load_tokens(), 0)

@@ -10,14 +10,14 @@ import pytest
 
 from secure_store.config import ConfigError
 from secure_store.core.changes import (
+    CacheResponse,
     Destroy,
     PutPolicy,
     PutValue,
-    Remember,
     UseToken,
 )
-from secure_store.core.effects import Durable
-from secure_store.core.kv import Damaged
+from secure_store.core.effects import DurableState
+from secure_store.core.kv import CorruptDataError
 from secure_store.core.messages import Role
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.database import Database
@@ -83,7 +83,7 @@ def test_every_flipped_byte_of_a_sealed_field_is_an_error_never_wrong_data(
             flipped = bytearray(sealed)
             flipped[at] ^= 0x10
             raw.execute(update, (bytes(flipped), identity))
-            with pytest.raises(Damaged):
+            with pytest.raises(CorruptDataError):
                 read_contents(Database(tmp_path / "store.db", keyring))
         raw.execute(update, (sealed, identity))
     read_contents(Database(tmp_path / "store.db", keyring))
@@ -105,15 +105,15 @@ def test_swapped_and_renamed_rows_do_not_open(tmp_path: Path) -> None:
     database.close()
     raw = sqlite3.connect(tmp_path / "store.db", isolation_level=None)
     raw.execute("UPDATE vals SET version = 3 WHERE key = 'a' AND version = 1")
-    with pytest.raises(Damaged):
+    with pytest.raises(CorruptDataError):
         Database(tmp_path / "store.db", keyring).value("a", 3)
     raw.execute("UPDATE keys SET key = 'c' WHERE key = 'b'")
-    with pytest.raises(Damaged):
+    with pytest.raises(CorruptDataError):
         Database(tmp_path / "store.db", keyring).keys_from("", 10)
-    with pytest.raises(Damaged):
+    with pytest.raises(CorruptDataError):
         Database(tmp_path / "store.db", keyring).key_state("c")
     raw.execute("UPDATE log SET seq = 100 WHERE seq = 9")
-    with pytest.raises(Damaged):
+    with pytest.raises(CorruptDataError):
         Database(tmp_path / "store.db", keyring).last()
 
 
@@ -140,7 +140,7 @@ def test_a_rotated_key_seals_what_comes_and_opens_what_was(tmp_path: Path) -> No
     again = Keyring.open_or_make(tmp_path / "keyring.json", b"n" * 32)
     assert (again.open(b"n", old), again.open(b"n", new)) == (b"old", b"new")
     assert again.active_key == 2
-    with pytest.raises(Damaged):
+    with pytest.raises(CorruptDataError):
         again.open(b"m", new)
     with pytest.raises(ConfigError):
         Keyring.open_or_make(tmp_path / "keyring.json", MASTER)
@@ -172,7 +172,7 @@ def test_a_snapshot_makes_the_same_state_under_another_key(tmp_path: Path) -> No
     copy.begin()
     copy.stage(rows[:3], first=True)
     copy.stage(rows[3:], first=False)
-    copy.install(position, Durable(role=Role.REPLICA, cluster_id="c", epoch=1))
+    copy.install(position, DurableState(role=Role.REPLICA, cluster_id="c", epoch=1))
     copy.commit()
     copy.check_rows()
     assert copy.keys_from("", 10) == database.keys_from("", 10)
@@ -222,7 +222,7 @@ def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_pa
     before.close()
     more = make_records(
         PutValue("a", 3, b"3", 8, 0),
-        Remember(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50),
+        CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50),
         UseToken("acc", 4),
         PutPolicy("reader", ()),
         Destroy("a", 2),
@@ -265,7 +265,7 @@ def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_pa
         raw.execute(damage, {"old": old_state} if ":old" in damage else {})
         raw.close()
         damaged = Database(tmp_path / "store.db", keyring)
-        with pytest.raises(Damaged):
+        with pytest.raises(CorruptDataError):
             damaged.check_rows()
         damaged.close()
 

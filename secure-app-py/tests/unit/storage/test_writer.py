@@ -14,17 +14,17 @@ from pathlib import Path
 
 import pytest
 
-from secure_store.core.audit import Told
+from secure_store.core.audit import AuditWatermark
 from secure_store.core.changes import (
+    CacheResponse,
     Change,
     Destroy,
     MarkDeleted,
     PutToken,
     PutValue,
-    Remember,
     RevokeToken,
 )
-from secure_store.core.effects import AppendLog, Durable, SaveState
+from secure_store.core.effects import AppendLog, DurableState, SaveState
 from secure_store.core.kv import apply
 from secure_store.core.records import Record
 from secure_store.core.tokens import TokenSet
@@ -147,7 +147,7 @@ async def test_a_commit_that_fails_ends_the_node_and_nothing_is_written_after_it
     await desk.until(lambda: bool(desk.failures))
     monkeypatch.setattr(desk.database, "commit", real)
     desk.append(put("b", 1))
-    desk.writer.persist([SaveState(9, Durable(epoch=4))])
+    desk.writer.persist([SaveState(9, DurableState(epoch=4))])
     desk.writer.apply([Decided((put("a", 1),), desk.last)])
     await asyncio.sleep(0.05)
     await desk.writer.stop()
@@ -268,8 +268,8 @@ async def test_decided_records_reach_the_tables_a_slice_at_a_time_without_an_fsy
 
 async def test_how_far_the_audit_log_is_told_is_saved_though_nothing_is_written(tmp_path) -> None:
     desk = Desk(tmp_path)
-    desk.writer.note_told(Told(0, 10), 0)
-    desk.writer.note_told(Told(0, writer.MARK_LINES + 1), 0)
+    desk.writer.note_told(AuditWatermark(0, 10), 0)
+    desk.writer.note_told(AuditWatermark(0, writer.MARK_LINES + 1), 0)
     await desk.until(lambda: desk.again().load_told().line > writer.MARK_LINES)
     await desk.writer.stop()
 
@@ -309,7 +309,7 @@ def _some_changes(chance: random.Random, count: int) -> list[Change]:
 def test_folding_many_at_once_comes_out_as_one_by_one(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     changes = _some_changes(chance, 150)
-    remember = Remember(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50)
+    remember = CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50)
     made = make_records(*changes, remember)
     outcomes = []
     for name in ("one by one", "many at once"):
@@ -320,7 +320,7 @@ def test_folding_many_at_once_comes_out_as_one_by_one(tmp_path: Path, seed: int)
         rest = list(made)
         database.db.execute("PRAGMA synchronous = OFF")  # it is the order that is tested
         with database.transaction():
-            database.save_state(Durable(cluster_id="c"))
+            database.save_state(DurableState(cluster_id="c"))
         while rest:
             size = 1 if name == "one by one" else chance.randint(1, 90)
             part, rest = tuple(rest[:size]), rest[size:]
