@@ -103,7 +103,7 @@ class Raft:
         self.nodes = {
             n: raft.RaftCore(
                 raft.RaftConfig(node_id=n, bootstrap=everybody),
-                raft.Restored(),
+                raft.RestoredState(),
                 lambda limit: limit // 2,
                 self.now_ms,
             )

@@ -153,7 +153,7 @@ class SimulatedNode:
         return self.service.leader is self
 
     def lead(self) -> None:
-        self._clock.lead(self.service.machine.now_ms, self.process.now_ms())
+        self._clock.start_leading(self.service.machine.now_ms, self.process.now_ms())
 
     def step_down(self) -> None:
         """It learns that another one leads."""

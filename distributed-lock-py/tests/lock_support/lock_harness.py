@@ -43,10 +43,10 @@ from lock_manager.core.locks.replies import (
 from lock_manager.core.raft import (
     Accepted,
     Configuration,
-    Entry,
     EntryKind,
+    LogEntry,
     Member,
-    Note,
+    Notification,
     RaftConfig,
     Role,
     SteppedDown,
@@ -93,7 +93,7 @@ class MachineOnTheLog:
     def __init__(self) -> None:
         self.locks = LockMachine()
 
-    def apply(self, entry: Entry) -> Any:
+    def apply(self, entry: LogEntry) -> Any:
         raise AssertionError("LockNode applies")
 
     def snapshot(self) -> bytes:
@@ -179,7 +179,9 @@ class LockNode(RaftNode):
 
     def _begin_term(self) -> None:
         self.begun_term = self.core.term
-        self.clock.lead(max(self.core.stamp_ms, self.machine.locks.now_ms), self.host.now_ms())
+        self.clock.start_leading(
+            max(self.core.stamp_ms, self.machine.locks.now_ms), self.host.now_ms()
+        )
         self.logged_ms = self.clock.now_ms
         self.proposals.put_back([Pending(LeaderStarted(), None)])
 
@@ -199,7 +201,7 @@ class LockNode(RaftNode):
         self.proposals.put_back(pendings)
         return False
 
-    def _apply(self, entry: Entry) -> None:
+    def _apply(self, entry: LogEntry) -> None:
         assert entry.index == self._applied + 1, "entries are applied in order, each once"
         self._applied = entry.index
         own = self.proposals.take_proposed(entry.index, entry.term)
@@ -221,13 +223,13 @@ class LockNode(RaftNode):
             for command in follow_up:
                 self.proposals.submit(command, None)
 
-    def _note(self, note: Note) -> None:
+    def _note(self, note: Notification) -> None:
         super()._note(note)
         match note:
             case WonElection():
                 self._propose()
             case SteppedDown():
-                self.clock.follow()
+                self.clock.stop_leading()
                 self.proposals.leadership_lost()
             case _:
                 pass

@@ -13,7 +13,7 @@ import msgspec
 
 from lock_manager.api.member_addresses import Directory
 from lock_manager.config import Config, parse
-from lock_manager.core.raft import Message, Restored
+from lock_manager.core.raft import Message, RestoredState
 from lock_support.raft_node import RaftNode, small_limits
 from lock_support.register_harness import RegisterHarness, RegisterMachine, scenario
 from lock_support.wipe_harness import IdentifiedNode, Signed
@@ -29,11 +29,11 @@ class MovingNode(IdentifiedNode):
         self._harness = harness
         self.directory: Directory
 
-    def _prepare(self, restored: Restored) -> None:
+    def _prepare(self, restored: RestoredState) -> None:
         super()._prepare(restored)
         harness, me = self._harness, self._me
         here, before = harness.at[me], harness.homes.get(me)
-        if before not in (None, here) and restored != Restored():
+        if before not in (None, here) and restored != RestoredState():
             harness.moved.add(me)
         harness.homes[me] = here
         if me in harness.moved:

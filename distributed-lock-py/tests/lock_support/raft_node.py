@@ -15,20 +15,20 @@ from lock_manager.core.raft import (
     Configuration,
     ConfigurationCommitted,
     ElectionStarted,
-    Entry,
     EntryKind,
     HardState,
+    InvalidMessage,
+    LogEntry,
     Message,
-    Note,
+    Notification,
     Persist,
     RaftConfig,
     RaftCore,
-    Refused,
-    Restored,
+    Rejected,
+    RestoredState,
     Snapshot,
     SteppedDown,
-    Suspicious,
-    TransferEnded,
+    TransferAborted,
     WonElection,
 )
 from testkit.sim import Disk, Host
@@ -41,7 +41,7 @@ UNKNOWN = "unknown"
 class Machine(Protocol):
     """What is replicated."""
 
-    def apply(self, entry: Entry) -> Any: ...
+    def apply(self, entry: LogEntry) -> Any: ...
     def snapshot(self) -> bytes: ...
     def restore(self, data: bytes) -> None: ...
 
@@ -88,18 +88,18 @@ class RaftNode:
     def start(self, disk: Disk) -> None:
         entries = tuple(disk.log("entries"))
         self._first_index = disk.get("first_index", 1)
-        restored = Restored(
+        restored = RestoredState(
             hard_state=disk.get("hard_state", HardState()),
             snapshot=disk.get("snapshot", Snapshot()),
             entries=entries,
         )
         assert not entries or entries[0].index == self._first_index
         self._prepare(restored)
-        self.checker.started(self._me, DiskImage(restored))
+        self.checker.on_start(self._me, DiskImage(restored))
         self.core = RaftCore(self.config, restored, self.host.rng.randrange, self.host.now_ms())
         self._flush()
 
-    def _prepare(self, restored: Restored) -> None:
+    def _prepare(self, restored: RestoredState) -> None:
         """For nodes that do more: the disk was read, the core is about to be made."""
 
     def on_message(self, source: str, message: Message) -> None:
@@ -117,7 +117,7 @@ class RaftNode:
 
     def on_sync_done(self, token: int) -> None:
         for write in self._writing:
-            self.checker.stored(self._me, write)
+            self.checker.on_write(self._me, write)
         self._writing = []
         self._write_queued()
         self.core.persisted(token, self.host.now_ms())
@@ -142,14 +142,14 @@ class RaftNode:
             case Accepted(term=term, first_index=index):
                 self._waiting[index] = (term, answer)
                 self._flush()
-            case Refused(reason=reason):
+            case Rejected(reason=reason):
                 self.host.cover(f"refused: {reason}")
                 answer(NOT_LEADER)
 
     def read(self, view: Callable[[], Any], answer: Callable[[Any], None]) -> None:
         self._next_read += 1
         self._reads[self._next_read] = (view, answer)
-        self.checker.asked(self._me, self._next_read)
+        self.checker.on_read(self._me, self._next_read)
         self.core.read_index(self._next_read)
         self._flush()
 
@@ -163,7 +163,7 @@ class RaftNode:
         core = self.core
         while core.has_effects and self.host.alive:
             effects = core.drain()
-            self.checker.drained(self._me, core, effects)
+            self.checker.on_drain(self._me, core, effects)
             for message in effects.messages:
                 self._send(message)
             if effects.persist is not None:
@@ -178,9 +178,9 @@ class RaftNode:
             for ready in effects.reads_ready:
                 self._blocked.append((ready.index, ready.read_id))
             self._serve_reads()
-            for read_id in effects.reads_refused:
+            for read_id in effects.reads_rejected:
                 self._reads.pop(read_id)[1](NOT_LEADER)
-            for note in effects.notes:
+            for note in effects.notifications:
                 self._note(note)
             if effects.committed:
                 self._after_commit()
@@ -217,7 +217,7 @@ class RaftNode:
         for entry in write.entries:
             disk.append(entry, "entries")
 
-    def _apply(self, entry: Entry) -> None:
+    def _apply(self, entry: LogEntry) -> None:
         assert entry.index == self._applied + 1, "entries are applied in order, each once"
         self._applied = entry.index
         reply = self.machine.apply(entry) if entry.kind is EntryKind.COMMAND else None
@@ -234,14 +234,14 @@ class RaftNode:
             self.host.cover("reads")
 
     def _compact(self) -> None:
-        behind = self.core.handed_out - self.core.snapshot_index
+        behind = self.core.delivered_index - self.core.snapshot_index
         if self._snapshot_every and behind >= self._snapshot_every:
             self.core.snapshot_taken(
                 self._applied, self.machine.snapshot(), keep_entries=self._keep_entries
             )
             self.host.cover("snapshots taken")
 
-    def _note(self, note: Note) -> None:
+    def _note(self, note: Notification) -> None:
         cover = self.host.cover
         match note:
             case WonElection():
@@ -258,9 +258,9 @@ class RaftNode:
             case ConfigurationCommitted(included=included):
                 cover("configurations")
                 self.removed = not included
-            case TransferEnded():
+            case TransferAborted():
                 cover("transfers given up")
-            case Suspicious(sender=sender, what=what):
+            case InvalidMessage(sender=sender, problem=what):
                 raise AssertionError(f"n{self._me} suspects n{sender}: it {what}")
             case _:
                 pass

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from lock_manager.core.invariants import RaftChecker, check_logs_match
-from lock_manager.core.raft import Configuration, Entry, Member, Message, Role
+from lock_manager.core.raft import Configuration, LogEntry, Member, Message, Role
 from lock_support.raft_node import LOST, NOT_LEADER, UNKNOWN, RaftNode, number, small_limits
 from testkit.checkers import linearizable
 from testkit.sim import (
@@ -42,7 +42,7 @@ class RegisterMachine:
     def __init__(self) -> None:
         self.values: dict[str, int] = {}
 
-    def apply(self, entry: Entry) -> Any:
+    def apply(self, entry: LogEntry) -> Any:
         kind, key, argument = msgspec.msgpack.decode(entry.payload)
         if kind == "cas":
             expected, value = argument

@@ -15,15 +15,15 @@ import msgspec
 from lock_manager.core.invariants import DiskImage, RaftChecker, check_logs_match
 from lock_manager.core.raft import (
     Configuration,
-    Entry,
     EntryKind,
     HardState,
+    LogEntry,
     Member,
     Message,
-    Note,
+    Notification,
     RaftConfig,
     RaftCore,
-    Restored,
+    RestoredState,
     Snapshot,
 )
 
@@ -78,7 +78,7 @@ class ScriptedCluster:
         self.cuts: set[frozenset[int]] = set()
         self.isolated: set[int] = set()
         self.reads: dict[int, int | None] = {}
-        self.notes: list[tuple[int, Note]] = []  # who noted what
+        self.notifications: list[tuple[int, Notification]] = []  # who noted what
         self.nodes: dict[int, ScriptedNode] = {}
         for node_id in (*settings.nodes, *sorted(set(init) - set(settings.nodes))):
             state = init.get(node_id, InitialState())
@@ -94,13 +94,13 @@ class ScriptedCluster:
         if state.snapshot_index:
             snapshot = Snapshot(state.snapshot_index, state.snapshot_term, self.members, b"\x90")
         entries = tuple(
-            Entry(index, term, EntryKind.COMMAND, b"")
+            LogEntry(index, term, EntryKind.COMMAND, b"")
             for index, term in enumerate(state.log_terms, state.snapshot_index + 1)
         )
         # Nobody has an entry of a term that it has not reached.
         term = max(state.term, state.snapshot_term, *state.log_terms, 0)
         hard_state = HardState(term, state.vote if term == state.term else None)
-        return DiskImage(Restored(hard_state=hard_state, snapshot=snapshot, entries=entries))
+        return DiskImage(RestoredState(hard_state=hard_state, snapshot=snapshot, entries=entries))
 
     def _boot(self, node_id: int, bootstrap: Configuration, commit: int = 0) -> None:
         node = self.nodes[node_id]
@@ -125,11 +125,11 @@ class ScriptedCluster:
         if commit > node.core.commit_index:
             if commit > node.core.last_index:
                 raise ValueError(f"node {node_id}: commit {commit} lies beyond its log")
-            node.core.state.commit_index = node.core.state.handed_out = commit
-            node.core.state.following.matched_index = commit
+            node.core.state.commit_index = node.core.state.delivered_index = commit
+            node.core.state.follower_state.matched_index = commit
         node.applied = []
         node.running = True
-        self.checker.started(node_id, node.disk)
+        self.checker.on_start(node_id, node.disk)
         self.settle(node_id)
 
     # ------------------------------------------------------------------------------------- driving
@@ -141,7 +141,7 @@ class ScriptedCluster:
         core = node.core
         while core.has_effects:
             effects = core.drain()
-            self.checker.drained(node_id, core, effects)
+            self.checker.on_drain(node_id, core, effects)
             for message in effects.messages:
                 self._post(message)
             if effects.restore is not None:
@@ -149,11 +149,11 @@ class ScriptedCluster:
             node.applied.extend(
                 entry.payload for entry in effects.committed if entry.kind is EntryKind.COMMAND
             )
-            self.notes += [(node_id, note) for note in effects.notes]
+            self.notifications += [(node_id, note) for note in effects.notifications]
             for ready in effects.reads_ready:
                 self.reads[ready.read_id] = ready.index
             if effects.persist is not None:
-                self.checker.stored(node_id, effects.persist)
+                self.checker.on_write(node_id, effects.persist)
                 core.persisted(effects.persist.seq, node.clock)
 
     def check(self) -> None:
@@ -220,9 +220,9 @@ class ScriptedCluster:
         node = self.nodes.get(node_id)
         if node is None or not node.running or node_id == gone:
             return
-        leading = node.core.state.leading
+        leading = node.core.state.leader_state
         if leading is not None and gone in leading.peers:
-            leading.peers[gone].broken = True
+            leading.peers[gone].disconnected = True
         elif node.core.leader_id == gone:
             node.core.peer_disconnected(gone, node.clock)
             self.settle(node_id)
@@ -265,7 +265,7 @@ class ScriptedCluster:
         """A snapshot at the applied index; the log up to it goes."""
         node = self.nodes[node_id]
         data = msgspec.msgpack.encode(node.applied)
-        node.core.snapshot_taken(node.core.handed_out, data)
+        node.core.snapshot_taken(node.core.delivered_index, data)
         self.settle(node_id)
 
     def add(self, leader: int, member: int) -> None:

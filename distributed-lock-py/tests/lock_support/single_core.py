@@ -11,7 +11,7 @@ from lock_manager.core.raft import (
     Member,
     RaftConfig,
     RaftCore,
-    Restored,
+    RestoredState,
     Role,
     VoteReply,
 )
@@ -19,9 +19,9 @@ from lock_manager.core.raft import (
 MEMBERS = Configuration(tuple(Member(node_id=node) for node in (1, 2, 3)))
 
 
-def make(node: int = 1, restored: Restored | None = None, **changes: object) -> RaftCore:
+def make(node: int = 1, restored: RestoredState | None = None, **changes: object) -> RaftCore:
     config = RaftConfig(node_id=node, bootstrap=MEMBERS, **changes)  # type: ignore[arg-type]
-    return RaftCore(config, restored or Restored(), random.Random(7).randrange, 0)
+    return RaftCore(config, restored or RestoredState(), random.Random(7).randrange, 0)
 
 
 def settle(core: RaftCore) -> list[Effects]:

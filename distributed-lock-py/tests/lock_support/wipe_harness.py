@@ -11,14 +11,14 @@ from typing import Any
 
 import msgspec
 
-from lock_manager.core.peer_registry import PROTOCOL, Hello, PeerBook, PeerIdentity
+from lock_manager.core.peer_registry import PROTOCOL, Hello, PeerIdentity, PeerRegistry
 from lock_manager.core.raft import (
     ConfigurationChanged,
     Member,
     Message,
-    Note,
-    Refused,
-    Restored,
+    Notification,
+    Rejected,
+    RestoredState,
     Role,
 )
 from lock_support.raft_node import RaftNode, number, small_limits
@@ -45,14 +45,14 @@ class IdentifiedNode(RaftNode):
         super().__init__(host, *arguments, **settings)
         self._lives = lives
         self.hello: Hello
-        self.book: PeerBook
+        self.book: PeerRegistry
 
-    def _prepare(self, restored: Restored) -> None:
+    def _prepare(self, restored: RestoredState) -> None:
         before = self.checker.disks.get(self._me)
-        empty = restored == Restored() and self.host.disk.get("store") is None
-        if before is not None and empty and before.restored != Restored():
+        empty = restored == RestoredState() and self.host.disk.get("store") is None
+        if before is not None and empty and before.restored != RestoredState():
             self._lives[self._me] += 1
-            self.checker.wiped(self._me)
+            self.checker.on_wipe(self._me)
             self.host.cover("wiped disks")
         self.hello = hello_of(self._me, self._lives[self._me])
         founder = Member(node_id=self._me, name=self.hello.node_id, store_id=self.hello.store_id)
@@ -62,21 +62,21 @@ class IdentifiedNode(RaftNode):
 
     def _open_book(self) -> None:
         bound = {peer.position: peer for _, peer in self.host.disk.items("peer:")}
-        self.book = PeerBook(self.hello, bound, self._bind)
+        self.book = PeerRegistry(self.hello, bound, self._bind)
 
     def _bind(self, peer: PeerIdentity) -> None:
         self.host.disk.put(f"peer:{peer.position}", peer)
 
     def start(self, disk: Any) -> None:
         super().start(disk)
-        self.book.follow(self.core.configuration)
+        self.book.update_configuration(self.core.configuration)
 
     def on_message(self, source: str, message: Signed) -> None:  # type: ignore[override]
         position = number(source)
         greeting = msgspec.structs.replace(
             hello_of(position, 0), store_id=message.store_id, raft_addr=message.raft_addr
         )
-        if self.book.judge(greeting) is not None:
+        if self.book.validate(greeting) is not None:
             self.host.cover("strangers refused")
             return
         super().on_message(source, message.message)
@@ -85,14 +85,14 @@ class IdentifiedNode(RaftNode):
         self.host.send(f"n{message.to}", Signed(self.hello.store_id, message, self.hello.raft_addr))
 
     def on_timer(self, name: str) -> None:
-        if self.core.role is Role.LEADER and (member := self.book.unrecorded()) is not None:
+        if self.core.role is Role.LEADER and (member := self.book.unrecorded_member()) is not None:
             self.core.update(member)
         super().on_timer(name)
 
-    def _note(self, note: Note) -> None:
+    def _note(self, note: Notification) -> None:
         super()._note(note)
         if isinstance(note, ConfigurationChanged):
-            self.book.follow(note.configuration)
+            self.book.update_configuration(note.configuration)
 
     @property
     def knows_everybody(self) -> bool:
@@ -172,7 +172,7 @@ class WipeHarness(RegisterHarness):
             refused = core.add(Member(node_id=other))
         elif present.store_id != fresh and not (self.removed and not present.store_id):
             refused = core.remove(other)
-            self.removed = self.removed or not isinstance(refused, Refused)
+            self.removed = self.removed or not isinstance(refused, Rejected)
         elif present.voter and core.commit_index >= core.configuration_index:
             self.to_replace = None
             self.world.coverage.hit("disks replaced")

@@ -21,12 +21,12 @@ sys.path[:0] = [str(HERE.parent.parent / "src"), str(HERE.parent)]
 
 import msgspec  # noqa: E402 - the paths come first
 
-from lock_manager.core.invariants import InvariantBroken  # noqa: E402
+from lock_manager.core.invariants import InvariantError  # noqa: E402
 from lock_manager.core.raft import (  # noqa: E402
     AppendEntries,
     AppendReply,
-    Entry,
     EntryKind,
+    LogEntry,
     Message,
     RequestVote,
     VoteReply,
@@ -83,7 +83,7 @@ class SentMessage(msgspec.Struct, frozen=True, kw_only=True):
                     prev_index=self.prev_index,
                     prev_term=self.prev_term,
                     entries=tuple(
-                        Entry(index, term, EntryKind.COMMAND, b"")
+                        LogEntry(index, term, EntryKind.COMMAND, b"")
                         for index, term in enumerate(self.entries_terms, self.prev_index + 1)
                     ),
                     commit=self.commit,
@@ -176,7 +176,7 @@ class Player:
         read_id = self.read_ids[name] = len(self.read_ids) + 1
         self.cluster.reads[read_id] = None
         if self._running(node_id):
-            self.cluster.checker.asked(node_id, read_id)
+            self.cluster.checker.on_read(node_id, read_id)
             self.cluster.nodes[node_id].core.read_index(read_id)
             self.cluster.settle(node_id)
 
@@ -293,7 +293,7 @@ def verdict(raw: Any, player_of: Callable[[Scenario], Player] = Player) -> str |
         for action in scenario.steps:
             step += 1
             player.play(action)
-    except (ScenarioError, InvariantBroken) as error:
+    except (ScenarioError, InvariantError) as error:
         return f"at step {step}: {error}"
     except Exception as error:  # noqa: BLE001 - a crash fails its scenario, not the others
         return f"at step {step}: {type(error).__name__}: {error}"

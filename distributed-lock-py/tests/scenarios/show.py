@@ -59,10 +59,10 @@ class RecordedCluster(ScriptedCluster):
             self.frame(str(shown(message)))
 
     def frame(self, event: str) -> None:
-        for node_id, note in self.notes:
+        for node_id, note in self.notifications:
             if line := explain.raft(note, name):
                 self.recording.note(f"{name(node_id)}: {line}")
-        self.notes.clear()
+        self.notifications.clear()
         self.recording.in_flight(
             {Identity(m): shown(m) for link in self.links.values() for m in link}
         )

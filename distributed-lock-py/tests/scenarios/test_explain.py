@@ -10,8 +10,14 @@ from lock_support.scripted_cluster import ClusterSettings, InitialState, Scripte
 
 def said(cluster: ScriptedCluster, node_id: int) -> list[str]:
     """The lines of one node since the last look at it."""
-    lines = [explain.raft(note, "node{}".format) for node, note in cluster.notes if node == node_id]
-    cluster.notes = [(node, note) for node, note in cluster.notes if node != node_id]
+    lines = [
+        explain.raft(note, "node{}".format)
+        for node, note in cluster.notifications
+        if node == node_id
+    ]
+    cluster.notifications = [
+        (node, note) for node, note in cluster.notifications if node != node_id
+    ]
     return [line for line in lines if line is not None]
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from lock_manager.api.errors import NotLeader
 from lock_manager.api.member_addresses import Directory
-from lock_manager.core.raft import Accepted, Entry, Member, Refusal, Refused, Role
+from lock_manager.core.raft import Accepted, LogEntry, Member, Rejected, RejectReason, Role
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 TRANSFER_S = 1.5
 RECOVER_S = 3.0
 CHANGE_S = 2.0
-BRIEF = (Refusal.IN_PROGRESS, Refusal.NOT_READY)
+BRIEF = (RejectReason.IN_PROGRESS, RejectReason.NOT_READY)
 
 
 class Operators:
@@ -97,7 +97,7 @@ class Operators:
             if member.node_id in self._reached():
                 raise ApiError(409, "It lives, and has its disk", id=name)
         positions = frozenset(member.node_id for member in gone.values() if member is not None)
-        refused = self._core.give_up(positions, self._now_ms())
+        refused = self._core.force_remove(positions, self._now_ms())
         self._wake()
         if refused is not None:
             raise ApiError(409, "Not possible now", reason=refused.reason.value)
@@ -119,10 +119,10 @@ class Operators:
             await asyncio.sleep(0.01)
         return True
 
-    async def _committed(self, propose: Callable[[], Accepted | Refused]) -> None:
+    async def _committed(self, propose: Callable[[], Accepted | Rejected]) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CHANGE_S
-        while isinstance(result := propose(), Refused):
+        while isinstance(result := propose(), Rejected):
             self._wake()
             if result.reason not in BRIEF or loop.time() > deadline:
                 raise ApiError(409, "Not possible now", reason=result.reason.value)
@@ -133,7 +133,7 @@ class Operators:
         self._wake()
         await done
 
-    def applied(self, entry: Entry) -> None:
+    def applied(self, entry: LogEntry) -> None:
         """A log entry is final."""
         change = self._changes.pop(entry.index, None)
         if change is not None and not change[1].done():

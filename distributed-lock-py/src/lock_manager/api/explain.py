@@ -21,26 +21,26 @@ from lock_manager.core.locks.replies import (
 from lock_manager.core.raft import (
     CommitAdvanced,
     ElectionStarted,
-    EntriesRefused,
-    EntriesTaken,
+    EntriesAppended,
+    EntriesRejected,
     LeaderChanged,
-    Note,
+    Notification,
     SteppedDown,
-    Verdict,
-    VoteAsked,
     VoteCounted,
+    VoteDecided,
+    VoteReason,
     WonElection,
 )
 
 Name = Callable[[int], str]
 
 
-def raft(note: Note, name: Name) -> str | None:
+def raft(note: Notification, name: Name) -> str | None:
     """What Raft noted; None for what is told elsewhere."""
     match note:
         case ElectionStarted():
             return election(note, name)
-        case VoteAsked():
+        case VoteDecided():
             return vote(note, name)
         case VoteCounted():
             return counted(note, name)
@@ -53,9 +53,9 @@ def raft(note: Note, name: Name) -> str | None:
             return f"term {term}: {following}"
         case CommitAdvanced():
             return commit(note, name)
-        case EntriesTaken():
+        case EntriesAppended():
             return taken(note, name)
-        case EntriesRefused():
+        case EntriesRejected():
             return refused(note, name)
         case _:
             return None
@@ -72,21 +72,23 @@ def election(note: ElectionStarted, name: Name) -> str:
     return f"{text}: {name(note.leader_id)} has been silent for {note.silent_ms} ms"
 
 
-def vote(note: VoteAsked, name: Name) -> str:
+def vote(note: VoteDecided, name: Name) -> str:
     """A vote, or a pre-vote, that this node was asked for."""
     candidate = name(note.candidate)
-    if note.verdict is Verdict.GRANTED:
+    if note.reason is VoteReason.GRANTED:
         voted = "would vote" if note.pre_vote else "voted"
-        same = note.its_log == note.own_log
+        same = note.candidate_log == note.own_log
         as_new = "as new as mine" if same else f"newer than mine {note.own_log}"
-        return f"term {note.term}: {voted} for {candidate}, its log {note.its_log} is {as_new}"
-    other = "nobody" if note.other is None else name(note.other)
+        return (
+            f"term {note.term}: {voted} for {candidate}, its log {note.candidate_log} is {as_new}"
+        )
+    other = "nobody" if note.other_node is None else name(note.other_node)
     why = {
-        Verdict.LEADER_LIVES: f"{other} leads, and was heard lately",
-        Verdict.TERM_IS_OVER: "that term is over",
-        Verdict.VOTED: f"already voted for {other}",
-        Verdict.LOG_IS_BEHIND: f"its log {note.its_log} is older than mine {note.own_log}",
-    }[note.verdict]
+        VoteReason.LEADER_ACTIVE: f"{other} leads, and was heard lately",
+        VoteReason.STALE_TERM: "that term is over",
+        VoteReason.ALREADY_VOTED: f"already voted for {other}",
+        VoteReason.LOG_IS_BEHIND: f"its log {note.candidate_log} is older than mine {note.own_log}",
+    }[note.reason]
     return f"term {note.term}: refused {candidate}: {why}"
 
 
@@ -106,7 +108,7 @@ def commit(note: CommitAdvanced, name: Name) -> str:
     return f"commit {note.index}: the leader says so"
 
 
-def taken(note: EntriesTaken, name: Name) -> str:
+def taken(note: EntriesAppended, name: Name) -> str:
     first, leader = note.after[1] + 1, name(note.leader_id)
     entries = f"entry {first}" if first == note.last else f"entries {first} to {note.last}"
     text = f"log: {entries} from {leader}, after {note.after} as in its log"
@@ -115,7 +117,7 @@ def taken(note: EntriesTaken, name: Name) -> str:
     return f"{text}; what was here from {note.replaced} on differs from {leader}'s, and goes"
 
 
-def refused(note: EntriesRefused, name: Name) -> str:
+def refused(note: EntriesRejected, name: Name) -> str:
     return f"log: refused {name(note.leader_id)}'s entries: {note.after}, before them, is not here"
 
 

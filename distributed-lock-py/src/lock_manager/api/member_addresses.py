@@ -8,13 +8,13 @@ but when all nodes moved at once it is the flags that are right. So each is trie
 from __future__ import annotations
 
 from lock_manager.config import Config
-from lock_manager.core.peer_registry import PeerBook
+from lock_manager.core.peer_registry import PeerRegistry
 from lock_manager.core.raft import Configuration, Member
 from lock_manager.vendor.nodekit.config.addresses import Address
 
 
 class Directory:
-    def __init__(self, config: Config, book: PeerBook) -> None:
+    def __init__(self, config: Config, book: PeerRegistry) -> None:
         self._config = config
         self._book = book
 
@@ -36,7 +36,7 @@ class Directory:
         found: dict[int, tuple[str, ...]] = {}
         for member in members:
             addresses = (
-                self._book.places(member.node_id)[0],
+                self._book.announced_addresses(member.node_id)[0],
                 member.raft_addr,
                 self._by_flags(self._config.peers, member.node_id),
             )
@@ -49,7 +49,7 @@ class Directory:
         if member.node_id == self._config.position:
             return str(self._config.public_http_addr)
         return (
-            self._book.places(member.node_id)[1]
+            self._book.announced_addresses(member.node_id)[1]
             or member.http_addr
             or self._by_flags(self._config.peer_http_addrs, member.node_id)
         )
@@ -67,7 +67,7 @@ class Directory:
         """The position of a node that is to be added: where it was before, else its place in the
         flags, or the next one."""
         taken = {member.node_id for member in configuration.members}
-        before = self._book.position_before(name)
+        before = self._book.former_position(name)
         if before is not None:
             return before
         flags = [str(address) for address in self._config.peers]

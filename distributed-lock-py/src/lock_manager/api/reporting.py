@@ -22,16 +22,16 @@ from lock_manager.core.locks.replies import (
 from lock_manager.core.raft import (
     CommitAdvanced,
     ElectionStarted,
-    EntriesRefused,
-    EntriesTaken,
-    Forgetful,
+    EntriesAppended,
+    EntriesRejected,
+    InvalidMessage,
     LeaderChanged,
-    Note,
+    Notification,
+    PeerLostEntries,
     SteppedDown,
-    Suspicious,
-    TransferEnded,
-    VoteAsked,
+    TransferAborted,
     VoteCounted,
+    VoteDecided,
     WonElection,
 )
 from lock_manager.metrics import Metrics
@@ -57,16 +57,16 @@ class Reporter:
         self._is_rare = False  # something in a batch that is told to who comes later, too
         self.lecture = Explainer(log, events.publish)
 
-    def noted(self, note: Note) -> None:
+    def noted(self, note: Notification) -> None:
         """Something happened in Raft."""
         text = explain.raft(note, self.name) or ""
         match note:
             case ElectionStarted():
                 # Without a majority it asks for ever, several times a second, for the same term.
                 self.lecture.event(text)
-            case VoteAsked() | VoteCounted():
+            case VoteDecided() | VoteCounted():
                 self.lecture.event(text)
-            case CommitAdvanced() | EntriesTaken() | EntriesRefused():
+            case CommitAdvanced() | EntriesAppended() | EntriesRejected():
                 self.lecture.step(text)
             case WonElection(term):
                 log.info("%s", text)
@@ -81,13 +81,13 @@ class Reporter:
                 if name != self._config.node_id:  # a leader follows nobody
                     log.info("%s", text)
                 self._events.publish("leader", term=term, leader_id=name)
-            case TransferEnded(target):
+            case TransferAborted(target):
                 log.warning(
                     "leadership was not handed over to %s in time", self._directory.name(target)
                 )
-            case Suspicious(sender, what):
+            case InvalidMessage(sender, what):
                 self._complain(f"ignored a message from peer {sender}: it {what}")
-            case Forgetful(sender):
+            case PeerLostEntries(sender):
                 self._complain(
                     f"{self._directory.name(sender) or f'peer {sender}'} lacks entries that it "
                     "acknowledged: its disk lost them. Remove it, and add it again with an empty "

@@ -49,7 +49,7 @@ def why_no_leader(core: RaftCore, directory: Directory, missing: Mapping[int, st
         f"{directory.name(position) or f'node {position}'} at {where}"
         for position, where in missing.items()
     )
-    if core.founding:
+    if core.is_bootstrapping:
         why = "a new cluster begins when all of its nodes are there"
         return f"{why}; missing: {away}" if away else why
     return f"cannot reach {away}" if away else ""

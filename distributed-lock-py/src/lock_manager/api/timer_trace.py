@@ -31,7 +31,7 @@ class Countdown:
 
     def look(self, now_ms: int) -> None:
         core = self._core
-        if core.founding:
+        if core.is_bootstrapping:
             return
         deadline_ms = core.next_deadline_ms
         left_s = max(0, deadline_ms - now_ms + 999) // 1000

@@ -18,26 +18,26 @@ class ClusterClock:
     `now_ms` never decreases while this node is the leader.
     """
 
-    __slots__ = ("_seen_ms", "now_ms")
+    __slots__ = ("_last_monotonic_ms", "now_ms")
 
     def __init__(self) -> None:
         self.now_ms = 0
-        self._seen_ms: int | None = None
+        self._last_monotonic_ms: int | None = None
 
-    def lead(self, from_ms: int, monotonic_ms: int) -> None:
+    def start_leading(self, from_ms: int, monotonic_ms: int) -> None:
         """Start advancing the clock from `from_ms`, because this node became the leader.
 
         This may set the clock back. Time that passed during an earlier leadership of this node, and
         that no other node learned about, is discarded.
         """
         self.now_ms = from_ms
-        self._seen_ms = monotonic_ms
+        self._last_monotonic_ms = monotonic_ms
 
-    def follow(self) -> None:
+    def stop_leading(self) -> None:
         """Stop advancing the clock, because this node is no longer the leader."""
-        self._seen_ms = None
+        self._last_monotonic_ms = None
 
-    def hear(self, stamp_ms: int) -> None:
+    def advance_to(self, stamp_ms: int) -> None:
         """Move the clock forward to a timestamp received from another node."""
         self.now_ms = max(self.now_ms, stamp_ms)
 
@@ -46,7 +46,7 @@ class ClusterClock:
 
         A leader must call this at least once per heartbeat.
         """
-        if self._seen_ms is not None and monotonic_ms > self._seen_ms:
-            self.now_ms += min(monotonic_ms - self._seen_ms, MAX_STEP_MS)
-            self._seen_ms = monotonic_ms
+        if self._last_monotonic_ms is not None and monotonic_ms > self._last_monotonic_ms:
+            self.now_ms += min(monotonic_ms - self._last_monotonic_ms, MAX_STEP_MS)
+            self._last_monotonic_ms = monotonic_ms
         return self.now_ms

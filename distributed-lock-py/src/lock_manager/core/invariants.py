@@ -15,13 +15,13 @@ from lock_manager.core.raft import (
     AppendReply,
     Configuration,
     Effects,
-    Entry,
     HardState,
+    LogEntry,
     Message,
     Persist,
     RaftCore,
     RequestVote,
-    Restored,
+    RestoredState,
     Role,
     Snapshot,
     VoteReply,
@@ -29,23 +29,23 @@ from lock_manager.core.raft import (
 from lock_manager.core.raft.quorum import majority
 
 
-class InvariantBroken(AssertionError):
+class InvariantError(AssertionError):
     """A protocol invariant was violated. This always indicates a bug."""
 
 
-def _demand(holds: bool, promise: str) -> None:
-    if not holds:
-        raise InvariantBroken(promise)
+def _require(condition: bool, message: str) -> None:
+    if not condition:
+        raise InvariantError(message)
 
 
 class DiskImage:
     """An in-memory model of a store, which tests compare with the real store."""
 
-    def __init__(self, restored: Restored | None = None) -> None:
-        restored = restored or Restored()
+    def __init__(self, restored: RestoredState | None = None) -> None:
+        restored = restored or RestoredState()
         self.hard_state: HardState = restored.hard_state
         self.snapshot: Snapshot = restored.snapshot
-        self.entries: list[Entry] = list(restored.entries)
+        self.entries: list[LogEntry] = list(restored.entries)
 
     def apply(self, write: Persist) -> None:
         """Apply one write, and check that it leaves no gap or overlap in the log."""
@@ -57,23 +57,26 @@ class DiskImage:
             while self.entries and self.entries[-1].index >= write.truncate_from:
                 self.entries.pop()
         if write.compact_to is not None:
-            _demand(write.compact_to <= self.snapshot.index, "compacted above the snapshot")
+            _require(write.compact_to <= self.snapshot.index, "compacted above the snapshot")
             first = self.entries[0].index if self.entries else 1
             del self.entries[: max(0, write.compact_to - first + 1)]
         if write.entries:
-            after = self.entries[-1].index if self.entries else write.entries[0].index - 1
-            _demand(write.entries[0].index == after + 1, "the store's log has a gap or an overlap")
+            previous_index = self.entries[-1].index if self.entries else write.entries[0].index - 1
+            _require(
+                write.entries[0].index == previous_index + 1,
+                "the store's log has a gap or an overlap",
+            )
             if not self.entries:
-                _demand(
+                _require(
                     write.entries[0].index <= self.snapshot.index + 1,
                     "there is a gap between the stored snapshot and the stored log",
                 )
             self.entries.extend(write.entries)
 
     @property
-    def restored(self) -> Restored:
+    def restored(self) -> RestoredState:
         """The state that a node would load from this disk."""
-        return Restored(
+        return RestoredState(
             hard_state=self.hard_state, snapshot=self.snapshot, entries=tuple(self.entries)
         )
 
@@ -82,47 +85,47 @@ class DiskImage:
         """The index of the last stored entry, or of the snapshot if there are no entries."""
         return self.entries[-1].index if self.entries else self.snapshot.index
 
-    def holds(self, index: int, term: int) -> bool:
+    def contains(self, index: int, term: int) -> bool:
         """Return whether the entry is durable here, either in the log or in the snapshot."""
         if index <= self.snapshot.index:
             return True
         if not self.entries:
             return False
-        at = index - self.entries[0].index
-        return 0 <= at < len(self.entries) and self.entries[at].term == term
+        offset = index - self.entries[0].index
+        return 0 <= offset < len(self.entries) and self.entries[offset].term == term
 
 
 def check_node(core: RaftCore) -> None:
     """Check the state of one node. This is cheap enough to run after every step."""
     state, log = core.state, core.state.log
-    _demand(state.handed_out <= state.commit_index, "applied beyond the commit index")
-    _demand(state.commit_index <= log.last_index, "the commit index lies beyond the log")
-    _demand(
-        log.snapshot.index <= state.handed_out,
+    _require(state.delivered_index <= state.commit_index, "applied beyond the commit index")
+    _require(state.commit_index <= log.last_index, "the commit index lies beyond the log")
+    _require(
+        log.snapshot.index <= state.delivered_index,
         "the snapshot includes entries that were not applied",
     )
-    _demand(log.base_index <= log.snapshot.index, "compacted beyond the snapshot")
-    _demand(log.durable_index <= log.last_index, "the durable index lies beyond the log")
-    _demand(log.last_term <= state.term, "the log has an entry from a future term")
-    _demand(
-        (state.leading is not None) == (state.role is Role.LEADER),
+    _require(log.base_index <= log.snapshot.index, "compacted beyond the snapshot")
+    _require(log.durable_index <= log.last_index, "the durable index lies beyond the log")
+    _require(log.last_term <= state.term, "the log has an entry from a future term")
+    _require(
+        (state.leader_state is not None) == (state.role is Role.LEADER),
         "leader_state does not match the role",
     )
-    _demand(
+    _require(
         (state.leader_id == state.me) == (state.role is Role.LEADER),
         "leader_id does not match the role",
     )
     if state.role is Role.CANDIDATE:
-        _demand(state.voted_for == state.me, "a candidate did not vote for itself")
-    if state.leading is not None:
-        noop_term = log.term_at(state.leading.noop_index)
-        _demand(noop_term in (None, state.term), "a leader overwrote its own log")
-        _demand(log.last_index >= state.leading.noop_index, "a leader truncated its own log")
-        for progress in state.leading.peers.values():
-            _demand(
+        _require(state.voted_for == state.me, "a candidate did not vote for itself")
+    if state.leader_state is not None:
+        noop_term = log.term_at(state.leader_state.noop_index)
+        _require(noop_term in (None, state.term), "a leader overwrote its own log")
+        _require(log.last_index >= state.leader_state.noop_index, "a leader truncated its own log")
+        for progress in state.leader_state.peers.values():
+            _require(
                 progress.match_index < progress.next_index, "next_index is not above match_index"
             )
-            _demand(
+            _require(
                 progress.match_index <= log.last_index,
                 "a peer's match_index lies beyond the leader's log",
             )
@@ -143,56 +146,58 @@ class RaftChecker:
         self.votes: dict[tuple[int, int], int] = {}  # (node, term) -> its durable vote
         # (index, term) -> (term of the previous entry, content)
         self.entries: dict[tuple[int, int], tuple[int, object]] = {}
-        self.final: dict[int, tuple[int, object]] = {}  # Applied entries: index -> (term, content).
+        self.applied: dict[
+            int, tuple[int, object]
+        ] = {}  # Applied entries: index -> (term, content).
         # The highest committed entry: its index and term, the term of the leader that committed it,
         # and the configuration at that time.
         self.committed_index = 0
         self.committed_term = 0
         self.committed_by_term = 0
         self.committed_in = Configuration()
-        self._lost: dict[int, DiskImage] = {}  # The last disk image of each wiped node.
+        self._lost_disks: dict[int, DiskImage] = {}  # The last disk image of each wiped node.
         # Node -> (term, commit index) last seen in the node's current incarnation.
-        self._seen: dict[int, tuple[int, int]] = {}
+        self._last_seen: dict[int, tuple[int, int]] = {}
         # (node, read ID) -> commit index when the read began.
-        self._asked: dict[tuple[int, int], int] = {}
+        self._read_start_indexes: dict[tuple[int, int], int] = {}
 
     # Inputs
 
-    def started(self, node: int, disk: DiskImage) -> None:
+    def on_start(self, node: int, disk: DiskImage) -> None:
         """Record that a node started or restarted. `disk` holds what is known to be durable."""
         self.disks[node] = disk
-        self._seen.pop(node, None)
+        self._last_seen.pop(node, None)
         self.check_durable()
 
-    def wiped(self, node: int) -> None:
+    def on_wipe(self, node: int) -> None:
         """Record that a node lost its disk.
 
         The node's earlier votes are forgotten, because its peers no longer count its votes. Entries
         that were committed with the help of the lost disk still count as having been durable there.
         """
         self.votes = {key: vote for key, vote in self.votes.items() if key[0] != node}
-        self._lost[node] = self.disks[node]
+        self._lost_disks[node] = self.disks[node]
 
-    def asked(self, node: int, read_id: int) -> None:
+    def on_read(self, node: int, read_id: int) -> None:
         """Record the start of a linearizable read, which must see everything committed so far."""
-        self._asked[node, read_id] = self.committed_index
+        self._read_start_indexes[node, read_id] = self.committed_index
 
-    def stored(self, node: int, write: Persist) -> None:
+    def on_write(self, node: int, write: Persist) -> None:
         """Record a synced write. Call this in write order, before `RaftCore.persisted`."""
         disk = self.disks[node]
         before = disk.hard_state
         disk.apply(write)
         after = disk.hard_state
-        _demand(after.term >= before.term, "the stored term decreased")
+        _require(after.term >= before.term, "the stored term decreased")
         if after.voted_for is not None:
             vote = self.votes.setdefault((node, after.term), after.voted_for)
-            _demand(vote == after.voted_for, f"node {node} voted twice in term {after.term}")
+            _require(vote == after.voted_for, f"node {node} voted twice in term {after.term}")
         elif after.term == before.term:
-            _demand(before.voted_for is None, "the stored vote was cleared within its term")
+            _require(before.voted_for is None, "the stored vote was cleared within its term")
         if write.truncate_from is not None or write.snapshot is not None:
             self.check_durable()  # No other write removes entries from a disk.
 
-    def drained(self, node: int, core: RaftCore, effects: Effects) -> None:
+    def on_drain(self, node: int, core: RaftCore, effects: Effects) -> None:
         """Check the effects of one drain. Call this before carrying any of them out."""
         check_node(core)
         self._check_monotonic(node, core)
@@ -201,50 +206,50 @@ class RaftChecker:
         self._check_sent(node, core, effects.messages)
         if core.role is Role.LEADER:
             leader = self.leaders.setdefault(core.term, node)
-            _demand(leader == node, f"two leaders in term {core.term}: {leader} and {node}")
+            _require(leader == node, f"two leaders in term {core.term}: {leader} and {node}")
         self._check_commit(node, core)
         for entry in effects.committed:
-            known = self.final.setdefault(entry.index, (entry.term, self._content(entry)))
-            _demand(
+            known = self.applied.setdefault(entry.index, (entry.term, self._content(entry)))
+            _require(
                 known == (entry.term, self._content(entry)),
                 f"index {entry.index} was applied as two different entries",
             )
         for ready in effects.reads_ready:
-            asked = self._asked.pop((node, ready.read_id), 0)
-            _demand(
-                ready.index >= asked,
+            min_index = self._read_start_indexes.pop((node, ready.read_id), 0)
+            _require(
+                ready.index >= min_index,
                 "a read would miss an entry that was committed before it began",
             )
 
     # Checks
 
-    def _content(self, entry: Entry) -> object:
+    def _content(self, entry: LogEntry) -> object:
         return (entry.kind, entry.payload) if self.contents else None
 
     def _check_monotonic(self, node: int, core: RaftCore) -> None:
-        term, commit_index = self._seen.get(node, (self.disks[node].hard_state.term, 0))
-        _demand(core.term >= term, "the term decreased")
-        _demand(core.commit_index >= commit_index, "the commit index decreased")
-        self._seen[node] = (core.term, core.commit_index)
+        term, commit_index = self._last_seen.get(node, (self.disks[node].hard_state.term, 0))
+        _require(core.term >= term, "the term decreased")
+        _require(core.commit_index >= commit_index, "the commit index decreased")
+        self._last_seen[node] = (core.term, core.commit_index)
 
-    def _check_matching(self, core: RaftCore, entries: Iterable[Entry]) -> None:
+    def _check_matching(self, core: RaftCore, entries: Iterable[LogEntry]) -> None:
         """Check the Log Matching property.
 
         By induction, it is enough that each (index, term) always has the same content and the same
         predecessor.
         """
-        before: int | None = None
+        previous_term: int | None = None
         for entry in entries:
-            if before is None:
-                before = core.entry_term(entry.index - 1) or 0
+            if previous_term is None:
+                previous_term = core.entry_term(entry.index - 1) or 0
             known = self.entries.setdefault(
-                (entry.index, entry.term), (before, self._content(entry))
+                (entry.index, entry.term), (previous_term, self._content(entry))
             )
-            _demand(
-                known == (before, self._content(entry)),
+            _require(
+                known == (previous_term, self._content(entry)),
                 f"two different logs share index {entry.index}, term {entry.term}",
             )
-            before = entry.term
+            previous_term = entry.term
 
     def _check_sent(self, node: int, core: RaftCore, messages: Iterable[Message]) -> None:
         """Check that no message promises state that is not yet durable."""
@@ -253,20 +258,20 @@ class RaftChecker:
             match message:
                 case VoteReply(granted=True, pre_vote=False):
                     vote = HardState(message.term, message.to)
-                    _demand(disk.hard_state == vote, "a vote was sent before it was durable")
+                    _require(disk.hard_state == vote, "a vote was sent before it was durable")
                 case RequestVote(pre_vote=False):
                     vote = HardState(message.term, node)
-                    _demand(
+                    _require(
                         disk.hard_state == vote, "a vote request was sent before it was durable"
                     )
                 case AppendReply(success=True) if message.match_index and message.term == core.term:
                     # An entry without a known term has been compacted. It is therefore committed,
                     # and its index alone identifies it.
                     term = core.entry_term(message.match_index)
-                    _demand(
+                    _require(
                         message.match_index <= disk.last_index
                         if term is None
-                        else disk.holds(message.match_index, term),
+                        else disk.contains(message.match_index, term),
                         "entries were acknowledged before they were durable",
                     )
                 case _:
@@ -282,7 +287,7 @@ class RaftChecker:
             self.committed_in = core.configuration
             self.check_durable()
         if core.role is Role.LEADER and core.term >= self.committed_by_term:
-            _demand(
+            _require(
                 core.snapshot_index >= self.committed_index
                 or core.entry_term(self.committed_index) == self.committed_term,
                 f"leader {node} of term {core.term} lacks committed entry {self.committed_index}",
@@ -293,18 +298,18 @@ class RaftChecker:
         voters = self.committed_in.voters
         if not voters:
             return
-        holding = sum(
+        replicas = sum(
             1
             for voter in voters
             if any(
-                disk.holds(self.committed_index, self.committed_term)
-                for disk in (self.disks.get(voter), self._lost.get(voter))
+                disk.contains(self.committed_index, self.committed_term)
+                for disk in (self.disks.get(voter), self._lost_disks.get(voter))
                 if disk is not None
             )
         )
-        _demand(
-            holding >= majority(len(voters)),
-            f"committed entry {self.committed_index} is durable on {holding} of {len(voters)}",
+        _require(
+            replicas >= majority(len(voters)),
+            f"committed entry {self.committed_index} is durable on {replicas} of {len(voters)}",
         )
 
 
@@ -317,10 +322,12 @@ def check_logs_match(cores: Mapping[int, RaftCore]) -> None:
     nodes = sorted(cores)
     for position, first in enumerate(nodes):
         for second in nodes[position + 1 :]:
-            one, other = cores[first], cores[second]
-            low = max(one.state.log.base_index, other.state.log.base_index) + 1
+            first_core, second_core = cores[first], cores[second]
+            low = max(first_core.state.log.base_index, second_core.state.log.base_index) + 1
             agree = False
-            for index in range(min(one.last_index, other.last_index), low - 1, -1):
-                same = one.entry_term(index) == other.entry_term(index)
-                _demand(same or not agree, f"logs of {first} and {second} differ below {index + 1}")
+            for index in range(min(first_core.last_index, second_core.last_index), low - 1, -1):
+                same = first_core.entry_term(index) == second_core.entry_term(index)
+                _require(
+                    same or not agree, f"logs of {first} and {second} differ below {index + 1}"
+                )
                 agree = agree or same

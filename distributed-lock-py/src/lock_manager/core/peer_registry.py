@@ -40,13 +40,13 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     position: int
     node_id: str
     store_id: str
-    founders: int = 0  # The length of the sender's --peers, or 0 if it was started with --join.
+    initial_size: int = 0  # The length of the sender's --peers, or 0 if it was started with --join.
     # The sender's addresses. They are set only if it has moved or has --advertise_* flags.
     raft_addr: str = ""
     http_addr: str = ""
 
 
-class PeerBook:
+class PeerRegistry:
     """A registry that validates the handshakes of peers and remembers their identities.
 
     Args:
@@ -58,35 +58,42 @@ class PeerBook:
     def __init__(
         self,
         me: Hello,
-        bound: Mapping[int, PeerIdentity],
+        bindings: Mapping[int, PeerIdentity],
         bind: Callable[[PeerIdentity], None],
     ) -> None:
         self._me = me
-        self._bound = dict(bound)
+        self._bindings = dict(bindings)
         self._bind = bind
         self._configuration = Configuration()
         # The latest handshake of each peer since its recorded address last changed.
-        self._heard: dict[int, Hello] = {}
+        self._handshakes: dict[int, Hello] = {}
 
-    def follow(self, configuration: Configuration) -> None:
+    def update_configuration(self, configuration: Configuration) -> None:
         """Switch to a new configuration.
 
         A newly added member may have a new store, so any old binding of its position is cleared.
         """
-        before = self._configuration
-        for gone in before.members:
-            if configuration.get(gone.node_id) is None and gone.node_id != self._me.position:
-                self._remember(PeerIdentity(gone.node_id, self.name(gone.node_id), gone.store_id))
+        previous = self._configuration
+        for old_member in previous.members:
+            if (
+                configuration.get(old_member.node_id) is None
+                and old_member.node_id != self._me.position
+            ):
+                self._store_binding(
+                    PeerIdentity(
+                        old_member.node_id, self.name(old_member.node_id), old_member.store_id
+                    )
+                )
         self._configuration = configuration
-        for member in configuration.members if before.members else ():
+        for member in configuration.members if previous.members else ():
             position = member.node_id
-            earlier = before.get(position)
-            if earlier is None and position in self._bound:
-                self._remember(PeerIdentity(position, "", ""))
-            if earlier is None or _places(earlier) != _places(member):
-                self._heard.pop(position, None)
+            previous_member = previous.get(position)
+            if previous_member is None and position in self._bindings:
+                self._store_binding(PeerIdentity(position, "", ""))
+            if previous_member is None or _addresses(previous_member) != _addresses(member):
+                self._handshakes.pop(position, None)
 
-    def judge(self, hello: Hello) -> str | None:
+    def validate(self, hello: Hello) -> str | None:
         """Check a peer's handshake, and bind the peer to its position if it is new.
 
         Returns:
@@ -105,8 +112,8 @@ class PeerBook:
         if not hello.node_id or not hello.store_id:
             return f"the peer {hello.node_id!r} sent an empty node ID or store ID"
         if not self._configuration.members:
-            return self._judge_before_there_is_a_cluster(hello)
-        expected = self.expected(position)
+            return self._validate_before_bootstrap(hello)
+        expected = self.expected_identity(position)
         if expected is None:
             return f"position {position} is not a member of this cluster"
         for member in self._configuration.members:
@@ -119,23 +126,26 @@ class PeerBook:
                 f"node {hello.node_id!r} has a different store than before, so its disk was lost: "
                 "remove the node and add it again"
             )
-        self._heard[position] = hello
-        found = PeerIdentity(position, hello.node_id, hello.store_id)
+        self._handshakes[position] = hello
+        identity = PeerIdentity(position, hello.node_id, hello.store_id)
         if "" in (expected.node_id, expected.store_id):
-            self._remember(found)
+            self._store_binding(identity)
         return None
 
-    def _judge_before_there_is_a_cluster(self, hello: Hello) -> str | None:
+    def _validate_before_bootstrap(self, hello: Hello) -> str | None:
         """Accept any peer that agrees on the size of the cluster, without binding it."""
-        if 0 not in (hello.founders, self._me.founders) and hello.founders != self._me.founders:
+        if (
+            0 not in (hello.initial_size, self._me.initial_size)
+            and hello.initial_size != self._me.initial_size
+        ):
             return (
-                f"the peer's --peers lists {hello.founders} nodes, but that of "
-                f"{self._me.node_id!r} lists {self._me.founders}"
+                f"the peer's --peers lists {hello.initial_size} nodes, but that of "
+                f"{self._me.node_id!r} lists {self._me.initial_size}"
             )
-        self._heard[hello.position] = hello
+        self._handshakes[hello.position] = hello
         return None
 
-    def expected(self, position: int) -> PeerIdentity | None:
+    def expected_identity(self, position: int) -> PeerIdentity | None:
         """Return the identity of the member at `position`, or `None` if there is no member.
 
         Fields that are not known yet are empty strings.
@@ -143,41 +153,41 @@ class PeerBook:
         member = self._configuration.get(position)
         if member is None:
             return None
-        seen = self._bound.get(position)
+        binding = self._bindings.get(position)
         return PeerIdentity(
             position,
-            member.name or (seen.node_id if seen is not None else ""),
-            member.store_id or (seen.store_id if seen is not None else ""),
+            member.name or (binding.node_id if binding is not None else ""),
+            member.store_id or (binding.store_id if binding is not None else ""),
         )
 
     def name(self, position: int) -> str:
         """Return the `--id` of the node at `position`, or an empty string if it is unknown."""
         if position == self._me.position:
             return self._me.node_id
-        expected = self.expected(position)
+        expected = self.expected_identity(position)
         if expected is not None and expected.node_id:
             return expected.node_id
-        heard = self._heard.get(position)
-        return heard.node_id if heard is not None else ""
+        handshake = self._handshakes.get(position)
+        return handshake.node_id if handshake is not None else ""
 
-    def places(self, position: int) -> tuple[str, str]:
+    def announced_addresses(self, position: int) -> tuple[str, str]:
         """Return the Raft and HTTP addresses that a node announced, or empty strings."""
-        hello = self._me if position == self._me.position else self._heard.get(position)
+        hello = self._me if position == self._me.position else self._handshakes.get(position)
         return (hello.raft_addr, hello.http_addr) if hello is not None else ("", "")
 
-    def position_before(self, name: str) -> int | None:
+    def former_position(self, name: str) -> int | None:
         """Return the position that a removed node used to have, if it is known."""
         members = self._configuration
         return next(
             (
                 position
-                for position, peer in self._bound.items()
+                for position, peer in self._bindings.items()
                 if peer.node_id == name and members.get(position) is None
             ),
             None,
         )
 
-    def unrecorded(self) -> Member | None:
+    def unrecorded_member(self) -> Member | None:
         """Return a member whose identity or addresses are out of date in the configuration.
 
         The result contains the current values, and the leader proposes it as an update. It may
@@ -185,28 +195,28 @@ class PeerBook:
         """
         for member in self._configuration.members:
             position = member.node_id
-            who: PeerIdentity | Hello | None = self._bound.get(position)
+            identity: PeerIdentity | Hello | None = self._bindings.get(position)
             if position == self._me.position:
-                who = self._me
+                identity = self._me
             name, store_id = member.name, member.store_id
-            if not (name and store_id) and who is not None and who.store_id:
-                name, store_id = who.node_id, who.store_id
-            raft_addr, http_addr = self.places(position)
-            met = msgspec.structs.replace(
+            if not (name and store_id) and identity is not None and identity.store_id:
+                name, store_id = identity.node_id, identity.store_id
+            raft_addr, http_addr = self.announced_addresses(position)
+            updated = msgspec.structs.replace(
                 member,
                 name=name,
                 store_id=store_id,
                 raft_addr=raft_addr or member.raft_addr,
                 http_addr=http_addr or member.http_addr,
             )
-            if met != member:
-                return met
+            if updated != member:
+                return updated
         return None
 
-    def _remember(self, peer: PeerIdentity) -> None:
-        self._bound[peer.position] = peer
+    def _store_binding(self, peer: PeerIdentity) -> None:
+        self._bindings[peer.position] = peer
         self._bind(peer)
 
 
-def _places(member: Member) -> tuple[str, str]:
+def _addresses(member: Member) -> tuple[str, str]:
     return member.raft_addr, member.http_addr

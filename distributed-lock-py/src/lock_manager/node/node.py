@@ -39,18 +39,18 @@ from lock_manager.core.locks.commands import (
     encode_batch,
 )
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.peer_registry import PROTOCOL, Hello, PeerBook
+from lock_manager.core.peer_registry import PROTOCOL, Hello, PeerRegistry
 from lock_manager.core.raft import (
     Accepted,
+    BootstrapStatus,
     Configuration,
     ConfigurationChanged,
     ConfigurationCommitted,
-    Entry,
     EntryKind,
-    Founder,
+    LogEntry,
     Member,
     Message,
-    Note,
+    Notification,
     RaftConfig,
     Role,
     SteppedDown,
@@ -106,7 +106,7 @@ class Node:
         self._core = RaftCore(raft, store.restored, random.SystemRandom().randrange, self._now_ms())
         self._machine = LockMachine()
         self._applied = 0
-        self._behind: deque[Entry] = deque()  # committed, and not applied yet
+        self._behind: deque[LogEntry] = deque()  # committed, and not applied yet
         self._clock = ClusterClock()
         self._proposals = Proposals()
         self._batching = BatchScheduler(self._loop, lambda: self._proposals.unproposed, self._wake)
@@ -121,7 +121,7 @@ class Node:
         self._full = False  # the disk
         self._may_yield_s = 0.0
         self._transfer: asyncio.Task[None] | None = None
-        self.book = PeerBook(self.me, store.peers, store.bind_peer)
+        self.book = PeerRegistry(self.me, store.peers, store.bind_peer)
         self._directory = Directory(config, self.book)
         self._reporter = Reporter(config, metrics, events, self._directory)
         self.operators = Operators(
@@ -160,17 +160,21 @@ class Node:
 
     def admit(self, hello: Hello) -> str | None:
         """A peer greets: why it is refused, or None. It may say that it has moved."""
-        before = self.book.places(hello.position)
-        refusal = self.book.judge(hello)
-        if refusal is None and self.book.places(hello.position) != before:
+        before = self.book.announced_addresses(hello.position)
+        refusal = self.book.validate(hello)
+        if refusal is None and self.book.announced_addresses(hello.position) != before:
             self._dial()
         return refusal
 
     def on_messages(self, position: int, messages: Sequence[Message]) -> None:
         now = self._now_ms()
-        if self._core.founding and self.links is not None and position not in self.links.connected:
+        if (
+            self._core.is_bootstrapping
+            and self.links is not None
+            and position not in self.links.connected
+        ):
             # A founding that cannot reach all founders begins nothing, yet binds their stores.
-            messages = [message for message in messages if not isinstance(message, Founder)]
+            messages = [message for message in messages if not isinstance(message, BootstrapStatus)]
         for message in messages:
             self._core.step(message, now)
         self._flush()
@@ -277,14 +281,14 @@ class Node:
                 self._store.submit(effects.persist, leading=self._leads)
             if effects.restore is not None:
                 self._restore(effects.restore.index, effects.restore.data)
-            for note in effects.notes:
+            for note in effects.notifications:
                 self._note(note)
             self._behind.extend(effects.committed)
             self._catch_up(until_s)
             for ready in effects.reads_ready:
                 self._reads.confirm(ready.read_id, ready.index)
             self._reads.serve(self._applied)
-            for read_id in effects.reads_refused:
+            for read_id in effects.reads_rejected:
                 self._reads.refuse(read_id, self.operators.elsewhere())
             if effects.committed:
                 self._propose()
@@ -316,7 +320,7 @@ class Node:
         """Go on with cluster time; and before any other command of this term, also of requests
         that came in the turn of the election, tell the machine that there is a new leader."""
         self._begun_term = self._core.term
-        self._clock.lead(max(self._core.stamp_ms, self._machine.now_ms), self._now_ms())
+        self._clock.start_leading(max(self._core.stamp_ms, self._machine.now_ms), self._now_ms())
         self._logged_ms = self._clock.now_ms
         self._proposals.put_back([Pending(LeaderStarted(), None)])
 
@@ -324,7 +328,7 @@ class Node:
         """When the log needs the time though nobody asks for anything; None: it does not, or a
         batch that is on its way brings it."""
         due = self._machine.next_due_ms()
-        if due is None or self._proposals.batches_under_way or self._core.transferring:
+        if due is None or self._proposals.batches_under_way or self._core.is_transferring:
             return None
         return max(min(due, self._logged_ms + STAMP_EVERY_MS), self._machine.now_ms + 1)
 
@@ -345,7 +349,7 @@ class Node:
 
     # --------------------------------------------------------------------------------------- apply
 
-    def _apply(self, entry: Entry) -> None:
+    def _apply(self, entry: LogEntry) -> None:
         self._applied = entry.index
         own = self._proposals.take_proposed(entry.index, entry.term)
         self.operators.applied(entry)
@@ -354,7 +358,7 @@ class Node:
             return
         batch = own.batch if own is not None else decode_batch(entry.payload)
         outcomes = self._machine.apply(entry.index, batch)
-        self._clock.hear(self._machine.now_ms)  # after a restart the log knows the time best
+        self._clock.advance_to(self._machine.now_ms)  # after a restart the log knows the time best
         follow_up: list[Command] = []
         if own is not None:
             self._metrics.commit_ms.observe((perf_counter() - own.since_s) * 1000)
@@ -384,7 +388,7 @@ class Node:
             elif (read := self._snapshots.read_some()) is not None:
                 self._snapshots.scrap(self._machine)
                 self._applied, self._machine = read
-                self._clock.hear(self._machine.now_ms)
+                self._clock.advance_to(self._machine.now_ms)
             if perf_counter() > until_s:
                 self._wake()
                 return
@@ -404,7 +408,7 @@ class Node:
 
     # --------------------------------------------------------------------------------------- notes
 
-    def _note(self, note: Note) -> None:
+    def _note(self, note: Notification) -> None:
         self._reporter.noted(note)
         match note:
             case WonElection():
@@ -413,7 +417,7 @@ class Node:
                     self._make_way()
             case SteppedDown():
                 if not self._leads:
-                    self._clock.follow()
+                    self._clock.stop_leading()
                 self._give_up_leadership()
             case ConfigurationChanged(_, configuration):
                 self._follow_configuration(configuration)
@@ -430,7 +434,7 @@ class Node:
         self.operators.leadership_lost()
 
     def _follow_configuration(self, configuration: Configuration) -> None:
-        self.book.follow(configuration)
+        self.book.update_configuration(configuration)
         self._dial()
 
     def _dial(self) -> None:
@@ -440,7 +444,7 @@ class Node:
     def _record_members(self) -> None:
         """Write into the configuration who was met (guarantee 10), and where."""
         if self._leads:
-            member = self.book.unrecorded()
+            member = self.book.unrecorded_member()
             if member is not None:
                 self._core.update(member)
 
@@ -527,7 +531,7 @@ class Node:
         members = [m for m in self._core.configuration.members if m.node_id != self.me.position]
         return {
             self._directory.name(member.node_id)
-            or f"node {member.node_id}": f"{self._config.check_cluster_secret}://{self._directory.http_addr(member)}"
+            or f"node {member.node_id}": f"{self._config.scheme}://{self._directory.http_addr(member)}"
             for member in members
         }
 
@@ -548,7 +552,7 @@ class Node:
             self.links.measure(metrics)
         return metrics
 
-    def not_ready_because(self) -> str | None:
+    def not_ready_reason(self) -> str | None:
         if self._stopping:
             return "The node is stopping"
         if self._snapshots.reading:
@@ -594,7 +598,7 @@ def introduction(config: Config, store: Store) -> Hello:
         position=config.position,
         node_id=config.node_id,
         store_id=store.store_id,
-        founders=0 if config.join else len(config.peers),
+        initial_size=0 if config.join else len(config.peers),
         raft_addr=str(raft_addr or ""),
         http_addr=str(http_addr or ""),
     )

@@ -26,7 +26,7 @@ from typing import NamedTuple
 import msgspec
 
 from lock_manager.core.peer_registry import PeerIdentity
-from lock_manager.core.raft import Persist, Restored, Snapshot
+from lock_manager.core.raft import Persist, RestoredState, Snapshot
 from lock_manager.storage import tables
 from lock_manager.storage.disk_reserve import NoRoom, Room, lacks_room
 from lock_manager.storage.errors import CorruptStore, StoreError, StoreFailed
@@ -152,7 +152,7 @@ class Store:
         identity = self._data_dir.identity
         if identity is None:
             raise CorruptStore("the file identity.json beside it is missing")
-        took_part = self.restored != Restored()
+        took_part = self.restored != RestoredState()
         if took_part and identity.owner.position != owner.position:
             raise ConfigError(f"{self._data_dir.path} {identity.belongs(owner)}")
         self.moved = identity.moved or (took_part and identity.owner != owner)

@@ -19,11 +19,11 @@ import msgspec
 from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import (
     Configuration,
-    Entry,
     EntryKind,
     HardState,
+    LogEntry,
     Persist,
-    Restored,
+    RestoredState,
     Snapshot,
 )
 from lock_manager.storage.errors import CorruptStore
@@ -132,7 +132,7 @@ def apply(connection: sqlite3.Connection, extent: Extent, write: Persist) -> Non
 APPEND = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?)"
 
 
-def append(connection: sqlite3.Connection, extent: Extent, entry: Entry) -> None:
+def append(connection: sqlite3.Connection, extent: Extent, entry: LogEntry) -> None:
     """Writes one entry behind the last, as a transaction of its own; must be called outside of
     any."""
     if entry.index != extent.last_index + 1:
@@ -142,7 +142,7 @@ def append(connection: sqlite3.Connection, extent: Extent, entry: Entry) -> None
     extent.last_index = entry.index
 
 
-def _row(entry: Entry, commits: int) -> tuple[int, int, int, bytes, int, int]:
+def _row(entry: LogEntry, commits: int) -> tuple[int, int, int, bytes, int, int]:
     index, term, kind, payload = entry.index, entry.term, entry.kind, entry.payload
     return index, term, kind, payload, commits, entry_checksum(index, term, kind, payload, commits)
 
@@ -193,7 +193,7 @@ def bind_peer(connection: sqlite3.Connection, peer: PeerIdentity) -> None:
 # ------------------------------------------------------------------------------------ reading back
 
 
-def load(connection: sqlite3.Connection) -> tuple[Restored, Extent]:
+def load(connection: sqlite3.Connection) -> tuple[RestoredState, Extent]:
     """Everything that Raft stored, each row checked; raises CorruptStore."""
     states = connection.execute(
         "SELECT term, voted_for, first_index, last_index, commits, crc FROM state"
@@ -209,7 +209,9 @@ def load(connection: sqlite3.Connection) -> tuple[Restored, Extent]:
         raise CorruptStore(
             f"the log begins at {first_index}, the snapshot ends at {snapshot.index}"
         )
-    restored = Restored(hard_state=extent.hard_state, snapshot=snapshot, entries=tuple(entries))
+    restored = RestoredState(
+        hard_state=extent.hard_state, snapshot=snapshot, entries=tuple(entries)
+    )
     return restored, extent
 
 
@@ -258,12 +260,12 @@ def _load_snapshot(connection: sqlite3.Connection) -> Snapshot:
     return Snapshot(index, term, configuration, b"".join(chunk[2] for chunk in chunks))
 
 
-def _load_entries(connection: sqlite3.Connection, extent: Extent) -> list[Entry]:
+def _load_entries(connection: sqlite3.Connection, extent: Extent) -> list[LogEntry]:
     """The log; `extent` is brought up to its end."""
     rows: Iterable[tuple[Any, ...]] = connection.execute(
         "SELECT log_index, term, kind, payload, commits, crc FROM entries ORDER BY log_index"
     )
-    entries: list[Entry] = []
+    entries: list[LogEntry] = []
     expected, last_term = extent.first_index, 0
     for index, term, kind, payload, commits, crc in rows:
         if index != expected:
@@ -280,7 +282,7 @@ def _load_entries(connection: sqlite3.Connection, extent: Extent) -> list[Entry]
                 raise CorruptStore(
                     f"entry {index} came with commit {commits}, not {extent.commits}"
                 )
-        entries.append(Entry(index, term, EntryKind(kind), payload))
+        entries.append(LogEntry(index, term, EntryKind(kind), payload))
         expected, last_term = index + 1, term
     if expected != extent.last_index + 1:
         raise CorruptStore(f"entry {expected} is missing")

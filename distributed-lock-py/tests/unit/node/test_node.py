@@ -28,11 +28,11 @@ from lock_manager.core.locks.commands import (
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Released, Reply, TimedOut
 from lock_manager.core.raft import (
+    BootstrapStatus,
     Configuration,
-    Entry,
     EntryKind,
-    Founder,
     HardState,
+    LogEntry,
     Member,
     Persist,
     Role,
@@ -74,7 +74,7 @@ class Alone:
         self.batches: list[Batch] = []
         apply = self.node._apply
 
-        def watched(entry: Entry) -> None:
+        def watched(entry: LogEntry) -> None:
             if entry.kind is EntryKind.COMMAND:
                 self.batches.append(decode_batch(entry.payload))
             apply(entry)
@@ -134,7 +134,7 @@ async def test_the_first_founder_binds_no_store_until_it_reaches_every_founder(
         links.connected = reached
         for peer in (2, 3):
             member = Member(node_id=peer, name=f"node{peer}", store_id=f"store{peer}")
-            there = Founder(sender=peer, to=1, term=0, member=member, founding=b"")
+            there = BootstrapStatus(sender=peer, to=1, term=0, member=member, payload=b"")
             first.node.on_messages(peer, [there])
         assert len(first.node._core.configuration.members) == members
     await first.node.stop()

@@ -142,7 +142,7 @@ def test_one_that_only_has_the_founding_remembers_the_cluster() -> None:
     founders = Founders()
     for node in (1, 2, 3):
         founders.start(node)
-    while founders.cores[1].founding:
+    while founders.cores[1].is_bootstrapping:
         founders.now_ms += 1
         for core in founders.cores.values():
             core.tick(founders.now_ms)

@@ -12,17 +12,17 @@ from lock_manager.core.raft import (
     AppendReply,
     Configuration,
     ConfigurationCommitted,
-    Entry,
     EntryKind,
     HardState,
     InstallSnapshot,
+    LogEntry,
     Member,
     RaftConfig,
     RaftCore,
-    Refusal,
-    Refused,
+    Rejected,
+    RejectReason,
     RequestVote,
-    Restored,
+    RestoredState,
     Role,
     SteppedDown,
     VoteReply,
@@ -62,7 +62,7 @@ def test_a_vote_of_a_term_that_passed_meanwhile_never_leaves() -> None:
 def test_entries_are_acknowledged_once_for_all_that_became_durable() -> None:
     core = make(2)
     for index in (1, 2, 3):
-        entry = Entry(index, 1, EntryKind.COMMAND, b"x")
+        entry = LogEntry(index, 1, EntryKind.COMMAND, b"x")
         append = AppendEntries(
             sender=1,
             to=2,
@@ -82,7 +82,7 @@ def test_entries_are_acknowledged_once_for_all_that_became_durable() -> None:
 
 def test_a_heartbeat_is_answered_at_once_but_only_vouches_for_what_is_durable() -> None:
     core = make(2)
-    entry = Entry(1, 1, EntryKind.COMMAND, b"x")
+    entry = LogEntry(1, 1, EntryKind.COMMAND, b"x")
     core.step(AppendEntries(sender=1, to=2, term=1, prev_index=0, prev_term=0, entries=(entry,)), 1)
     effects = core.drain()
     core.step(AppendEntries(sender=1, to=2, term=1, prev_index=1, prev_term=1, read_round=5), 1)
@@ -193,15 +193,15 @@ def test_a_removed_node_that_is_dead_is_given_up() -> None:
 
 
 def test_proposals_are_refused_with_a_reason() -> None:
-    assert make().propose([b"x"]) == Refused(Refusal.NOT_LEADER)
+    assert make().propose([b"x"]) == Rejected(RejectReason.NOT_LEADER)
     core = leader(max_uncommitted_bytes=100)
     assert isinstance(core.propose([b"x" * 101]), Accepted)
-    assert core.propose([b"x"]) == Refused(Refusal.OVERLOADED)
+    assert core.propose([b"x"]) == Rejected(RejectReason.OVERLOADED)
     settle(core)
     core.step(AppendReply(sender=2, to=1, term=1, success=True, match_index=2), 1)
     assert isinstance(core.propose([b"x"]), Accepted)
     assert core.transfer(2, 1) is None
-    assert core.propose([b"x"]) == Refused(Refusal.TRANSFERRING)
+    assert core.propose([b"x"]) == Rejected(RejectReason.TRANSFERRING)
 
 
 def test_a_paused_leader_does_not_blame_its_peers() -> None:
@@ -213,7 +213,7 @@ def test_a_paused_leader_does_not_blame_its_peers() -> None:
     assert core.role is Role.LEADER
     core.tick(10_610)
     assert core.role is not Role.LEADER  # now they really were silent for two timeouts
-    assert any(isinstance(note, SteppedDown) for note in core.drain().notes)
+    assert any(isinstance(note, SteppedDown) for note in core.drain().notifications)
 
 
 def test_of_peers_whose_connections_broke_a_leader_expects_nothing() -> None:
@@ -272,12 +272,12 @@ def test_a_broken_connection_with_the_leader_brings_an_election_soon() -> None:
 def test_a_single_node_leads_and_commits_alone() -> None:
     core = RaftCore(
         RaftConfig(node_id=1, bootstrap=Configuration((Member(node_id=1),))),
-        Restored(),
+        RestoredState(),
         random.Random(1).randrange,
         0,
     )
     core.campaign(0)
-    notes = [note for effects in settle(core) for note in effects.notes]
+    notes = [note for effects in settle(core) for note in effects.notifications]
     assert any(isinstance(note, WonElection) for note in notes)
     core.propose([b"x"])
     assert [e.payload for one in settle(core) for e in one.committed] == [b"x"]
@@ -346,11 +346,13 @@ def test_a_node_that_joins_is_not_removed_by_what_was_committed_before(old_store
     me = Member(node_id=3, name="node3", store_id="new disk")
     others = (Member(node_id=1), Member(node_id=2))
     old = Configuration((*others, Member(node_id=3, store_id=old_store)) if old_store else others)
-    core = RaftCore(RaftConfig(node_id=3, bootstrap=Configuration(), me=me), Restored(), int, 0)
+    core = RaftCore(
+        RaftConfig(node_id=3, bootstrap=Configuration(), me=me), RestoredState(), int, 0
+    )
 
     def committed(index: int, configuration: Configuration) -> list[bool]:
         payload = encode_configuration(configuration)
-        entry = Entry(index, 4, EntryKind.CONFIGURATION, payload)
+        entry = LogEntry(index, 4, EntryKind.CONFIGURATION, payload)
         core.step(
             AppendEntries(
                 sender=1,
@@ -366,7 +368,7 @@ def test_a_node_that_joins_is_not_removed_by_what_was_committed_before(old_store
         return told()
 
     def told() -> list[bool]:
-        notes = [note for effects in settle(core) for note in effects.notes]
+        notes = [note for effects in settle(core) for note in effects.notifications]
         return [note.included for note in notes if isinstance(note, ConfigurationCommitted)]
 
     snapshot = InstallSnapshot(

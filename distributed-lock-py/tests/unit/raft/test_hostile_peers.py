@@ -10,18 +10,18 @@ from lock_manager.core.invariants import DiskImage, RaftChecker
 from lock_manager.core.raft import (
     AppendEntries,
     AppendReply,
-    Entry,
     EntryKind,
-    Forgetful,
     HardState,
     InstallSnapshot,
+    InvalidMessage,
+    LogEntry,
     Member,
     Message,
+    PeerLostEntries,
     RequestVote,
-    Restored,
+    RestoredState,
     Snapshot,
     SnapshotReply,
-    Suspicious,
     TimeoutNow,
     VoteReply,
 )
@@ -37,7 +37,7 @@ def test_a_leaders_committed_entries_are_never_overwritten() -> None:
         term=1,
         prev_index=0,
         prev_term=0,
-        entries=(Entry(1, 1, EntryKind.COMMAND, b"x"),),
+        entries=(LogEntry(1, 1, EntryKind.COMMAND, b"x"),),
         commit=1,
     )
     core.step(good, 1)
@@ -48,28 +48,31 @@ def test_a_leaders_committed_entries_are_never_overwritten() -> None:
         term=2,
         prev_index=0,
         prev_term=0,
-        entries=(Entry(1, 2, EntryKind.COMMAND, b"y"),),
+        entries=(LogEntry(1, 2, EntryKind.COMMAND, b"y"),),
     )
     core.step(bad, 2)
-    notes = [note for effects in settle(core) for note in effects.notes]
-    assert any(isinstance(note, Suspicious) for note in notes)
+    notes = [note for effects in settle(core) for note in effects.notifications]
+    assert any(isinstance(note, InvalidMessage) for note in notes)
     assert core.entry_term(1) == 1
 
 
 @pytest.mark.parametrize(
     "entries",
     [
-        (Entry(2, 1, EntryKind.COMMAND, b""),),  # a gap
-        (Entry(1, 9, EntryKind.COMMAND, b""),),  # of a term above the sender's
-        (Entry(1, 2, EntryKind.COMMAND, b""), Entry(2, 1, EntryKind.COMMAND, b"")),  # decreasing
-        (Entry(1, 2, EntryKind.CONFIGURATION, b"\xc1"),),  # not readable
+        (LogEntry(2, 1, EntryKind.COMMAND, b""),),  # a gap
+        (LogEntry(1, 9, EntryKind.COMMAND, b""),),  # of a term above the sender's
+        (
+            LogEntry(1, 2, EntryKind.COMMAND, b""),
+            LogEntry(2, 1, EntryKind.COMMAND, b""),
+        ),  # decreasing
+        (LogEntry(1, 2, EntryKind.CONFIGURATION, b"\xc1"),),  # not readable
     ],
 )
-def test_entries_that_cannot_be_a_log_are_left_alone(entries: tuple[Entry, ...]) -> None:
+def test_entries_that_cannot_be_a_log_are_left_alone(entries: tuple[LogEntry, ...]) -> None:
     core = make(2)
     core.step(AppendEntries(sender=1, to=2, term=2, prev_index=0, prev_term=0, entries=entries), 1)
-    notes = [note for effects in settle(core) for note in effects.notes]
-    assert any(isinstance(note, Suspicious) for note in notes)
+    notes = [note for effects in settle(core) for note in effects.notifications]
+    assert any(isinstance(note, InvalidMessage) for note in notes)
     assert core.last_index == 0
 
 
@@ -78,7 +81,7 @@ terms = st.integers(0, 4)
 peers = st.sampled_from([1, 2, 3, 4])
 entry_lists = st.lists(
     st.builds(
-        Entry,
+        LogEntry,
         index=small,
         term=terms,
         kind=st.sampled_from(list(EntryKind)),
@@ -155,13 +158,13 @@ def test_no_sequence_of_messages_makes_the_core_raise_or_break_its_own_state(
     core = leader() if as_leader else make(1)
     checker = RaftChecker(contents=False)
     disk = DiskImage(
-        Restored(
+        RestoredState(
             hard_state=HardState(core.term, core.voted_for),
             snapshot=Snapshot(),
             entries=tuple(core.state.log.entries),
         )
     )
-    checker.started(1, disk)
+    checker.on_start(1, disk)
     # Liars may claim to lead or to hold anything: only promises about this node can be checked.
     checker._check_commit = lambda *_: None  # type: ignore[method-assign]
     checker._check_matching = lambda *_: None  # type: ignore[method-assign]
@@ -189,9 +192,9 @@ def test_no_sequence_of_messages_makes_the_core_raise_or_break_its_own_state(
                 core.step(message, now)
         while core.has_effects:
             effects = core.drain()
-            checker.drained(1, core, effects)
+            checker.on_drain(1, core, effects)
             if effects.persist is not None:
-                checker.stored(1, effects.persist)
+                checker.on_write(1, effects.persist)
                 core.persisted(effects.persist.seq, now)
 
 
@@ -218,7 +221,7 @@ def test_a_peer_that_lost_what_it_acknowledged_is_told_of_and_not_asked_in_a_cir
                     )
                     core.step(refusal, now)
                     told = core.drain()
-                    assert Forgetful(2, 2, 0) in told.notes
+                    assert PeerLostEntries(2, 2, 0) in told.notifications
                     assert not [m for m in told.messages if m.to == 2]
                 if message.to == 3:
                     reply = AppendReply(sender=3, to=1, term=1, success=True, match_index=2)

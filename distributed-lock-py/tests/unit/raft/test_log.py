@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from lock_manager.core.invariants import DiskImage
-from lock_manager.core.raft import Configuration, Entry, EntryKind, Snapshot
+from lock_manager.core.raft import Configuration, EntryKind, LogEntry, Snapshot
 from lock_manager.core.raft.log import RaftLog
 
 steps = st.lists(
@@ -37,8 +37,8 @@ class Model:
         return self.base[1] if index == self.base[0] else self.terms.get(index)
 
 
-def entry(index: int, term: int) -> Entry:
-    return Entry(index, term, EntryKind.COMMAND, b"%d" % index)
+def entry(index: int, term: int) -> LogEntry:
+    return LogEntry(index, term, EntryKind.COMMAND, b"%d" % index)
 
 
 @settings(max_examples=300, deadline=None)
@@ -85,19 +85,19 @@ def test_the_log_agrees_with_a_plain_list(steps: list[tuple[str, int, int]]) -> 
             case "synced" if writes:
                 write = writes.pop(0)
                 disk.apply(write)
-                log.written(write.seq)
+                log.mark_durable(write.seq)
         check(log, model)
         # Whatever the log calls durable, a power cut keeps.
         durable = log.durable_index
         durable_term = log.term_at(durable)
         assert disk.last_index >= min(durable, model.last)
         if durable_term is not None:
-            assert disk.holds(durable, durable_term), durable
+            assert disk.contains(durable, durable_term), durable
     while (write := log.take_write(None)) is not None:
         writes.append(write)
     for write in writes:
         disk.apply(write)
-        log.written(write.seq)
+        log.mark_durable(write.seq)
     assert log.durable_index == log.last_index
     again = RaftLog(disk.snapshot, disk.restored.entries)
     kept = {i: log.term_at(i) for i in range(log.snapshot.index, log.last_index + 1)}
@@ -121,7 +121,7 @@ def check(log: RaftLog, model: Model) -> None:
 
 def test_a_batch_keeps_to_its_limits_but_carries_at_least_one_entry() -> None:
     log = RaftLog(Snapshot(), ())
-    log.append([Entry(i, 1, EntryKind.COMMAND, b"x" * 100) for i in range(1, 11)])
+    log.append([LogEntry(i, 1, EntryKind.COMMAND, b"x" * 100) for i in range(1, 11)])
     assert [e.index for e in log.batch(3, 4, 10_000)[0]] == [3, 4, 5, 6]
     assert [e.index for e in log.batch(3, 99, 350)[0]] == [3, 4, 5]
     assert [e.index for e in log.batch(9, 99, 1)[0]] == [9]
@@ -142,9 +142,9 @@ def test_a_write_under_way_does_not_vouch_for_entries_that_replaced_it() -> None
     assert first is not None
     assert second is not None
     assert third is not None
-    log.written(first.seq)
+    log.mark_durable(first.seq)
     assert log.durable_index == 1
-    log.written(second.seq)
+    log.mark_durable(second.seq)
     assert log.durable_index == 1
-    log.written(third.seq)
+    log.mark_durable(third.seq)
     assert log.durable_index == 2

@@ -13,7 +13,7 @@ from lock_manager.core.raft import (
     Message,
     RaftConfig,
     RaftCore,
-    Restored,
+    RestoredState,
     Role,
     VoteReply,
 )
@@ -39,7 +39,7 @@ class SlowCluster:
         for node in (1, 2, 3):
             config = RaftConfig(node_id=node, bootstrap=MEMBERS)
             chance = random.Random(seed * 10 + node).randrange
-            self.cores[node] = RaftCore(config, Restored(), chance, 0)
+            self.cores[node] = RaftCore(config, RestoredState(), chance, 0)
             self.flush(node)
 
     def at(self, when: float, what: Callable[[], None]) -> None:
@@ -126,7 +126,7 @@ def test_slower_still_there_is_a_leader_in_the_end() -> None:
 
 def test_one_that_asks_and_never_hears_does_not_keep_the_others_from_leading() -> None:
     """It grants itself to be lower, asks all the time, and no answer reaches it."""
-    core = RaftCore(RaftConfig(node_id=3, bootstrap=MEMBERS), Restored(), lambda n: n - 1, 0)
+    core = RaftCore(RaftConfig(node_id=3, bootstrap=MEMBERS), RestoredState(), lambda n: n - 1, 0)
     now = 0
     while core.role is Role.FOLLOWER or core.term == 0:
         now += 100

@@ -20,10 +20,10 @@ import pytest
 
 from lock_manager.core.invariants import DiskImage
 from lock_manager.core.raft import (
-    Entry,
     HardState,
+    LogEntry,
     Persist,
-    Restored,
+    RestoredState,
     Snapshot,
 )
 from lock_manager.storage import CorruptStore, Store
@@ -36,7 +36,7 @@ pytestmark = pytest.mark.timeout(36_000 if EVERY else 120 * TIMEOUT_SCALE)
 PAGE, WAL_HEADER, FRAME_HEADER = 4096, 32, 24
 
 
-def entries(first: int, last: int, term: int) -> tuple[Entry, ...]:
+def entries(first: int, last: int, term: int) -> tuple[LogEntry, ...]:
     return tuple(entry(index, term, 90) for index in range(first, last + 1))
 
 
@@ -62,7 +62,7 @@ def writes() -> list[Persist]:
 
 
 @pytest.fixture(scope="module")
-def history() -> list[Restored]:
+def history() -> list[RestoredState]:
     """What the store holds when it is made and after each write."""
     image = DiskImage()
     found = [image.restored]
@@ -92,7 +92,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path / "killed"
 
 
-def start(path: Path, **files: bytes) -> Restored | None:
+def start(path: Path, **files: bytes) -> RestoredState | None:
     """What a start makes of the directory with these files in it; None: it refused, clearly."""
     damaged = path.parent / "damaged"
     shutil.copytree(path, damaged)
@@ -135,7 +135,7 @@ def count_of(commits: int) -> bytes:
 
 
 def test_a_wal_damaged_anywhere_is_a_shorter_history_at_worst(
-    killed: Path, history: list[Restored]
+    killed: Path, history: list[RestoredState]
 ) -> None:
     """After kill -9 the count is exact, and nothing at all may be missing; after a power cut it may
     be older, and what it does not count may be."""
@@ -154,7 +154,7 @@ def test_a_wal_damaged_anywhere_is_a_shorter_history_at_worst(
 
 
 def test_a_database_damaged_anywhere_is_whole_or_refused(
-    killed: Path, history: list[Restored]
+    killed: Path, history: list[RestoredState]
 ) -> None:
     whole = killed.parent / "checkpointed"
     shutil.copytree(killed, whole)

@@ -32,7 +32,7 @@ from lock_manager.core.locks.commands import (
 )
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Queued
-from lock_manager.core.raft import EntryKind, RaftConfig, RaftCore, Restored
+from lock_manager.core.raft import EntryKind, RaftConfig, RaftCore, RestoredState
 from lock_manager.core.raft.messages import Configuration
 from lock_manager.storage import Owner, Store
 
@@ -115,7 +115,7 @@ async def test_a_node_finds_all_that_the_second_format_kept(tmp_path: Path, numb
     await store.close()
 
 
-def batches(restored: Restored) -> list[Batch]:
+def batches(restored: RestoredState) -> list[Batch]:
     return [
         decode_batch(entry.payload)
         for entry in restored.entries
@@ -123,7 +123,7 @@ def batches(restored: Restored) -> list[Batch]:
     ]
 
 
-def replayed(restored: Restored) -> LockMachine:
+def replayed(restored: RestoredState) -> LockMachine:
     machine = snapshot.restore(restored.snapshot.data)
     assert len(machine.table.locks) == 6
     for entry in restored.entries:

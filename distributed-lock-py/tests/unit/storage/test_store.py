@@ -21,7 +21,7 @@ from lock_manager.core.peer_registry import PeerIdentity
 from lock_manager.core.raft import (
     HardState,
     Persist,
-    Restored,
+    RestoredState,
     Snapshot,
 )
 from lock_manager.storage import CorruptStore, Store, StoreError, StoreFailed
@@ -76,7 +76,7 @@ async def test_a_reopened_store_holds_what_was_written(tmp_path: Path) -> None:
     for cut in range(1, 7):
         path = tmp_path / str(cut)
         store = Store.open(path, OWNER)
-        assert store.restored == Restored()
+        assert store.restored == RestoredState()
         writes = sample_writes()[:cut]
         await write(store, writes)
         await store.close()
@@ -399,14 +399,14 @@ def test_a_store_that_vanished_is_a_loss_and_not_a_fresh_start(tmp_path: Path) -
 def test_an_interrupted_first_start_is_a_fresh_start(tmp_path: Path) -> None:
     (tmp_path / "raft.sqlite3").write_bytes(b"half a file")
     store = Store.open(tmp_path, OWNER)
-    assert store.restored == Restored()
+    assert store.restored == RestoredState()
     asyncio.run(store.close())
 
 
 # ------------------------------------------------------------------------------------------- damage
 
 
-def everything_written() -> Restored:
+def everything_written() -> RestoredState:
     image = DiskImage()
     for one in small_writes():
         image.apply(one)
@@ -437,7 +437,7 @@ async def killed_store(path: Path, *, checkpointed: bool) -> None:
     await store.close()
 
 
-def outcome(path: Path) -> Restored | None:
+def outcome(path: Path) -> RestoredState | None:
     """What a start makes of the directory: its state, or None for a clear refusal."""
     try:
         store = Store.open(path, OWNER)

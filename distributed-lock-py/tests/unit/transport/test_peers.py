@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from lock_manager.core.peer_registry import PROTOCOL, Hello
-from lock_manager.core.raft import AppendEntries, Entry, EntryKind, Message
+from lock_manager.core.raft import AppendEntries, EntryKind, LogEntry, Message
 from lock_manager.metrics import Metrics
 from lock_manager.transport import peers as module
 from lock_manager.transport.peers import LINK_PATH, Peers
@@ -20,7 +20,7 @@ from lock_manager.vendor.nodekit.http.server import HttpServer
 
 
 def append(sender: int, to: int, index: int = 1) -> AppendEntries:
-    entry = Entry(index, 1, EntryKind.COMMAND, b"x")
+    entry = LogEntry(index, 1, EntryKind.COMMAND, b"x")
     return AppendEntries(
         sender=sender, to=to, term=1, prev_index=index - 1, prev_term=0, entries=(entry,)
     )

@@ -25,73 +25,86 @@ import msgspec
 from lock_manager.core.raft import election, membership
 from lock_manager.core.raft.effects import ConfigurationChanged
 from lock_manager.core.raft.messages import (
+    BootstrapOffer,
+    BootstrapStatus,
     Configuration,
-    Entry,
     EntryKind,
-    Founder,
-    Founding,
+    LogEntry,
 )
-from lock_manager.core.raft.state import Founders, State
+from lock_manager.core.raft.state import BootstrapState, RaftState
 
-INDEX = 1
-TERM = 1
+BOOTSTRAP_INDEX = 1
+BOOTSTRAP_TERM = 1
 
 
-def tick(state: State, founders: Founders) -> None:
+def tick(state: RaftState, bootstrap: BootstrapState) -> None:
     """Send this node's bootstrap progress, both after a change and periodically as a retry."""
-    founders.deadline = state.now_ms + 2 * state.config.heartbeat_ms
-    if state.me == founders.first:
-        for peer in sorted(founders.others) if _written(state) else ():
-            _offer(state, peer)
-        _lead(state, founders)
+    bootstrap.deadline = state.now_ms + 2 * state.config.heartbeat_ms
+    if state.me == bootstrap.coordinator:
+        for peer in sorted(bootstrap.others) if _durable_payload(state) else ():
+            _send_offer(state, peer)
+        _coordinate(state, bootstrap)
         return
     state.send(
-        Founder(
+        BootstrapStatus(
             sender=state.me,
-            to=founders.first,
+            to=bootstrap.coordinator,
             term=state.term,
-            member=founders.me,
-            founding=_written(state),
+            member=bootstrap.me,
+            payload=_durable_payload(state),
         )
     )
 
 
-def on_founder(state: State, message: Founder) -> None:
+def on_status(state: RaftState, message: BootstrapStatus) -> None:
     """Record another node's status. Only the coordinator handles this message."""
-    founders = state.founders
-    if founders is None or state.me != founders.first or message.sender not in founders.others:
+    bootstrap = state.bootstrap_state
+    if (
+        bootstrap is None
+        or state.me != bootstrap.coordinator
+        or message.sender not in bootstrap.others
+    ):
         return
     if message.member.node_id == message.sender and message.member.store_id:
-        founders.present[message.sender] = (state.now_ms, message)
-        _lead(state, founders)
+        bootstrap.statuses[message.sender] = (state.now_ms, message)
+        _coordinate(state, bootstrap)
 
 
-def on_founding(state: State, message: Founding) -> None:
+def on_offer(state: RaftState, message: BootstrapOffer) -> None:
     """Write the coordinator's configuration if this node's log is empty and it is a member."""
-    founders = state.founders
-    if founders is None or message.sender != founders.first or state.me == founders.first:
+    bootstrap = state.bootstrap_state
+    if (
+        bootstrap is None
+        or message.sender != bootstrap.coordinator
+        or state.me == bootstrap.coordinator
+    ):
         return
     if state.log.last_index:
         return
     try:
-        configuration = membership.decode_configuration(message.founding)
+        configuration = membership.decode_configuration(message.payload)
     except msgspec.DecodeError:
         return
-    mine = configuration.get(state.me)
-    if mine is None or mine.store_id != founders.me.store_id:
+    own_member = configuration.get(state.me)
+    if own_member is None or own_member.store_id != bootstrap.me.store_id:
         return  # The offer was made for an earlier store at this position.
-    if configuration.voters == founders.all:
-        _write(state, configuration, message.founding)
+    if configuration.voters == bootstrap.voters:
+        _write_configuration(state, configuration, message.payload)
 
 
-def _lead(state: State, founders: Founders) -> None:
+def _coordinate(state: RaftState, bootstrap: BootstrapState) -> None:
     """Take the coordinator's next step, if the other nodes are ready for it."""
     since_ms = state.now_ms - state.config.election_timeout_ms
-    present = [message for heard_ms, message in founders.present.values() if heard_ms >= since_ms]
+    statuses = [
+        message for heard_ms, message in bootstrap.statuses.values() if heard_ms >= since_ms
+    ]
     if not state.log.last_index:
-        if len(present) == len(founders.others) and not any(one.founding for one in present):
+        if len(statuses) == len(bootstrap.others) and not any(
+            status.payload for status in statuses
+        ):
             members = sorted(
-                (founders.me, *(one.member for one in present)), key=lambda member: member.node_id
+                (bootstrap.me, *(status.member for status in statuses)),
+                key=lambda member: member.node_id,
             )
             names = [member.name for member in members if member.name]
             if len(set(names)) < len(names):
@@ -99,28 +112,32 @@ def _lead(state: State, founders: Founders) -> None:
                 # that the operator can still correct the flags.
                 return
             configuration = Configuration(tuple(members))
-            _write(state, configuration, membership.encode_configuration(configuration))
+            _write_configuration(
+                state, configuration, membership.encode_configuration(configuration)
+            )
         return
-    founding = _written(state)
-    having = {one.sender for one in present if one.founding == founding}
-    if founding and having == founders.others:
-        state.founders = None
+    payload = _durable_payload(state)
+    confirmed = {status.sender for status in statuses if status.founding == payload}
+    if payload and confirmed == bootstrap.others:
+        state.bootstrap_state = None
         election.campaign(state)
 
 
-def _offer(state: State, peer: int) -> None:
-    state.send(Founding(sender=state.me, to=peer, term=state.term, founding=_written(state)))
+def _send_offer(state: RaftState, peer: int) -> None:
+    state.send(
+        BootstrapOffer(sender=state.me, to=peer, term=state.term, payload=_durable_payload(state))
+    )
 
 
-def _write(state: State, configuration: Configuration, founding: bytes) -> None:
-    state.log.append([Entry(INDEX, TERM, EntryKind.CONFIGURATION, founding)])
-    state.members.append(INDEX, configuration)
-    state.notes.append(ConfigurationChanged(INDEX, configuration))
-    if state.term < TERM:
-        state.set_hard_state(TERM, None)
+def _write_configuration(state: RaftState, configuration: Configuration, payload: bytes) -> None:
+    state.log.append([LogEntry(BOOTSTRAP_INDEX, BOOTSTRAP_TERM, EntryKind.CONFIGURATION, payload)])
+    state.members.append(BOOTSTRAP_INDEX, configuration)
+    state.notifications.append(ConfigurationChanged(BOOTSTRAP_INDEX, configuration))
+    if state.term < BOOTSTRAP_TERM:
+        state.set_hard_state(BOOTSTRAP_TERM, None)
 
 
-def _written(state: State) -> bytes:
+def _durable_payload(state: RaftState) -> bytes:
     """Return the encoded first configuration if it is durable on this node, or else `b""`."""
     log = state.log
-    return log.entries[0].payload if log.entries and log.durable_index >= INDEX else b""
+    return log.entries[0].payload if log.entries and log.durable_index >= BOOTSTRAP_INDEX else b""

@@ -5,45 +5,47 @@ from __future__ import annotations
 from lock_manager.core.raft import roles
 from lock_manager.core.raft.effects import CommitAdvanced, ConfigurationCommitted
 from lock_manager.core.raft.messages import EntryKind
-from lock_manager.core.raft.state import State
+from lock_manager.core.raft.state import RaftState
 
 
-def commit_to(state: State, index: int) -> None:
+def commit_to(state: RaftState, index: int) -> None:
     """Raise the commit index to `index`, which must be above the current one."""
-    before, state.commit_index = state.commit_index, index
+    previous_index, state.commit_index = state.commit_index, index
     if state.config.explain:
-        state.notes.append(CommitAdvanced(index, _stored_by(state, index)))
-    if state.leading is not None:
-        state.leading.uncommitted_bytes -= sum(
+        state.notifications.append(CommitAdvanced(index, _stored_by(state, index)))
+    if state.leader_state is not None:
+        state.leader_state.uncommitted_bytes -= sum(
             len(entry.payload)
-            for entry in state.log.slice(before + 1, index)
+            for entry in state.log.slice(previous_index + 1, index)
             if entry.term == state.term and entry.kind is EntryKind.COMMAND
         )
-    if before < state.members.index <= index:
-        note_committed_configuration(state)
+    if previous_index < state.members.index <= index:
+        on_configuration_committed(state)
 
 
-def _stored_by(state: State, index: int) -> tuple[int, ...]:
+def _stored_by(state: RaftState, index: int) -> tuple[int, ...]:
     """Return the voters known to have the entry on disk. Only a leader knows any."""
-    leading = state.leading
-    if leading is None:
+    leader_state = state.leader_state
+    if leader_state is None:
         return ()
     return tuple(
         voter
         for voter in sorted(state.members.voters)
         if index
-        <= (state.log.durable_index if voter == state.me else leading.peers[voter].match_index)
+        <= (state.log.durable_index if voter == state.me else leader_state.peers[voter].match_index)
     )
 
 
-def note_committed_configuration(state: State) -> None:
+def on_configuration_committed(state: RaftState) -> None:
     """Report that the current configuration is committed, and react to removals."""
     configuration = state.members.configuration
     included = state.is_member(configuration)
     # A node that was never a member has yet to receive the entry that adds it.
     removed = state.was_member and not included
     state.was_member = included
-    state.notes.append(ConfigurationCommitted(state.members.index, configuration, not removed))
+    state.notifications.append(
+        ConfigurationCommitted(state.members.index, configuration, not removed)
+    )
     leader_id = state.leader_id
     if leader_id is not None and leader_id != state.me and configuration.get(leader_id) is None:
-        roles.lose_sight_of_leader(state)  # A removed leader steps down at this commit.
+        roles.suspect_leader(state)  # A removed leader steps down at this commit.

@@ -6,52 +6,54 @@ See `membership` for the rules that make these changes safe.
 from __future__ import annotations
 
 from lock_manager.core.raft import membership, transfer
-from lock_manager.core.raft.effects import Accepted, ConfigurationChanged, Refusal, Refused
-from lock_manager.core.raft.messages import Configuration, Entry, EntryKind, Member
-from lock_manager.core.raft.state import Leading, State
+from lock_manager.core.raft.effects import Accepted, ConfigurationChanged, Rejected, RejectReason
+from lock_manager.core.raft.messages import Configuration, EntryKind, LogEntry, Member
+from lock_manager.core.raft.state import LeaderState, RaftState
 from lock_manager.core.raft.tracker import Progress
 
 # For how many election timeouts the leader tries to notify a peer of its removal.
-FAREWELL_TIMEOUTS = 10
+REMOVAL_NOTICE_TIMEOUTS = 10
 
 
-def _admit(state: State) -> Leading | Refused:
+def _check_can_change(state: RaftState) -> LeaderState | Rejected:
     """Return the leader state if a configuration change is allowed now, or else a rejection."""
-    leading = state.leading
-    if leading is None:
-        return Refused(Refusal.NOT_LEADER)
-    if leading.transfer_target is not None:
-        return Refused(Refusal.TRANSFERRING)
+    leader_state = state.leader_state
+    if leader_state is None:
+        return Rejected(RejectReason.NOT_LEADER)
+    if leader_state.transfer_target is not None:
+        return Rejected(RejectReason.TRANSFERRING)
     if not state.committed_in_term:
-        return Refused(Refusal.NOT_READY)
+        return Rejected(RejectReason.NOT_READY)
     if state.members.index > state.commit_index:
-        return Refused(Refusal.IN_PROGRESS)
-    return leading
+        return Rejected(RejectReason.IN_PROGRESS)
+    return leader_state
 
 
-def _append(state: State, leading: Leading, configuration: Configuration) -> Accepted:
+def _append(state: RaftState, leader_state: LeaderState, configuration: Configuration) -> Accepted:
     """Append a configuration, which takes effect immediately."""
     index = state.log.last_index + 1
     payload = membership.encode_configuration(configuration)
-    state.log.append([Entry(index, state.term, EntryKind.CONFIGURATION, payload)])
+    state.log.append([LogEntry(index, state.term, EntryKind.CONFIGURATION, payload)])
     state.members.append(index, configuration)
-    state.notes.append(ConfigurationChanged(index, configuration))
-    sync_peers(state, leading)
+    state.notifications.append(ConfigurationChanged(index, configuration))
+    sync_peers(state, leader_state)
     return Accepted(state.term, index, index)
 
 
-def promote_caught_up(state: State, leading: Leading) -> None:
+def promote_caught_up(state: RaftState, leader_state: LeaderState) -> None:
     """Promote the first learner that is marked for promotion and has all committed entries."""
     configuration = state.members.configuration
     for member in configuration.members:
-        if member.promote and member.node_id in leading.peers:
-            caught_up = leading.peers[member.node_id].match_index >= state.commit_index
-            if caught_up and not isinstance(_admit(state), Refused):
-                _append(state, leading, membership.with_promoted(configuration, member.node_id))
+        if member.promote and member.node_id in leader_state.peers:
+            caught_up = leader_state.peers[member.node_id].match_index >= state.commit_index
+            if caught_up and not isinstance(_check_can_change(state), Rejected):
+                _append(
+                    state, leader_state, membership.with_promoted(configuration, member.node_id)
+                )
                 return
 
 
-def sync_peers(state: State, leading: Leading) -> None:
+def sync_peers(state: RaftState, leader_state: LeaderState) -> None:
     """Update the leader's progress trackers to match the configuration.
 
     A removed peer is tracked until it has learned of its removal. If it is added again, its tracker
@@ -59,61 +61,63 @@ def sync_peers(state: State, leading: Leading) -> None:
     """
     members = {member.node_id for member in state.members.configuration.members} - {state.me}
     for peer in sorted(members):
-        if peer not in leading.peers or peer in leading.leaving:
-            leading.peers[peer] = Progress(state.log.last_index + 1, state.now_ms)
-    give_up_ms = state.now_ms + FAREWELL_TIMEOUTS * state.config.election_timeout_ms
-    leading.leaving = {
-        peer: leading.leaving.get(peer, give_up_ms) for peer in leading.peers if peer not in members
+        if peer not in leader_state.peers or peer in leader_state.leaving:
+            leader_state.peers[peer] = Progress(state.log.last_index + 1, state.now_ms)
+    deadline_ms = state.now_ms + REMOVAL_NOTICE_TIMEOUTS * state.config.election_timeout_ms
+    leader_state.leaving = {
+        peer: leader_state.leaving.get(peer, deadline_ms)
+        for peer in leader_state.peers
+        if peer not in members
     }
-    if leading.transfer_target in leading.leaving:
-        transfer.end(state, leading)
+    if leader_state.transfer_target in leader_state.leaving:
+        transfer.abort(state, leader_state)
 
 
-def see_off(state: State, leading: Leading) -> None:
+def drop_removed_peers(state: RaftState, leader_state: LeaderState) -> None:
     """Stop tracking removed peers that have learned of their removal or have timed out."""
-    for peer, give_up_ms in list(leading.leaving.items()):
-        progress = leading.peers[peer]
-        told = min(progress.match_index, progress.sent_commit) >= state.members.index
-        if told or state.now_ms >= give_up_ms:
-            del leading.peers[peer], leading.leaving[peer]
+    for peer, deadline_ms in list(leader_state.leaving.items()):
+        progress = leader_state.peers[peer]
+        notified = min(progress.match_index, progress.sent_commit) >= state.members.index
+        if notified or state.now_ms >= deadline_ms:
+            del leader_state.peers[peer], leader_state.leaving[peer]
 
 
-def add(state: State, member: Member) -> Accepted | Refused:
+def add(state: RaftState, member: Member) -> Accepted | Rejected:
     """Add a learner. If `member.voter` is set, it is promoted once it has caught up."""
-    leading = _admit(state)
-    if isinstance(leading, Refused):
-        return leading
+    leader_state = _check_can_change(state)
+    if isinstance(leader_state, Rejected):
+        return leader_state
     configuration = state.members.configuration
     if configuration.get(member.node_id) is not None:
-        return Refused(Refusal.ALREADY_MEMBER)
-    return _append(state, leading, membership.with_learner(configuration, member))
+        return Rejected(RejectReason.ALREADY_MEMBER)
+    return _append(state, leader_state, membership.with_learner(configuration, member))
 
 
-def update(state: State, member: Member) -> Accepted | Refused:
+def update(state: RaftState, member: Member) -> Accepted | Rejected:
     """Change a member's name, store ID and addresses, but not its voting status."""
-    leading = _admit(state)
-    if isinstance(leading, Refused):
-        return leading
+    leader_state = _check_can_change(state)
+    if isinstance(leader_state, Rejected):
+        return leader_state
     configuration = state.members.configuration
     if configuration.get(member.node_id) is None:
-        return Refused(Refusal.UNKNOWN_MEMBER)
-    return _append(state, leading, membership.with_updated(configuration, member))
+        return Rejected(RejectReason.UNKNOWN_MEMBER)
+    return _append(state, leader_state, membership.with_updated(configuration, member))
 
 
-def remove(state: State, node_id: int) -> Accepted | Refused:
+def remove(state: RaftState, node_id: int) -> Accepted | Rejected:
     """Remove a voter or a learner. The leader may remove itself unless it is the last voter."""
-    leading = _admit(state)
-    if isinstance(leading, Refused):
-        return leading
+    leader_state = _check_can_change(state)
+    if isinstance(leader_state, Rejected):
+        return leader_state
     configuration = state.members.configuration
     if configuration.get(node_id) is None:
-        return Refused(Refusal.UNKNOWN_MEMBER)
+        return Rejected(RejectReason.UNKNOWN_MEMBER)
     if state.members.voters == {node_id}:
-        return Refused(Refusal.LAST_VOTER)
-    return _append(state, leading, membership.without(configuration, node_id))
+        return Rejected(RejectReason.LAST_VOTER)
+    return _append(state, leader_state, membership.without(configuration, node_id))
 
 
-def give_up(state: State, lost: frozenset[int]) -> Refused | None:
+def force_remove(state: RaftState, lost: frozenset[int]) -> Rejected | None:
     """Remove permanently lost voters on an operator's request, without a majority.
 
     The change is made in memory only. The caller then starts an election among the remaining nodes.
@@ -123,22 +127,22 @@ def give_up(state: State, lost: frozenset[int]) -> Refused | None:
     they are in fact still running, there will be two clusters.
     """
     configuration = state.members.configuration
-    left = configuration
+    remaining = configuration
     for node_id in lost:
-        left = membership.without(left, node_id)
-    if state.leading is not None or state.heard_leader_lately:
-        return Refused(Refusal.HAS_LEADER)
+        remaining = membership.without(remaining, node_id)
+    if state.leader_state is not None or state.has_active_leader:
+        return Rejected(RejectReason.HAS_LEADER)
     if not lost <= {member.node_id for member in configuration.members}:
-        return Refused(Refusal.UNKNOWN_MEMBER)
-    if state.me not in left.voters:
-        return Refused(Refusal.LAST_VOTER)
-    state.founders = None
-    state.members.force(left)
-    state.notes.append(ConfigurationChanged(state.members.index, left))
+        return Rejected(RejectReason.UNKNOWN_MEMBER)
+    if state.me not in remaining.voters:
+        return Rejected(RejectReason.LAST_VOTER)
+    state.bootstrap_state = None
+    state.members.force(remaining)
+    state.notifications.append(ConfigurationChanged(state.members.index, remaining))
     return None
 
 
-def write_down_who_is_left(state: State, leading: Leading) -> None:
+def append_forced_configuration(state: RaftState, leader_state: LeaderState) -> None:
     """Append the configuration from `force_remove`, if it was used to win this election."""
     if state.members.forced:
-        _append(state, leading, state.members.configuration)
+        _append(state, leader_state, state.members.configuration)

@@ -18,13 +18,13 @@ from lock_manager.core.raft import (
     snapshots,
     transfer,
 )
-from lock_manager.core.raft.effects import Accepted, Effects, Refused, Role, Suspicious
+from lock_manager.core.raft.effects import Accepted, Effects, InvalidMessage, Rejected, Role
 from lock_manager.core.raft.messages import (
     AppendEntries,
     AppendReply,
+    BootstrapOffer,
+    BootstrapStatus,
     Configuration,
-    Founder,
-    Founding,
     InstallSnapshot,
     Member,
     Message,
@@ -34,9 +34,9 @@ from lock_manager.core.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
-from lock_manager.core.raft.roles import Event
-from lock_manager.core.raft.settings import RaftConfig, Restored
-from lock_manager.core.raft.state import Leading, State
+from lock_manager.core.raft.roles import RoleEvent
+from lock_manager.core.raft.settings import RaftConfig, RestoredState
+from lock_manager.core.raft.state import LeaderState, RaftState
 from lock_manager.core.raft.tracker import PeerProgress, PeerState
 
 
@@ -47,9 +47,13 @@ class RaftCore:
     """
 
     def __init__(
-        self, config: RaftConfig, restored: Restored, chance: Callable[[int], int], now_ms: int
+        self,
+        config: RaftConfig,
+        restored: RestoredState,
+        randrange: Callable[[int], int],
+        now_ms: int,
     ) -> None:
-        self.state = State(config, restored, chance, now_ms)
+        self.state = RaftState(config, restored, randrange, now_ms)
         self.has_effects = self.state.restore is not None
 
     # Inputs
@@ -57,22 +61,22 @@ class RaftCore:
     def step(self, message: Message, now_ms: int) -> None:
         """Handle a message from a peer. An invalid message is ignored and never raises."""
         state = self.state
-        self._advance(now_ms)
+        self._advance_clock(now_ms)
         if message.to != state.me or message.sender == state.me:
-            state.notes.append(
-                Suspicious(message.sender, f"sent a message addressed to node {message.to}")
+            state.notifications.append(
+                InvalidMessage(message.sender, f"sent a message addressed to node {message.to}")
             )
             return
         match message:
             case RequestVote():
                 election.on_request_vote(state, message)
-                self._see_founded()
+                self._finish_bootstrap_if_done()
                 return
-            case Founder():
-                bootstrap.on_founder(state, message)
+            case BootstrapStatus():
+                bootstrap.on_status(state, message)
                 return
-            case Founding():
-                bootstrap.on_founding(state, message)
+            case BootstrapOffer():
+                bootstrap.on_offer(state, message)
                 return
             case VoteReply(pre_vote=True, granted=True):
                 pass  # A granted pre-vote carries the proposed term, which must not be adopted.
@@ -94,38 +98,41 @@ class RaftCore:
                 election.on_timeout_now(state, message)
             case _:
                 assert_never(message)
-        self._see_founded()
+        self._finish_bootstrap_if_done()
 
-    def _see_founded(self) -> None:
+    def _finish_bootstrap_if_done(self) -> None:
         """End bootstrapping once a leader or a higher term shows that the cluster exists."""
         state = self.state
-        if state.founders is not None and (
-            state.leader_id is not None or state.term > state.founders.term
+        if state.bootstrap_state is not None and (
+            state.leader_id is not None or state.term > state.bootstrap_state.term
         ):
-            state.founders = None
+            state.bootstrap_state = None
 
     def tick(self, now_ms: int) -> None:
         """Handle expired timers: elections, heartbeats, CheckQuorum and transfer timeouts."""
         state = self.state
-        self._advance(now_ms)
-        leading = state.leading
-        if state.founders is not None:
-            if state.now_ms >= state.founders.deadline:
-                bootstrap.tick(state, state.founders)
+        self._advance_clock(now_ms)
+        leader_state = state.leader_state
+        if state.bootstrap_state is not None:
+            if state.now_ms >= state.bootstrap_state.deadline:
+                bootstrap.tick(state, state.bootstrap_state)
             return
-        if leading is None:
+        if leader_state is None:
             if state.now_ms >= state.election_deadline:
                 election.campaign(state)
             return
-        if state.config.check_quorum and self._lost_its_majority(leading):
-            roles.abdicate(state, Event.LOSE_QUORUM, "lost contact with the majority")
+        if state.config.check_quorum and self._has_lost_quorum(leader_state):
+            roles.step_down(state, RoleEvent.LOSE_QUORUM, "lost contact with the majority")
             return
-        if leading.transfer_target is not None and state.now_ms >= leading.transfer_deadline:
-            transfer.end(state, leading)
-        if state.now_ms >= leading.heartbeat_deadline:
-            replication.heartbeat(state, leading)
+        if (
+            leader_state.transfer_target is not None
+            and state.now_ms >= leader_state.transfer_deadline
+        ):
+            transfer.abort(state, leader_state)
+        if state.now_ms >= leader_state.heartbeat_deadline:
+            replication.heartbeat(state, leader_state)
 
-    def _lost_its_majority(self, leading: Leading) -> bool:
+    def _has_lost_quorum(self, leader_state: LeaderState) -> bool:
         """Return whether the leader must step down under CheckQuorum (thesis §6.2).
 
         A silent follower may wait for up to two election timeouts before it campaigns. Stepping
@@ -134,20 +141,21 @@ class RaftCore:
         """
         state = self.state
         timeout = state.config.election_timeout_ms
-        since_ms = quorum.agreed(
+        since_ms = quorum.majority_value(
             state.now_ms
             if voter == state.me
-            else leading.peers[voter].heard_ms + (0 if leading.peers[voter].broken else timeout)
+            else leader_state.peers[voter].last_contact_ms
+            + (0 if leader_state.peers[voter].disconnected else timeout)
             for voter in state.members.voters
         )
         return state.now_ms - since_ms >= timeout
 
     def campaign(self, now_ms: int) -> None:
         """Fire the election timer now. This has no effect on a leader or a non-voter."""
-        self._advance(now_ms)
+        self._advance_clock(now_ms)
         election.campaign(self.state)
 
-    def propose(self, payloads: Sequence[bytes]) -> Accepted | Refused:
+    def propose(self, payloads: Sequence[bytes]) -> Accepted | Rejected:
         """Append one command for each payload, if this node is the leader.
 
         `payloads` must not be empty.
@@ -161,7 +169,7 @@ class RaftCore:
         A later drain reports the result in `reads_ready` or `reads_rejected`.
         """
         self.has_effects = True
-        read_index.ask(self.state, read_id)
+        read_index.enqueue(self.state, read_id)
 
     def persisted(self, seq: int, now_ms: int) -> None:
         """Record that all writes up to `seq` are synced.
@@ -170,8 +178,8 @@ class RaftCore:
         counts its own copy of the entries toward the majority.
         """
         state = self.state
-        self._advance(now_ms)
-        state.log.written(seq)
+        self._advance_clock(now_ms)
+        state.log.mark_durable(seq)
         while state.deferred and state.deferred[0][0] <= seq:
             message = state.deferred.popleft()[1]
             if message.term != state.term:
@@ -180,10 +188,10 @@ class RaftCore:
                 election.on_vote_reply(state, message)
             else:
                 state.messages.append(message)
-        if state.leading is not None:
+        if state.leader_state is not None:
             replication.advance_commit(state)
-        elif state.founders is not None:
-            bootstrap.tick(state, state.founders)
+        elif state.bootstrap_state is not None:
+            bootstrap.tick(state, state.bootstrap_state)
         else:
             follower.acknowledge(state, force=False)
 
@@ -195,18 +203,18 @@ class RaftCore:
         election.
         """
         state = self.state
-        self._advance(now_ms)
-        if state.leading is not None:
-            progress = state.leading.peers.get(peer)
+        self._advance_clock(now_ms)
+        if state.leader_state is not None:
+            progress = state.leader_state.peers.get(peer)
             if progress is not None:
-                progress.broken = True
+                progress.disconnected = True
             if progress is not None and progress.state is PeerState.REPLICATE:
-                progress.probe(progress.match_index + 1)
+                progress.start_probing(progress.match_index + 1)
                 progress.probe_sent = True  # Delay the probe until the next heartbeat.
         elif peer == state.leader_id:
-            roles.lose_sight_of_leader(state)
+            roles.suspect_leader(state)
 
-    def transfer(self, target: int, now_ms: int) -> Refused | None:
+    def transfer(self, target: int, now_ms: int) -> Rejected | None:
         """Start transferring leadership to `target`.
 
         The target has one election timeout to catch up. Proposals are rejected in the meantime.
@@ -214,42 +222,42 @@ class RaftCore:
         Returns:
             `None` if the transfer has started, or else the rejection.
         """
-        self._advance(now_ms)
-        refused = transfer.start(self.state, target)
-        if refused is None:
-            replication.ask_after(self.state, target)
-        return refused
+        self._advance_clock(now_ms)
+        rejection = transfer.start(self.state, target)
+        if rejection is None:
+            replication.probe_if_behind(self.state, target)
+        return rejection
 
-    def add(self, member: Member) -> Accepted | Refused:
+    def add(self, member: Member) -> Accepted | Rejected:
         """Add a learner. If `member.voter` is set, it is promoted once it has caught up."""
         self.has_effects = True
         return confchange.add(self.state, member)
 
-    def update(self, member: Member) -> Accepted | Refused:
+    def update(self, member: Member) -> Accepted | Rejected:
         """Change a member's name, store ID and addresses."""
         self.has_effects = True
         return confchange.update(self.state, member)
 
-    def remove(self, node_id: int) -> Accepted | Refused:
+    def remove(self, node_id: int) -> Accepted | Rejected:
         """Remove a member from the configuration."""
         self.has_effects = True
         return confchange.remove(self.state, node_id)
 
-    def give_up(self, lost: frozenset[int], now_ms: int) -> Refused | None:
+    def force_remove(self, lost: frozenset[int], now_ms: int) -> Rejected | None:
         """Drop voters that an operator has declared permanently lost, and start an election.
 
         Returns:
             `None` if the election has started, or else the rejection.
         """
-        self._advance(now_ms)
-        refused = confchange.give_up(self.state, lost)
-        if refused is None:
+        self._advance_clock(now_ms)
+        rejection = confchange.force_remove(self.state, lost)
+        if rejection is None:
             election.campaign(self.state)
-        return refused
+        return rejection
 
     def advance_stamp(self, stamp_ms: int) -> None:
         """Set the cluster time that the leader's next messages carry. It never decreases."""
-        self.state.hear_time(max(self.state.stamp_ms, stamp_ms))
+        self.state.update_stamp(max(self.state.stamp_ms, stamp_ms))
 
     def snapshot_taken(self, index: int, data: bytes, keep_entries: int = 0) -> None:
         """Store a snapshot and compact the log, unless a later snapshot already exists.
@@ -260,7 +268,7 @@ class RaftCore:
             keep_entries: How many entries up to `index` to keep for slow followers.
         """
         state = self.state
-        if index <= state.log.snapshot.index or index > state.handed_out:
+        if index <= state.log.snapshot.index or index > state.delivered_index:
             return
         term = state.log.term_at(index)
         if term is None:
@@ -275,32 +283,32 @@ class RaftCore:
     def drain(self) -> Effects:
         """Return the effects of all inputs since the last drain."""
         state = self.state
-        if state.leading is not None:
-            replication.flush(state, state.leading)
+        if state.leader_state is not None:
+            replication.flush(state, state.leader_state)
         persist = state.log.take_write(state.take_hard_state())
         committed = []
-        if state.handed_out < state.commit_index:
-            last = min(state.commit_index, state.handed_out + state.config.max_apply_entries)
-            committed = state.log.slice(state.handed_out + 1, last)
-            state.handed_out = last
+        if state.delivered_index < state.commit_index:
+            last = min(state.commit_index, state.delivered_index + state.config.max_apply_entries)
+            committed = state.log.slice(state.delivered_index + 1, last)
+            state.delivered_index = last
         effects = Effects(
             messages=state.messages,
             persist=persist,
             restore=state.restore,
             committed=committed,
             reads_ready=state.reads_ready,
-            reads_refused=state.reads_refused,
-            notes=state.notes,
+            reads_rejected=state.reads_rejected,
+            notifications=state.notifications,
         )
         state.messages = []
         state.restore = None
         state.reads_ready = []
-        state.reads_refused = []
-        state.notes = []
-        self.has_effects = state.handed_out < state.commit_index
+        state.reads_rejected = []
+        state.notifications = []
+        self.has_effects = state.delivered_index < state.commit_index
         return effects
 
-    def _advance(self, now_ms: int) -> None:
+    def _advance_clock(self, now_ms: int) -> None:
         """Advance the core's clock.
 
         A gap of a whole election timeout means that this process was paused. The peers' silence
@@ -311,9 +319,9 @@ class RaftCore:
         gap = now_ms - state.now_ms
         if gap <= 0:
             return
-        if gap >= state.config.election_timeout_ms and state.leading is not None:
-            for progress in state.leading.peers.values():
-                progress.heard_ms += gap
+        if gap >= state.config.election_timeout_ms and state.leader_state is not None:
+            for progress in state.leader_state.peers.values():
+                progress.last_contact_ms += gap
         state.now_ms = now_ms
 
     # Queries
@@ -322,13 +330,13 @@ class RaftCore:
     def next_deadline_ms(self) -> int:
         """The time at which `tick` must next be called, on the same clock as `now_ms`."""
         state = self.state
-        if state.founders is not None:
-            return state.founders.deadline
-        if state.leading is None:
+        if state.bootstrap_state is not None:
+            return state.bootstrap_state.deadline
+        if state.leader_state is None:
             return state.election_deadline
-        if state.leading.transfer_target is not None:
-            return min(state.leading.heartbeat_deadline, state.leading.transfer_deadline)
-        return state.leading.heartbeat_deadline
+        if state.leader_state.transfer_target is not None:
+            return min(state.leader_state.heartbeat_deadline, state.leader_state.transfer_deadline)
+        return state.leader_state.heartbeat_deadline
 
     @property
     def role(self) -> Role:
@@ -356,9 +364,9 @@ class RaftCore:
         return self.state.commit_index
 
     @property
-    def handed_out(self) -> int:
+    def delivered_index(self) -> int:
         """The index of the last entry returned in `Effects.committed`."""
-        return self.state.handed_out
+        return self.state.delivered_index
 
     @property
     def last_index(self) -> int:
@@ -386,14 +394,17 @@ class RaftCore:
         return self.state.stamp_ms
 
     @property
-    def founding(self) -> bool:
+    def is_bootstrapping(self) -> bool:
         """Whether this node is still waiting for the cluster to be bootstrapped."""
-        return self.state.founders is not None
+        return self.state.bootstrap_state is not None
 
     @property
-    def transferring(self) -> bool:
+    def is_transferring(self) -> bool:
         """Whether this node is transferring its leadership."""
-        return self.state.leading is not None and self.state.leading.transfer_target is not None
+        return (
+            self.state.leader_state is not None
+            and self.state.leader_state.transfer_target is not None
+        )
 
     def entry_term(self, index: int) -> int | None:
         """Return the term of an entry, or `None` if it is compacted or not in the log."""
@@ -404,8 +415,8 @@ class RaftCore:
 
         The list is empty unless this node leads.
         """
-        leading = self.state.leading
-        if leading is None:
+        leader_state = self.state.leader_state
+        if leader_state is None:
             return []
         return [
             PeerProgress(
@@ -414,7 +425,7 @@ class RaftCore:
                 state=progress.state,
                 match_index=progress.match_index,
                 next_index=progress.next_index,
-                silent_ms=max(0, self.state.now_ms - progress.heard_ms),
+                silent_ms=max(0, self.state.now_ms - progress.last_contact_ms),
             )
-            for peer, progress in leading.peers.items()
+            for peer, progress in leader_state.peers.items()
         ]

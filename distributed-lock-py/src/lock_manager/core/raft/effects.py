@@ -12,7 +12,7 @@ from enum import StrEnum
 
 import msgspec
 
-from lock_manager.core.raft.messages import Configuration, Entry, HardState, Message, Snapshot
+from lock_manager.core.raft.messages import Configuration, HardState, LogEntry, Message, Snapshot
 
 
 class Role(StrEnum):
@@ -44,7 +44,7 @@ class Persist(msgspec.Struct, frozen=True, kw_only=True):
     # Delete stored entries with index <= compact_to (never above the stored snapshot's index).
     compact_to: int | None = None
     # Entries to append. They are contiguous, and the first follows the last stored entry.
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[LogEntry, ...] = ()
 
 
 class ReadReady(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -75,26 +75,26 @@ class ElectionStarted(msgspec.Struct, frozen=True, tag=True):
     transfer: bool = False
 
 
-class Verdict(StrEnum):
+class VoteReason(StrEnum):
     """The reason for granting or denying a vote (§5.2, §5.4.1)."""
 
     GRANTED = "granted"
-    LEADER_LIVES = "leader_lives"  # An election would disrupt an active leader (§6).
-    TERM_IS_OVER = "term_is_over"
-    VOTED = "voted"  # The vote for this term went to another candidate.
+    LEADER_ACTIVE = "leader_lives"  # An election would disrupt an active leader (§6).
+    STALE_TERM = "term_is_over"
+    ALREADY_VOTED = "voted"  # The vote for this term went to another candidate.
     LOG_IS_BEHIND = "log_is_behind"
 
 
-class VoteAsked(msgspec.Struct, frozen=True, tag="VoteAsked"):
+class VoteDecided(msgspec.Struct, frozen=True, tag="VoteAsked"):
     """This node granted or denied a vote. Each log is given as (last term, last index)."""
 
     term: int
     candidate: int
     pre_vote: bool
-    verdict: Verdict
-    its_log: tuple[int, int]
+    reason: VoteReason
+    candidate_log: tuple[int, int]
     own_log: tuple[int, int]
-    other: int | None  # The active leader, or the candidate that already has the vote.
+    other_node: int | None  # The active leader, or the candidate that already has the vote.
 
 
 class VoteCounted(msgspec.Struct, frozen=True, tag=True):
@@ -160,7 +160,7 @@ class ConfigurationCommitted(msgspec.Struct, frozen=True, tag=True):
     included: bool
 
 
-class TransferEnded(msgspec.Struct, frozen=True, tag="TransferEnded"):
+class TransferAborted(msgspec.Struct, frozen=True, tag="TransferEnded"):
     """A leadership transfer was abandoned, and this node accepts proposals again.
 
     A successful transfer results in `SteppedDown` instead.
@@ -169,14 +169,14 @@ class TransferEnded(msgspec.Struct, frozen=True, tag="TransferEnded"):
     target: int
 
 
-class Suspicious(msgspec.Struct, frozen=True, tag="Suspicious"):
+class InvalidMessage(msgspec.Struct, frozen=True, tag="Suspicious"):
     """A message that violates the protocol was ignored. This should be logged as an error."""
 
     sender: int
-    what: str
+    problem: str
 
 
-class Forgetful(msgspec.Struct, frozen=True, tag="Forgetful"):
+class PeerLostEntries(msgspec.Struct, frozen=True, tag="Forgetful"):
     """A peer lacks entries that it acknowledged as durable. This should be logged as an error.
 
     Either the peer's disk lost the entries, or the network duplicated an old message.
@@ -184,7 +184,7 @@ class Forgetful(msgspec.Struct, frozen=True, tag="Forgetful"):
 
     sender: int
     acknowledged: int
-    has: int  # An upper bound on the last entry that the peer still has.
+    remaining: int  # An upper bound on the last entry that the peer still has.
 
 
 class CommitAdvanced(msgspec.Struct, frozen=True, tag=True):
@@ -198,7 +198,7 @@ class CommitAdvanced(msgspec.Struct, frozen=True, tag=True):
     stored_by: tuple[int, ...]
 
 
-class EntriesTaken(msgspec.Struct, frozen=True, tag="EntriesTaken"):
+class EntriesAppended(msgspec.Struct, frozen=True, tag="EntriesTaken"):
     """This follower appended the leader's entries. Emitted only with `RaftConfig.explain`.
 
     The logs matched at `after`. `replaced` is the first conflicting index that was overwritten.
@@ -210,7 +210,7 @@ class EntriesTaken(msgspec.Struct, frozen=True, tag="EntriesTaken"):
     replaced: int | None
 
 
-class EntriesRefused(msgspec.Struct, frozen=True, tag="EntriesRefused"):
+class EntriesRejected(msgspec.Struct, frozen=True, tag="EntriesRefused"):
     """This follower lacks the entry `after`, so the leader must send earlier entries (§5.3).
 
     Emitted only with `RaftConfig.explain`.
@@ -220,21 +220,21 @@ class EntriesRefused(msgspec.Struct, frozen=True, tag="EntriesRefused"):
     after: tuple[int, int]  # (term, index)
 
 
-Note = (
+Notification = (
     ElectionStarted
-    | VoteAsked
+    | VoteDecided
     | VoteCounted
     | CommitAdvanced
-    | EntriesTaken
-    | EntriesRefused
+    | EntriesAppended
+    | EntriesRejected
     | WonElection
     | SteppedDown
     | LeaderChanged
     | ConfigurationChanged
     | ConfigurationCommitted
-    | TransferEnded
-    | Suspicious
-    | Forgetful
+    | TransferAborted
+    | InvalidMessage
+    | PeerLostEntries
 )
 
 
@@ -260,13 +260,13 @@ class Effects(msgspec.Struct, kw_only=True):
     # Entries to apply in order. Each index is delivered exactly once per incarnation, including
     # NOOP and CONFIGURATION entries, which the state machine skips. One drain returns at most
     # `max_apply_entries`, and `has_effects` stays true while there are more.
-    committed: list[Entry] = []
+    committed: list[LogEntry] = []
     # Serve each read once its index is applied. That is normally the case after this drain's
     # `committed`, unless `max_apply_entries` cut the list short.
     reads_ready: list[ReadReady] = []
     # The IDs of reads that failed because this node is not the leader.
-    reads_refused: list[int] = []
-    notes: list[Note] = []
+    reads_rejected: list[int] = []
+    notifications: list[Notification] = []
 
 
 class Accepted(msgspec.Struct, frozen=True, gc=False):
@@ -281,7 +281,7 @@ class Accepted(msgspec.Struct, frozen=True, gc=False):
     last_index: int
 
 
-class Refusal(StrEnum):
+class RejectReason(StrEnum):
     """The reason for rejecting a proposal, a transfer or a membership change."""
 
     NOT_LEADER = "not_leader"
@@ -295,7 +295,7 @@ class Refusal(StrEnum):
     HAS_LEADER = "has_leader"  # Recovery is unnecessary because a majority exists.
 
 
-class Refused(msgspec.Struct, frozen=True):
+class Rejected(msgspec.Struct, frozen=True):
     """The result of a request that the core did not accept."""
 
-    reason: Refusal
+    reason: RejectReason

@@ -6,70 +6,70 @@ from lock_manager.core.raft import quorum, replication, roles
 from lock_manager.core.raft.effects import (
     ElectionStarted,
     Role,
-    Verdict,
-    VoteAsked,
     VoteCounted,
+    VoteDecided,
+    VoteReason,
     WonElection,
 )
 from lock_manager.core.raft.messages import RequestVote, TimeoutNow, VoteReply
-from lock_manager.core.raft.roles import Event
-from lock_manager.core.raft.state import Following, State
+from lock_manager.core.raft.roles import RoleEvent
+from lock_manager.core.raft.state import FollowerState, RaftState
 
 
-def campaign(state: State) -> None:
+def campaign(state: RaftState) -> None:
     """Handle an election timeout. Leaders and non-voters do not campaign."""
-    if state.leading is not None:
+    if state.leader_state is not None:
         return
     state.reset_election_timer()
     if not state.is_voter:
         return
     if state.config.pre_vote:
-        _ask(state)
+        _start_pre_vote(state)
     else:
-        stand(state, transfer=False)
+        start_election(state, transfer=False)
 
 
-def _ask(state: State) -> None:
+def _start_pre_vote(state: RaftState) -> None:
     """Find out whether a majority would vote for this node.
 
     A pre-vote changes neither the term nor the vote. A partitioned node therefore cannot inflate
     its term and depose the leader when it reconnects.
     """
-    roles.move(state, Event.ASK)
+    roles.transition(state, RoleEvent.START_PRE_VOTE)
     leader_id, silent_ms = _forget_leader(state)
-    state.notes.append(ElectionStarted(state.term + 1, True, leader_id, silent_ms))
+    state.notifications.append(ElectionStarted(state.term + 1, True, leader_id, silent_ms))
     state.votes = {state.me: True}
-    if quorum.wins(state.votes, state.members.voters):
-        stand(state, transfer=False)
+    if quorum.has_majority(state.votes, state.members.voters):
+        start_election(state, transfer=False)
         return
     _request_votes(state, state.term + 1, pre_vote=True, transfer=False)
 
 
-def stand(state: State, *, transfer: bool) -> None:
+def start_election(state: RaftState, *, transfer: bool) -> None:
     """Increment the term, vote for this node and request the other nodes' votes.
 
     The requests and the node's own vote are held back until the vote is durable. Otherwise the node
     could crash, forget its vote, and vote for another candidate in the same term.
     """
-    roles.move(state, Event.STAND)
+    roles.transition(state, RoleEvent.START_ELECTION)
     leader_id, silent_ms = _forget_leader(state)
     state.set_hard_state(state.term + 1, state.me)
     state.reset_election_timer()
     state.votes = {}
-    state.notes.append(ElectionStarted(state.term, False, leader_id, silent_ms, transfer))
+    state.notifications.append(ElectionStarted(state.term, False, leader_id, silent_ms, transfer))
     state.send_when_durable(VoteReply(sender=state.me, to=state.me, term=state.term, granted=True))
     _request_votes(state, state.term, pre_vote=False, transfer=transfer)
 
 
-def _forget_leader(state: State) -> tuple[int | None, int | None]:
+def _forget_leader(state: RaftState) -> tuple[int | None, int | None]:
     """Clear the current leader, and return its ID and how long it has been silent."""
-    leader_id, heard_ms = state.leader_id, state.following.heard_ms
-    state.following = Following(state.commit_index)
+    leader_id, heard_ms = state.leader_id, state.follower_state.last_contact_ms
+    state.follower_state = FollowerState(state.commit_index)
     roles.set_leader(state, None)
     return leader_id, None if heard_ms is None else state.now_ms - heard_ms
 
 
-def _request_votes(state: State, term: int, *, pre_vote: bool, transfer: bool) -> None:
+def _request_votes(state: RaftState, term: int, *, pre_vote: bool, transfer: bool) -> None:
     for peer in sorted(state.members.voters - {state.me}):
         request = RequestVote(
             sender=state.me,
@@ -86,7 +86,7 @@ def _request_votes(state: State, term: int, *, pre_vote: bool, transfer: bool) -
             state.send_when_durable(request)
 
 
-def on_request_vote(state: State, request: RequestVote) -> None:
+def on_request_vote(state: RaftState, request: RequestVote) -> None:
     """Handle a vote or pre-vote request.
 
     A node grants at most one vote per term, and only to a candidate whose log is at least as up to
@@ -96,34 +96,34 @@ def on_request_vote(state: State, request: RequestVote) -> None:
     real votes without adopting their term (§6). This is safe because a leader that has lost its
     majority steps down by itself.
     """
-    guarded = state.config.pre_vote if request.pre_vote else state.config.check_quorum
-    if guarded and state.heard_leader_lately and not request.transfer:
-        _deny(state, request, Verdict.LEADER_LIVES)
+    protects_leader = state.config.pre_vote if request.pre_vote else state.config.check_quorum
+    if protects_leader and state.has_active_leader and not request.transfer:
+        _deny(state, request, VoteReason.LEADER_ACTIVE)
         return
     if request.term > state.term and not request.pre_vote:
         roles.adopt_term(state, request.term, request.sender)
     log = state.log
     up_to_date = (request.last_term, request.last_index) >= (log.last_term, log.last_index)
     if request.pre_vote:
-        free = request.term > state.term or (
+        can_vote = request.term > state.term or (
             request.term == state.term and state.voted_for in (None, request.sender)
         )
-        if not (free and up_to_date):
-            _deny(state, request, _why_not(state, request, free=free))
+        if not (can_vote and up_to_date):
+            _deny(state, request, _denial_reason(state, request, can_vote=can_vote))
             return
-        _note(state, request, Verdict.GRANTED)
+        _report_decision(state, request, VoteReason.GRANTED)
         state.send(
             VoteReply(
                 sender=state.me, to=request.sender, term=request.term, granted=True, pre_vote=True
             )
         )
-        _make_way(state, request)
+        _yield_to_lower_id(state, request)
         return
-    free = request.term == state.term and state.voted_for in (None, request.sender)
-    if not (free and up_to_date):
-        _deny(state, request, _why_not(state, request, free=free))
+    can_vote = request.term == state.term and state.voted_for in (None, request.sender)
+    if not (can_vote and up_to_date):
+        _deny(state, request, _denial_reason(state, request, can_vote=can_vote))
         return
-    _note(state, request, Verdict.GRANTED)
+    _report_decision(state, request, VoteReason.GRANTED)
     if state.voted_for is None:
         state.set_hard_state(state.term, request.sender)
     state.reset_election_timer()
@@ -132,7 +132,7 @@ def on_request_vote(state: State, request: RequestVote) -> None:
     )
 
 
-def _make_way(state: State, request: RequestVote) -> None:
+def _yield_to_lower_id(state: RaftState, request: RequestVote) -> None:
     """Sit out this election if the candidate has a lower ID.
 
     When a leader dies, all followers start a pre-vote at almost the same time. Pre-votes are not
@@ -142,38 +142,42 @@ def _make_way(state: State, request: RequestVote) -> None:
     A node yields only once between its own attempts, because the other candidate may be able to
     send messages but not receive them.
     """
-    following = state.following
-    if state.config.reset_campaign_ms is None or request.sender > state.me or following.made_way:
+    follower_state = state.follower_state
+    if (
+        state.config.reset_campaign_ms is None
+        or request.sender > state.me
+        or follower_state.has_yielded
+    ):
         return
     if state.role in (Role.FOLLOWER, Role.PRE_CANDIDATE):
-        following.made_way = True
+        follower_state.has_yielded = True
         state.votes = {}
         state.reset_election_timer()
 
 
-def _why_not(state: State, request: RequestVote, *, free: bool) -> Verdict:
-    if free:
-        return Verdict.LOG_IS_BEHIND
-    return Verdict.TERM_IS_OVER if request.term < state.term else Verdict.VOTED
+def _denial_reason(state: RaftState, request: RequestVote, *, can_vote: bool) -> VoteReason:
+    if can_vote:
+        return VoteReason.LOG_IS_BEHIND
+    return VoteReason.STALE_TERM if request.term < state.term else VoteReason.ALREADY_VOTED
 
 
-def _note(state: State, request: RequestVote, verdict: Verdict) -> None:
-    state.notes.append(
-        VoteAsked(
+def _report_decision(state: RaftState, request: RequestVote, reason: VoteReason) -> None:
+    state.notifications.append(
+        VoteDecided(
             term=request.term,
             candidate=request.sender,
             pre_vote=request.pre_vote,
-            verdict=verdict,
-            its_log=(request.last_term, request.last_index),
+            reason=reason,
+            candidate_log=(request.last_term, request.last_index),
             own_log=(state.log.last_term, state.log.last_index),
-            other=state.leader_id if verdict is Verdict.LEADER_LIVES else state.voted_for,
+            other_node=state.leader_id if reason is VoteReason.LEADER_ACTIVE else state.voted_for,
         )
     )
 
 
-def _deny(state: State, request: RequestVote, verdict: Verdict) -> None:
+def _deny(state: RaftState, request: RequestVote, reason: VoteReason) -> None:
     """Deny a vote. The reply carries this node's term to update a stale candidate (etcd #8501)."""
-    _note(state, request, verdict)
+    _report_decision(state, request, reason)
     state.send(
         VoteReply(
             sender=state.me,
@@ -185,7 +189,7 @@ def _deny(state: State, request: RequestVote, verdict: Verdict) -> None:
     )
 
 
-def on_vote_reply(state: State, reply: VoteReply) -> None:
+def on_vote_reply(state: RaftState, reply: VoteReply) -> None:
     """Count a vote, unless it belongs to an earlier term or phase of the election."""
     if reply.pre_vote:
         if state.role is not Role.PRE_CANDIDATE:
@@ -195,33 +199,33 @@ def on_vote_reply(state: State, reply: VoteReply) -> None:
     elif state.role is not Role.CANDIDATE or reply.term != state.term:
         return
     state.votes[reply.sender] = state.votes.get(reply.sender, False) or reply.granted
-    _note_vote(state, reply)
-    if not quorum.wins(state.votes, state.members.voters):
+    _report_vote_count(state, reply)
+    if not quorum.has_majority(state.votes, state.members.voters):
         return
     if reply.pre_vote:
-        stand(state, transfer=False)
+        start_election(state, transfer=False)
     else:
-        _win(state)
+        _become_leader(state)
 
 
-def _note_vote(state: State, reply: VoteReply) -> None:
+def _report_vote_count(state: RaftState, reply: VoteReply) -> None:
     voters = state.members.voters
     votes = sum(1 for voter in voters if state.votes.get(voter, False))
     term = state.term + reply.pre_vote
-    state.notes.append(
+    state.notifications.append(
         VoteCounted(term, state.me, reply.sender, reply.granted, reply.pre_vote, votes, len(voters))
     )
 
 
-def _win(state: State) -> None:
+def _become_leader(state: RaftState) -> None:
     votes = sum(state.votes.values())
-    roles.move(state, Event.WIN)
+    roles.transition(state, RoleEvent.WIN)
     roles.set_leader(state, state.me)
-    noop_index = replication.take_office(state)
-    state.notes.append(WonElection(state.term, votes, noop_index))
+    noop_index = replication.start_leading(state)
+    state.notifications.append(WonElection(state.term, votes, noop_index))
 
 
-def on_timeout_now(state: State, message: TimeoutNow) -> None:
+def on_timeout_now(state: RaftState, message: TimeoutNow) -> None:
     """Start an election without a pre-vote, as part of a leadership transfer (thesis §3.10)."""
     if message.term == state.term and message.sender == state.leader_id and state.is_voter:
-        stand(state, transfer=True)
+        start_election(state, transfer=True)

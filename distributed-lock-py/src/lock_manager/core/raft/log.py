@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections import deque
 
 from lock_manager.core.raft.effects import Persist
-from lock_manager.core.raft.messages import Entry, HardState, Snapshot
+from lock_manager.core.raft.messages import HardState, LogEntry, Snapshot
 
 
 class RaftLog:
@@ -42,11 +42,11 @@ class RaftLog:
         "snapshot",
     )
 
-    def __init__(self, snapshot: Snapshot, entries: tuple[Entry, ...]) -> None:
+    def __init__(self, snapshot: Snapshot, entries: tuple[LogEntry, ...]) -> None:
         self.snapshot = snapshot
         self.base_index = snapshot.index
         self.base_term = snapshot.term
-        self.entries: list[Entry] = []
+        self.entries: list[LogEntry] = []
         # Parallel lists of the terms in the log and the first index of each term.
         self._terms: list[int] = []
         self._starts: list[int] = []
@@ -95,11 +95,13 @@ class RaftLog:
             index = self._starts[slot] - 1
         return self.base_index
 
-    def slice(self, first: int, last: int) -> list[Entry]:
+    def slice(self, first: int, last: int) -> list[LogEntry]:
         """Return the entries from `first` to `last` inclusive. Both must be in the log."""
         return self.entries[first - self.base_index - 1 : last - self.base_index]
 
-    def batch(self, first: int, max_entries: int, max_bytes: int) -> tuple[tuple[Entry, ...], int]:
+    def batch(
+        self, first: int, max_entries: int, max_bytes: int
+    ) -> tuple[tuple[LogEntry, ...], int]:
         """Return the entries from `first` on that fit in one message, and their size in bytes.
 
         At least one entry is returned, even if it exceeds `max_bytes`.
@@ -114,7 +116,7 @@ class RaftLog:
 
     # Modifying
 
-    def append(self, entries: list[Entry]) -> None:
+    def append(self, entries: list[LogEntry]) -> None:
         """Append entries that directly follow `last_index`."""
         last_term = self.last_term
         for entry in entries:
@@ -146,18 +148,18 @@ class RaftLog:
         """Adopt a local snapshot and discard the entries it covers, except the last `keep_entries`."""
         self.snapshot = snapshot
         self._snapshot_unsaved = True
-        self._forget_prefix(max(self.base_index, snapshot.index - keep_entries))
+        self._discard_prefix(max(self.base_index, snapshot.index - keep_entries))
 
     def install(self, snapshot: Snapshot) -> None:
         """Adopt a snapshot from the leader (§7).
 
         Later entries are kept only if the log matches the snapshot at the snapshot's index.
         """
-        agrees = self.term_at(snapshot.index) == snapshot.term
+        matches = self.term_at(snapshot.index) == snapshot.term
         self.snapshot = snapshot
         self._snapshot_unsaved = True
-        if agrees:
-            self._forget_prefix(snapshot.index)
+        if matches:
+            self._discard_prefix(snapshot.index)
             return
         self.entries.clear()
         self._terms.clear()
@@ -168,7 +170,7 @@ class RaftLog:
         self._truncate_from = snapshot.index + 1
         self._compact_to = snapshot.index
 
-    def _forget_prefix(self, index: int) -> None:
+    def _discard_prefix(self, index: int) -> None:
         """Discard the entries up to `index`, but remember the term of `index` itself."""
         term = self.term_at(index)
         if term is None:
@@ -178,8 +180,8 @@ class RaftLog:
         keep = bisect_right(self._starts, index)
         del self._starts[: max(0, keep - 1)], self._terms[: max(0, keep - 1)]
         if keep and self._starts and self._starts[0] <= index:
-            later = self._starts[1] if len(self._starts) > 1 else self.last_index + 1
-            if later == index + 1:  # No entry of this term remains.
+            next_term_start = self._starts[1] if len(self._starts) > 1 else self.last_index + 1
+            if next_term_start == index + 1:  # No entry of this term remains.
                 del self._starts[0], self._terms[0]
             else:
                 self._starts[0] = index + 1
@@ -218,7 +220,7 @@ class RaftLog:
         self._writes.append((self.seq, self.last_index))
         return write
 
-    def written(self, seq: int) -> None:
+    def mark_durable(self, seq: int) -> None:
         """Record that all writes up to `seq` are synced."""
         while self._writes and self._writes[0][0] <= seq:
             self.durable_seq, last_index = self._writes.popleft()

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from lock_manager.core.raft.messages import Configuration, Entry, EntryKind, Member, Snapshot
+from lock_manager.core.raft.messages import Configuration, EntryKind, LogEntry, Member, Snapshot
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Configuration)
@@ -41,7 +41,7 @@ class ConfigurationHistory:
     __slots__ = ("_history", "configuration", "forced", "index", "voters")
 
     def __init__(
-        self, bootstrap: Configuration, snapshot: Snapshot, entries: Iterable[Entry]
+        self, bootstrap: Configuration, snapshot: Snapshot, entries: Iterable[LogEntry]
     ) -> None:
         first = snapshot.configuration if snapshot.index else bootstrap
         self._history: list[tuple[int, Configuration]] = [(snapshot.index, first)]
@@ -52,9 +52,9 @@ class ConfigurationHistory:
         self.configuration = first
         self.voters: frozenset[int] = frozenset()
         self.forced = False
-        self._settle()
+        self._activate_latest()
 
-    def _settle(self) -> None:
+    def _activate_latest(self) -> None:
         self.index, self.configuration = self._history[-1]
         self.voters = self.configuration.voters
         self.forced = False
@@ -64,27 +64,31 @@ class ConfigurationHistory:
         self.configuration, self.voters = configuration, configuration.voters
         self.forced = True
 
-    def yield_to_log(self) -> None:
+    def clear_forced(self) -> None:
         """Return to the log's configuration, because the cluster has a leader after all."""
-        self._settle()
+        self._activate_latest()
 
     def append(self, index: int, configuration: Configuration) -> None:
         """Record the configuration at `index` and put it into effect."""
         self._history.append((index, configuration))
-        self._settle()
+        self._activate_latest()
 
     def truncate_from(self, index: int) -> bool:
         """Drop the configurations from `index` on, and return whether there were any."""
-        before = len(self._history)
+        previous_length = len(self._history)
         while len(self._history) > 1 and self._history[-1][0] >= index:
             self._history.pop()
-        self._settle()
-        return len(self._history) != before
+        self._activate_latest()
+        return len(self._history) != previous_length
 
     def as_of(self, index: int) -> Configuration:
         """Return the configuration in effect at `index`, which must not be compacted."""
         return next(
-            (configuration for at, configuration in reversed(self._history) if at <= index),
+            (
+                configuration
+                for start_index, configuration in reversed(self._history)
+                if start_index <= index
+            ),
             self._history[0][1],
         )
 
@@ -97,14 +101,14 @@ class ConfigurationHistory:
         """Replace the history up to a leader's snapshot, or all of it unless `keep_later` is set."""
         later = [item for item in self._history if keep_later and item[0] > snapshot.index]
         self._history = [(snapshot.index, snapshot.configuration), *later]
-        self._settle()
+        self._activate_latest()
 
 
 def with_learner(configuration: Configuration, member: Member) -> Configuration:
     """Return a copy with `member` added as a learner. A voter is marked for later promotion."""
     learner = msgspec.structs.replace(member, voter=False, promote=member.voter or member.promote)
     return Configuration(
-        tuple(sorted((*configuration.members, learner), key=lambda one: one.node_id))
+        tuple(sorted((*configuration.members, learner), key=lambda item: item.node_id))
     )
 
 

@@ -35,7 +35,7 @@ class EntryKind(IntEnum):
     CONFIGURATION = 2  # An encoded Configuration, which takes effect when it is appended.
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class LogEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An entry in the replicated log. Its index and term uniquely identify its content (§5.3)."""
 
     index: Count
@@ -140,7 +140,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
     term: Count
     prev_index: Count
     prev_term: Count
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[LogEntry, ...] = ()
     commit: Count = 0
     read_round: Count = 0  # The leader's latest ReadIndex round, which the reply echoes.
     stamp_ms: Count = 0  # Cluster time, which Raft only carries (guarantee 8).
@@ -205,23 +205,23 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
     term: Count
 
 
-class Founder(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=8):
+class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=8):
     """A node's report to the bootstrap coordinator. See the `bootstrap` module."""
 
     sender: NodeId
     to: NodeId
     term: Count
     member: Member  # The sender, including its store ID.
-    founding: bytes = b""  # The first configuration, once it is durable on the sender.
+    payload: bytes = b""  # The first configuration, once it is durable on the sender.
 
 
-class Founding(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=9):
+class BootstrapOffer(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=9):
     """The first configuration of a new cluster, sent by the bootstrap coordinator."""
 
     sender: NodeId
     to: NodeId
     term: Count
-    founding: bytes  # An encoded Configuration, which the receiver stores unchanged.
+    payload: bytes  # An encoded Configuration, which the receiver stores unchanged.
 
 
 Message = (
@@ -232,6 +232,6 @@ Message = (
     | InstallSnapshot
     | SnapshotReply
     | TimeoutNow
-    | Founder
-    | Founding
+    | BootstrapStatus
+    | BootstrapOffer
 )

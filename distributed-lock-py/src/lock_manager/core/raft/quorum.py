@@ -10,7 +10,7 @@ def majority(voters: int) -> int:
     return voters // 2 + 1
 
 
-def agreed(values: Iterable[int]) -> int:
+def majority_value(values: Iterable[int]) -> int:
     """Return the largest value that a majority has reached, or 0 if there are no voters.
 
     `values` has one element per voter. Applied to match indexes, this gives the highest index that
@@ -21,7 +21,7 @@ def agreed(values: Iterable[int]) -> int:
     return ordered[len(ordered) // 2] if ordered else 0
 
 
-def wins(votes: Mapping[int, bool], voters: frozenset[int]) -> bool:
+def has_majority(votes: Mapping[int, bool], voters: frozenset[int]) -> bool:
     """Return whether a majority of `voters` granted their vote. Other votes are ignored."""
     granted = sum(1 for voter in voters if votes.get(voter, False))
     return bool(voters) and granted >= majority(len(voters))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from lock_manager.core.raft.messages import Configuration, Entry, HardState, Member, Snapshot
+from lock_manager.core.raft.messages import Configuration, HardState, LogEntry, Member, Snapshot
 
 
 class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,11 +55,11 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError("heartbeat_ms must be positive and below election_timeout_ms")
 
 
-class Restored(msgspec.Struct, frozen=True, kw_only=True):
+class RestoredState(msgspec.Struct, frozen=True, kw_only=True):
     """The state loaded from the store at startup. The defaults describe an empty store."""
 
     hard_state: HardState = HardState()
     snapshot: Snapshot = Snapshot()
     # Contiguous entries that start at or before snapshot.index + 1. Entries that the snapshot
     # covers are ignored.
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[LogEntry, ...] = ()

@@ -3,86 +3,97 @@
 from __future__ import annotations
 
 from lock_manager.core.raft import follower, roles
-from lock_manager.core.raft.commit import note_committed_configuration
-from lock_manager.core.raft.effects import ConfigurationChanged, Suspicious
+from lock_manager.core.raft.commit import on_configuration_committed
+from lock_manager.core.raft.effects import ConfigurationChanged, InvalidMessage
 from lock_manager.core.raft.messages import InstallSnapshot, Snapshot, SnapshotReply
-from lock_manager.core.raft.state import Incoming, State
+from lock_manager.core.raft.state import IncomingSnapshot, RaftState
 
 
-def on_install_snapshot(state: State, chunk: InstallSnapshot) -> None:
+def on_install_snapshot(state: RaftState, chunk: InstallSnapshot) -> None:
     """Store a chunk if it is the next one, and install the snapshot once it is complete."""
     max_bytes = state.config.max_snapshot_bytes
     if chunk.term < state.term:
-        follower.refuse(state, chunk.sender, 0, 0)
+        follower.reject(state, chunk.sender, 0, 0)
         return
-    if state.leading is not None:
-        state.notes.append(
-            Suspicious(chunk.sender, "claims to be the leader of a term that this node leads")
+    if state.leader_state is not None:
+        state.notifications.append(
+            InvalidMessage(chunk.sender, "claims to be the leader of a term that this node leads")
         )
         return
     if not 1 <= chunk.index_term <= chunk.term or chunk.total_bytes > max_bytes:
-        state.notes.append(Suspicious(chunk.sender, "sent a snapshot with an invalid term or size"))
+        state.notifications.append(
+            InvalidMessage(chunk.sender, "sent a snapshot with an invalid term or size")
+        )
         return
     roles.follow(state, chunk.sender)
-    state.hear_time(chunk.stamp_ms)
-    state.following.round_echoed = max(state.following.round_echoed, chunk.read_round)
+    state.update_stamp(chunk.stamp_ms)
+    state.follower_state.round_echoed = max(state.follower_state.round_echoed, chunk.read_round)
     if chunk.index <= state.commit_index:
         follower.acknowledge(state, force=True)
         return
-    incoming = _take(state, chunk)
-    if incoming.received < chunk.total_bytes:
+    incoming = _add_chunk(state, chunk)
+    if incoming.received_bytes < chunk.total_bytes:
         state.send(
             SnapshotReply(
                 sender=state.me,
                 to=chunk.sender,
                 term=state.term,
                 index=chunk.index,
-                next_offset=incoming.received,
+                next_offset=incoming.received_bytes,
                 read_round=chunk.read_round,
             )
         )
         return
-    state.following.incoming = None
+    state.follower_state.incoming = None
     _install(
         state,
         Snapshot(chunk.index, chunk.index_term, chunk.configuration, b"".join(incoming.chunks)),
     )
 
 
-def _take(state: State, chunk: InstallSnapshot) -> Incoming:
+def _add_chunk(state: RaftState, chunk: InstallSnapshot) -> IncomingSnapshot:
     """Add a chunk to the partial snapshot, unless it is out of order or too long.
 
     A chunk of a different snapshot discards the partial one.
     """
-    incoming = state.following.incoming
+    incoming = state.follower_state.incoming
     if incoming is None or (
-        (incoming.first.index, incoming.first.index_term, incoming.first.total_bytes)
+        (
+            incoming.first_chunk.index,
+            incoming.first_chunk.index_term,
+            incoming.first_chunk.total_bytes,
+        )
         != (chunk.index, chunk.index_term, chunk.total_bytes)
     ):
-        incoming = state.following.incoming = Incoming(chunk)
-    if chunk.offset == incoming.received and chunk.offset + len(chunk.data) <= chunk.total_bytes:
+        incoming = state.follower_state.incoming = IncomingSnapshot(chunk)
+    if (
+        chunk.offset == incoming.received_bytes
+        and chunk.offset + len(chunk.data) <= chunk.total_bytes
+    ):
         incoming.chunks.append(chunk.data)
-        incoming.received += len(chunk.data)
+        incoming.received_bytes += len(chunk.data)
     return incoming
 
 
-def _install(state: State, snapshot: Snapshot) -> None:
+def _install(state: RaftState, snapshot: Snapshot) -> None:
     """Restore the state machine from a complete snapshot.
 
     Entries after the snapshot are kept only if the log matches the snapshot. A conflicting tail
     would otherwise shadow the leader's entries (hashicorp/raft #697).
     """
     log = state.log
-    agrees = log.term_at(snapshot.index) == snapshot.term
-    before = state.members.configuration
+    matches = log.term_at(snapshot.index) == snapshot.term
+    previous = state.members.configuration
     log.install(snapshot)
-    state.members.install(snapshot, keep_later=agrees)
+    state.members.install(snapshot, keep_later=matches)
     state.commit_index = snapshot.index
-    state.handed_out = snapshot.index
+    state.delivered_index = snapshot.index
     state.restore = snapshot
-    state.following.matched_index = max(state.following.matched_index, snapshot.index)
-    state.following.ack_due = True
-    if state.members.configuration != before:
-        state.notes.append(ConfigurationChanged(state.members.index, state.members.configuration))
+    state.follower_state.matched_index = max(state.follower_state.matched_index, snapshot.index)
+    state.follower_state.ack_due = True
+    if state.members.configuration != previous:
+        state.notifications.append(
+            ConfigurationChanged(state.members.index, state.members.configuration)
+        )
     if state.members.index == snapshot.index:
-        note_committed_configuration(state)
+        on_configuration_committed(state)

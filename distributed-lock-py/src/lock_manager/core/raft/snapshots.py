@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from lock_manager.core.raft import read_index
 from lock_manager.core.raft.messages import InstallSnapshot, SnapshotReply
-from lock_manager.core.raft.state import Leading, State
+from lock_manager.core.raft.state import LeaderState, RaftState
 from lock_manager.core.raft.tracker import PeerState, Progress
 
 
-def send_chunk(state: State, leading: Leading, peer: int, progress: Progress) -> None:
+def send_chunk(state: RaftState, leader_state: LeaderState, peer: int, progress: Progress) -> None:
     """Send the next chunk that the peer needs, unless it is already in flight."""
     snapshot = progress.snapshot
     if progress.chunk_sent or snapshot is None:
@@ -32,23 +32,23 @@ def send_chunk(state: State, leading: Leading, peer: int, progress: Progress) ->
             offset=start,
             data=snapshot.data[start : start + state.config.snapshot_chunk_bytes],
             total_bytes=len(snapshot.data),
-            read_round=leading.read_round,
+            read_round=leader_state.read_round,
             stamp_ms=state.stamp_ms,
         )
     )
-    progress.sent_round = leading.read_round
+    progress.sent_round = leader_state.read_round
 
 
-def on_snapshot_reply(state: State, reply: SnapshotReply) -> None:
+def on_snapshot_reply(state: RaftState, reply: SnapshotReply) -> None:
     """Move on to the chunk that the follower requests in its reply."""
-    leading = state.leading
-    if leading is None or reply.term < state.term:
+    leader_state = state.leader_state
+    if leader_state is None or reply.term < state.term:
         return
-    progress = leading.peers.get(reply.sender)
-    if progress is None or reply.read_round > leading.read_round:
+    progress = leader_state.peers.get(reply.sender)
+    if progress is None or reply.read_round > leader_state.read_round:
         return
-    progress.heard(state.now_ms)
-    read_index.on_round(state, leading, progress, reply.read_round)
+    progress.record_contact(state.now_ms)
+    read_index.on_round(state, leader_state, progress, reply.read_round)
     snapshot = progress.snapshot
     if progress.state is not PeerState.SNAPSHOT or snapshot is None:
         return

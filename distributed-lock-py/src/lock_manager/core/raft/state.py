@@ -9,20 +9,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from lock_manager.core.raft.effects import Note, ReadReady, Role
+from lock_manager.core.raft.effects import Notification, ReadReady, Role
 from lock_manager.core.raft.log import RaftLog
 from lock_manager.core.raft.membership import ConfigurationHistory
 from lock_manager.core.raft.messages import (
+    BootstrapStatus,
     Configuration,
     EntryKind,
-    Founder,
     HardState,
     InstallSnapshot,
     Member,
     Message,
     Snapshot,
 )
-from lock_manager.core.raft.settings import RaftConfig, Restored
+from lock_manager.core.raft.settings import RaftConfig, RestoredState
 from lock_manager.core.raft.tracker import Progress
 
 
@@ -37,7 +37,7 @@ class ReadRound:
         self.read_ids = read_ids
 
 
-class Leading:
+class LeaderState:
     """The volatile state of a leader (figure 2), which is created after each election win."""
 
     __slots__ = (
@@ -70,51 +70,58 @@ class Leading:
         self.resigning = False  # Whether this node's own removal is committed.
 
 
-class Incoming:
+class IncomingSnapshot:
     """A partially received snapshot."""
 
-    __slots__ = ("chunks", "first", "received")
+    __slots__ = ("chunks", "first_chunk", "received_bytes")
 
-    def __init__(self, first: InstallSnapshot) -> None:
-        self.first = first
+    def __init__(self, first_chunk: InstallSnapshot) -> None:
+        self.first_chunk = first_chunk
         self.chunks: list[bytes] = []
-        self.received = 0
+        self.received_bytes = 0
 
 
-class Following:
+class FollowerState:
     """The state of a node that is not the leader, which is reset whenever the leader changes."""
 
-    __slots__ = ("ack_due", "heard_ms", "incoming", "made_way", "matched_index", "round_echoed")
+    __slots__ = (
+        "ack_due",
+        "has_yielded",
+        "incoming",
+        "last_contact_ms",
+        "matched_index",
+        "round_echoed",
+    )
 
     def __init__(self, matched_index: int) -> None:
         # When the last message from the leader arrived. None if there has been none in this term,
         # or if the connection has broken since.
-        self.heard_ms: int | None = None
+        self.last_contact_ms: int | None = None
         # The log matches the leader's up to this index. Committed entries always match (§5.4).
         self.matched_index = matched_index
         self.ack_due = False  # Whether an acknowledgment is waiting for the disk.
         self.round_echoed = 0
-        self.incoming: Incoming | None = None
-        self.made_way = False  # Whether this node has already yielded to another candidate.
+        self.incoming: IncomingSnapshot | None = None
+        self.has_yielded = False  # Whether this node has already yielded to another candidate.
 
 
-class Founders:
+class BootstrapState:
     """The state of a node that does not yet know whether the cluster has been bootstrapped."""
 
-    __slots__ = ("all", "deadline", "first", "me", "others", "present", "term")
+    __slots__ = ("coordinator", "deadline", "me", "others", "statuses", "term", "voters")
 
-    def __init__(self, me: Member, named: Configuration, term: int, now_ms: int) -> None:
+    def __init__(self, me: Member, configuration: Configuration, term: int, now_ms: int) -> None:
         self.me = me
         self.term = term  # Any higher term shows that an election has started.
-        self.all = named.voters
-        self.others = self.all - {me.node_id}
-        self.first = min(self.all)
+        self.voters = configuration.voters
+        self.others = self.voters - {me.node_id}
+        self.coordinator = min(self.voters)
         self.deadline = now_ms
         # On the coordinator: the latest status from each node, with its arrival time.
-        self.present: dict[int, tuple[int, Founder]] = {}
+        self.statuses: dict[int, tuple[int, BootstrapStatus]] = {}
 
 
-def _is_founding(config: RaftConfig, restored: Restored) -> bool:
+def _is_bootstrapping(config: RaftConfig, restored: RestoredState) -> bool:
     """Return whether the stored state is consistent with an unfinished bootstrap."""
     if config.me is None or not config.bootstrap.members:
         return False
@@ -125,7 +132,7 @@ def _is_founding(config: RaftConfig, restored: Restored) -> bool:
     )
 
 
-class State:
+class RaftState:
     """The complete Raft state of one node.
 
     Invariants:
@@ -136,26 +143,26 @@ class State:
     """
 
     __slots__ = (
-        "chance",
+        "bootstrap_state",
         "commit_index",
         "config",
         "deferred",
+        "delivered_index",
         "election_deadline",
-        "following",
-        "founders",
-        "handed_out",
+        "follower_state",
         "hard_state_seq",
         "hard_state_unsaved",
         "leader_id",
-        "leading",
+        "leader_state",
         "log",
         "me",
         "members",
         "messages",
-        "notes",
+        "notifications",
         "now_ms",
+        "randrange",
         "reads_ready",
-        "reads_refused",
+        "reads_rejected",
         "restore",
         "role",
         "stamp_ms",
@@ -167,18 +174,24 @@ class State:
     )
 
     def __init__(
-        self, config: RaftConfig, restored: Restored, chance: Callable[[int], int], now_ms: int
+        self,
+        config: RaftConfig,
+        restored: RestoredState,
+        randrange: Callable[[int], int],
+        now_ms: int,
     ) -> None:
         self.config = config
         self.me = config.node_id
-        self.chance = chance
+        self.randrange = randrange
         self.now_ms = now_ms
         self.log = RaftLog(restored.snapshot, restored.entries)
         # Cleared on the first contact with a leader or a candidate.
-        self.founders: Founders | None = None
+        self.bootstrap_state: BootstrapState | None = None
         bootstrap = config.bootstrap
-        if config.me is not None and _is_founding(config, restored):
-            self.founders = Founders(config.me, bootstrap, max(1, restored.hard_state.term), now_ms)
+        if config.me is not None and _is_bootstrapping(config, restored):
+            self.bootstrap_state = BootstrapState(
+                config.me, bootstrap, max(1, restored.hard_state.term), now_ms
+            )
             bootstrap = Configuration()
         self.members = ConfigurationHistory(bootstrap, restored.snapshot, self.log.entries)
 
@@ -193,27 +206,27 @@ class State:
         self.role = Role.FOLLOWER
         self.leader_id: int | None = None
         self.commit_index = restored.snapshot.index
-        self.handed_out = restored.snapshot.index
+        self.delivered_index = restored.snapshot.index
         self.stamp_ms = 0
         self.stamp_term = 0  # The term of the leader that reported stamp_ms.
         self.votes: dict[int, bool] = {}
-        self.leading: Leading | None = None
-        self.following = Following(self.commit_index)
+        self.leader_state: LeaderState | None = None
+        self.follower_state = FollowerState(self.commit_index)
         self.election_deadline = 0
         self.reset_election_timer()
 
         # Effects collected for the next drain.
         self.messages: list[Message] = []
-        self.notes: list[Note] = []
+        self.notifications: list[Notification] = []
         self.reads_ready: list[ReadReady] = []
-        self.reads_refused: list[int] = []
+        self.reads_rejected: list[int] = []
         self.restore: Snapshot | None = restored.snapshot if restored.snapshot.index else None
         # Messages that depend on the term and vote, each with the write that it must wait for.
         self.deferred: deque[tuple[int, Message]] = deque()
 
     # Basic updates
 
-    def hear_time(self, stamp_ms: int) -> None:
+    def update_stamp(self, stamp_ms: int) -> None:
         """Record the cluster time reported by the current term's leader.
 
         The new value replaces one from an earlier term, even if that was higher. A partitioned
@@ -255,7 +268,7 @@ class State:
     def reset_election_timer(self) -> None:
         """Restart the election timer with a new random timeout (§5.2)."""
         timeout = self.config.election_timeout_ms
-        self.election_deadline = self.now_ms + timeout + self.chance(timeout)
+        self.election_deadline = self.now_ms + timeout + self.randrange(timeout)
 
     # Queries
 
@@ -277,15 +290,18 @@ class State:
         Only then does it know the true commit index (§8), and only then may it change the
         configuration (Ongaro 2015).
         """
-        return self.leading is not None and self.commit_index >= self.leading.noop_index
+        return self.leader_state is not None and self.commit_index >= self.leader_state.noop_index
 
     @property
-    def heard_leader_lately(self) -> bool:
+    def has_active_leader(self) -> bool:
         """Whether this node is the leader or has heard from one within the election timeout.
 
         An election would only disrupt such a leader (end of §6, and thesis §9.6).
         """
-        if self.leading is not None:
+        if self.leader_state is not None:
             return True
-        heard = self.following.heard_ms
-        return heard is not None and self.now_ms - heard < self.config.election_timeout_ms
+        last_contact_ms = self.follower_state.last_contact_ms
+        return (
+            last_contact_ms is not None
+            and self.now_ms - last_contact_ms < self.config.election_timeout_ms
+        )

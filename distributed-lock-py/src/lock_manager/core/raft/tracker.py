@@ -47,12 +47,12 @@ class Progress:
 
     __slots__ = (
         "acked_round",
-        "broken",
         "chunk_offset",
         "chunk_sent",
-        "heard_ms",
+        "disconnected",
         "inflight",
         "inflight_bytes",
+        "last_contact_ms",
         "match_index",
         "next_index",
         "probe_sent",
@@ -67,8 +67,8 @@ class Progress:
         self.state = PeerState.PROBE
         self.match_index = 0
         self.next_index = next_index
-        self.heard_ms = now_ms  # A new leader gives each peer a full timeout.
-        self.broken = False  # Whether the connection broke after the last reply.
+        self.last_contact_ms = now_ms  # A new leader gives each peer a full timeout.
+        self.disconnected = False  # Whether the connection broke after the last reply.
         self.probe_sent = False  # In PROBE, whether a message with entries is awaiting a reply.
         # The leader's last index and commit index at the time of the last message to this peer.
         self.probed_at = (0, 0)
@@ -83,10 +83,10 @@ class Progress:
         self.chunk_offset = 0
         self.chunk_sent = False
 
-    def heard(self, now_ms: int) -> None:
+    def record_contact(self, now_ms: int) -> None:
         """Record that a reply arrived from the peer."""
-        self.heard_ms = now_ms
-        self.broken = False
+        self.last_contact_ms = now_ms
+        self.disconnected = False
 
     def may_send(self, max_messages: int, max_bytes: int) -> bool:
         """Return whether flow control allows another message with entries."""
@@ -98,7 +98,7 @@ class Progress:
             case PeerState.SNAPSHOT:
                 return False
 
-    def sent(self, last_index: int, size: int) -> None:
+    def record_sent(self, last_index: int, size: int) -> None:
         """Record that a message with entries up to `last_index` was sent."""
         if self.state is PeerState.PROBE:
             self.probe_sent = True
@@ -107,17 +107,17 @@ class Progress:
         self.inflight.append((last_index, size))
         self.inflight_bytes += size
 
-    def matched(self, match_index: int) -> bool:
+    def record_match(self, match_index: int) -> bool:
         """Record that the logs match up to `match_index`, and return whether that is an advance."""
-        news = match_index > self.match_index
-        if news:
+        advanced = match_index > self.match_index
+        if advanced:
             self.match_index = match_index
         while self.inflight and self.inflight[0][0] <= match_index:
             self.inflight_bytes -= self.inflight.popleft()[1]
         if self.state is PeerState.SNAPSHOT and self.snapshot is not None:
             if match_index < self.snapshot.index:
                 self.next_index = max(self.next_index, self.match_index + 1)
-                return news
+                return advanced
             self.snapshot = None
         if self.state is not PeerState.REPLICATE:
             self.state = PeerState.REPLICATE
@@ -125,9 +125,9 @@ class Progress:
             self.next_index = self.match_index + 1
         else:
             self.next_index = max(self.next_index, self.match_index + 1)
-        return news
+        return advanced
 
-    def is_stale_refusal(self, prev_index: int) -> bool:
+    def is_stale_rejection(self, prev_index: int) -> bool:
         """Return whether a rejection of `prev_index` is out of date and must be ignored.
 
         That is the case if a later success has superseded it, or if it replies to an earlier probe.
@@ -140,7 +140,7 @@ class Progress:
             case PeerState.SNAPSHOT:
                 return True
 
-    def probe(self, next_index: int) -> None:
+    def start_probing(self, next_index: int) -> None:
         """Start searching backward from `next_index` for the point where the logs match."""
         self.state = PeerState.PROBE
         self.next_index = max(next_index, self.match_index + 1)
