@@ -423,7 +423,7 @@ class MainMemory:
             if record is not None:
                 known.append((key, record))
             elif isinstance(self._store, MemoryStore):
-                known.append((key, self._store.now(key)))
+                known.append((key, self._store.get(key)))
             else:
                 self._keys_to_load.append(key)
                 self._load_now.set()

@@ -32,13 +32,15 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     me: str
     cluster: str  # Fingerprint of the initial members. Empty until the node has joined.
     version: int
-    places: dict[str, str]  # Member name -> most recent URL.
+    places: dict[str, str] = msgspec.field(name="places")  # Member name -> most recent URL.
     joined_at: dict[str, str]  # Member name -> URL in the agreed list.
-    before: list[str] = []
+    before: list[str] = msgspec.field(name="before", default_factory=list)
     lost: list[str] = []
-    taken: list[str] = []  # Old homes that have finished their handover under this list.
+    taken: list[str] = msgspec.field(
+        name="taken", default_factory=list
+    )  # Old homes that have finished their handover under this list.
     # Every peer that has connected -> its incarnation at the first connection.
-    met: dict[str, int] = {}
+    met: dict[str, int] = msgspec.field(name="met", default_factory=dict)
 
     def with_members(self, members: Members, cluster: str) -> StoredMembership:
         """Return a copy that contains the next member list."""

@@ -318,7 +318,7 @@ class OriginStore(FileStore):
         self, writes: Mapping[str, PendingWriteBack], result: _SaveResult, now_ms: int
     ) -> dict[str, PendingWriteBack]:
         """Check the accepted writes against the origin. Return the writes that must be sent."""
-        to_send = {key: write for key, write in writes.items() if not write.taken}
+        to_send = {key: write for key, write in writes.items() if not write.accepted}
         values = await self._read_origin([key for key in writes if key not in to_send], {})
         for key, origin_value in values.items():
             pending = writes[key]
@@ -430,7 +430,7 @@ class OriginStore(FileStore):
         return [key for key in expired if key not in failed]
 
     def _update_recently_pending(self, keys: Iterable[str], result: _SaveResult) -> None:
-        unaccepted = {key for key, write in result.pending if not write.taken}
+        unaccepted = {key for key, write in result.pending if not write.accepted}
         accepted = {key for key, _ in (*result.local, *result.pending, *result.known)} - unaccepted
         now_s = time.monotonic()
         self._recently_pending = {

@@ -140,7 +140,6 @@ class HttpOrigin:
 
     async def set_marker(self, home: str, marker: int) -> None:
         """Do nothing, because an HTTP origin does not store markers."""
-        pass
 
     async def check(self) -> None:
         """Raise `StoreUnavailableError` if a probe request fails."""

@@ -233,7 +233,6 @@ class MemoryStore:
 
     async def stop(self) -> None:
         """Do nothing, because there are no connections."""
-        pass
 
     def restored(self) -> RestoredState:
         """Return an empty state, because nothing survives a restart."""
@@ -241,4 +240,3 @@ class MemoryStore:
 
     def close(self) -> None:
         """Do nothing, because there are no files."""
-        pass

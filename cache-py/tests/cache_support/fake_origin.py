@@ -32,7 +32,7 @@ class FakeOrigin:
         self.asked: list[str] = []
         self.written: list[str] = []
 
-    async def meet(self, home: str) -> bool:
+    async def register(self, home: str) -> bool:
         await self.check()
         if self.homes is None:
             return False
@@ -40,7 +40,7 @@ class FakeOrigin:
         self.homes.add(home)
         return before
 
-    async def mark(self, home: str) -> int:
+    async def get_marker(self, home: str) -> int:
         return self.marked
 
     async def set_marker(self, home: str, mark: int) -> None:

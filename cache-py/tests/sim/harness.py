@@ -112,7 +112,7 @@ class SimNode:
                 applied.append(row)
             if logged.once is not None and logged.outcome is not None:
                 once = logged.once
-                retries.append((once.name, once.print, logged.once_until_ms, logged.outcome))
+                retries.append((once.name, once.fingerprint, logged.once_until_ms, logged.outcome))
         disk.truncate(sum(1 for line in disk.log() if not isinstance(line, Damaged)))
         mine = Placement(list(members.names))
         self.harness.versions.recovered(
@@ -586,7 +586,7 @@ class MembersHarness(CacheHarness):
         lists = {n.machine.membership.members for n in self.world.nodes.values() if n.machine}
         newest = max(lists, key=lambda members: members.version)
         self.world.coverage.hit("members_changed", newest.version > 3)
-        assert not newest.before, f"the change has not ended: {newest}"
+        assert not newest.previous, f"the change has not ended: {newest}"
         for node in self.world.nodes.values():
             assert node.machine is not None
             if node.host.name in newest.names:

@@ -350,7 +350,7 @@ async def test_what_is_wrong_with_an_origin_is_said_before_anybody_asks_for_it(
     far: tuple[OriginStore, FakeOrigin], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept, origin = far
-    monkeypatch.setattr(origin, "meet", AsyncMock(return_value=False))  # as by HTTP
+    monkeypatch.setattr(origin, "register", AsyncMock(return_value=False))  # as by HTTP
     origin.away = True
     await save(kept)
     assert kept.outage_reason == "away"
