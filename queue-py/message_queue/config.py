@@ -111,13 +111,13 @@ class Config(Node):
         if len(self.peers) > MAX_MEMBERS:
             raise ConfigError(f"--peers: a cluster can have at most {MAX_MEMBERS} nodes")
         if self.peers:
-            own = self.addr if self.public_addr not in self.peers else self.public_addr
-            if own not in self.peers:
+            own_addr = self.addr if self.public_addr not in self.peers else self.public_addr
+            if own_addr not in self.peers:
                 hint = " (see --advertise_addr)" if self.public_addr.is_wildcard else ""
                 raise ConfigError(
                     f"--peers: must include this node's own address {self.public_addr}{hint}"
                 )
-            vars(self)["position"] = self.peers.index(own)
+            vars(self)["position"] = self.peers.index(own_addr)
         self.require_cluster_secret("--addr", self.addr)
 
     @property

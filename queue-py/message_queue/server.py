@@ -14,7 +14,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any, cast
 
-from message_queue.api.routes import NAME, api
+from message_queue.api.routes import NAME, build_api
 from message_queue.api.stream import Streams
 from message_queue.config import Config, parse
 from message_queue.metrics import Metrics
@@ -38,10 +38,10 @@ from message_queue.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
 
-STOP_WITHIN_S = 4.5
-ANSWERED_WITHIN_S = 1.0
-EXPLAINED_WITHIN_S = 0.1
-LONG_START_S = 0.2
+SHUTDOWN_TIMEOUT_S = 4.5
+DRAIN_TIMEOUT_S = 1.0
+STARTUP_DRAIN_TIMEOUT_S = 0.1
+SLOW_START_S = 0.2
 """If recovery takes longer than this, the node starts responding with 503 and the reason."""
 
 
@@ -52,12 +52,12 @@ def main(argv: Sequence[str]) -> int:
     start.
     """
 
-    def configured() -> int:
+    def configure_and_run() -> int:
         config = parse(argv)
         logs.configure(config.node_id, config.log_format, config.log_level)
         return run(config)
 
-    return process.run_main(configured)
+    return process.run_main(configure_and_run)
 
 
 def run(config: Config) -> int:
@@ -65,57 +65,61 @@ def run(config: Config) -> int:
     config.check_tokens("--addr", config.addr)
     # Bind before touching the data directory, so that a port conflict leaves no files behind.
     with (
-        process.bind(config.addr, "--addr") as listening,
+        process.bind(config.addr, "--addr") as listener,
         asyncio.Runner(loop_factory=process.loop_factory()) as runner,
     ):
         tls = TlsContexts(config.tls) if config.tls else None
         tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
-        return runner.run(live(config, listening, tls, tokens))
+        return runner.run(start_node(config, listener, tls, tokens))
 
 
-async def live(
-    config: Config, listening: socket.socket, tls: TlsContexts | None, tokens: Tokens | None
+async def start_node(
+    config: Config, listener: socket.socket, tls: TlsContexts | None, tokens: Tokens | None
 ) -> int:
     """Join the ring if necessary, recover the stored data, and serve. Return the exit code."""
-    front = HttpServer(NAME, process.raise_descriptor_limit())
+    http_server = HttpServer(NAME, process.raise_descriptor_limit())
     client_ssl = tls.client if tls else None
 
-    async def explain(reason: str) -> None:
-        front.serve_not_ready(reason)
-        await front.listen(listening, tls.server if tls else None)
+    async def report_unavailable(reason: str) -> None:
+        http_server.serve_not_ready(reason)
+        await http_server.listen(listener, tls.server if tls else None)
 
-    place = bootstrap.initial_assignment(config)
-    if place is None:
+    assignment = bootstrap.initial_assignment(config)
+    if assignment is None:
         log.info("requesting admission to the ring")
-        await explain("waiting to be admitted to the ring")
-        place = await bootstrap.wait_for_admission(config, client_ssl, process.stop_requested())
-        if place is None:
-            await front.stop(EXPLAINED_WITHIN_S)
+        await report_unavailable("waiting to be admitted to the ring")
+        assignment = await bootstrap.wait_for_admission(
+            config, client_ssl, process.stop_requested()
+        )
+        if assignment is None:
+            await http_server.stop(STARTUP_DRAIN_TIMEOUT_S)
             return 0
     # A node that has joined before takes its position from the stored ring, even with --join.
-    config = replace(config, position=place.position)
-    with closing(open_data_dir(config.data_dir, bootstrap.identity(config, place))) as data_dir:
+    config = replace(config, position=assignment.position)
+    with closing(
+        open_data_dir(config.data_dir, bootstrap.identity(config, assignment))
+    ) as data_dir:
         make_room_to_start(config.data_dir / "log")
         metrics, events = Metrics(), EventHub()
         try:
-            bootstrap.save_ring(config.data_dir, place.ring)
+            bootstrap.save_ring(config.data_dir, assignment.ring)
             opening = asyncio.ensure_future(
-                QueueNode.open(config, place, metrics, events, data_dir)
+                QueueNode.open(config, assignment, metrics, events, data_dir)
             )
-            if not (await asyncio.wait({opening}, timeout=LONG_START_S))[0]:
-                await explain("reading its log")
+            if not (await asyncio.wait({opening}, timeout=SLOW_START_S))[0]:
+                await report_unavailable("reading its log")
             node = await opening
         except OSError as e:
-            await front.stop(EXPLAINED_WITHIN_S)
+            await http_server.stop(STARTUP_DRAIN_TIMEOUT_S)
             raise ConfigError(f"{config.data_dir}: {e.strerror or e}") from e
-        return await serve(node, place.cluster, front, listening, tls, tokens)
+        return await serve(node, assignment.cluster, http_server, listener, tls, tokens)
 
 
 async def serve(
     node: QueueNode,
     cluster: str,
-    front: HttpServer,
-    listening: socket.socket,
+    http_server: HttpServer,
+    listener: socket.socket,
     tls: TlsContexts | None,
     tokens: Tokens | None,
 ) -> int:
@@ -154,17 +158,17 @@ async def serve(
         *dispatch.routes(service, config.scheme, tokens),
     )
 
-    def others() -> dict[str, str]:
-        found = cast("list[dict[str, Any]]", service.ring("")["nodes"])
+    def peer_urls() -> dict[str, str]:
+        members = cast("list[dict[str, Any]]", service.ring("")["nodes"])
         return {
-            each["id"] or each["addr"]: f"{config.scheme}://{each['addr']}"
-            for each in found
-            if each["position"] != config.position
+            member["id"] or member["addr"]: f"{config.scheme}://{member['addr']}"
+            for member in members
+            if member["position"] != config.position
         }
 
-    neighbours = PeerProxy(others, client_ssl)
-    front.serve(
-        api(
+    peer_proxy = PeerProxy(peer_urls, client_ssl)
+    http_server.serve(
+        build_api(
             service,
             config,
             node.metrics,
@@ -172,10 +176,10 @@ async def serve(
             streams,
             tokens,
             peer_routes,
-            neighbours,
+            peer_proxy,
         )
     )
-    await front.listen(listening, tls.server if tls else None)
+    await http_server.listen(listener, tls.server if tls else None)
     stop = asyncio.ensure_future(process.stop_requested().wait())
     process.tune_garbage_collector()
     retain_freed_memory()
@@ -191,16 +195,16 @@ async def serve(
         log.warning("other nodes cannot connect to %s; set --advertise_addr", config.addr)
     await asyncio.wait((stop, node.halted), return_when=asyncio.FIRST_COMPLETED)
     log.info("stopping")
-    front.close()
+    http_server.close()
     await streams.stop()
     try:
-        async with asyncio.timeout(STOP_WITHIN_S):
+        async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
             await node.stop()
             node.events.close()
-            await neighbours.close()
+            await peer_proxy.close()
             # Stop these first, because the HTTP server waits for their handlers.
             await links.stop()
-            await front.stop(ANSWERED_WITHIN_S)
+            await http_server.stop(DRAIN_TIMEOUT_S)
     except TimeoutError:
         log.warning("shutdown timed out with requests still open")
     stop.cancel()

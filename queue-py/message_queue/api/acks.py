@@ -35,8 +35,8 @@ from message_queue.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)
 
-SETTLED: Mapping[int, str] = {200: "acknowledged", 404: "not found", 409: "overtaken"}
-SINGLE_ACK: Mapping[int, Answer] = {
+STATUS_NAMES: Mapping[int, str] = {200: "acknowledged", 404: "not found", 409: "overtaken"}
+SINGLE_ACK_RESPONSES: Mapping[int, Answer] = {
     200: Answer(200, b'{"status":"acknowledged"}'),
     404: refusal(404, "Message not found"),
     409: refusal(409, "Receipt overtaken by another delivery"),
@@ -48,7 +48,7 @@ class PendingAck(msgspec.Struct, eq=False):
 
     ids: Sequence[str]
     receipts: Sequence[str | None]
-    several: bool
+    is_batch: bool
     """Whether the client sent a list of IDs and expects a list of results."""
     done: Callable[[Answer], None]
     """Called exactly once with the response, possibly before `settle` returns."""
@@ -58,24 +58,24 @@ class PendingAck(msgspec.Struct, eq=False):
     failure: Answer | None = None
     """The first error response from a leader, which fails the whole request."""
 
-    def settled(self, place: int, status: int) -> None:
+    def set_status(self, index: int, status: int) -> None:
         """Record the status of one ID, and respond once every ID has a status."""
-        self.statuses[place] = status
+        self.statuses[index] = status
         if len(self.statuses) < len(self.ids):
             return
         if self.failure is not None:
             self.done(self.failure)
-        elif self.several:
+        elif self.is_batch:
             results = [
-                {"message_id": text, "status": SETTLED[self.statuses[at]]}
-                for at, text in enumerate(self.ids)
+                {"message_id": id_text, "status": STATUS_NAMES[self.statuses[position]]}
+                for position, id_text in enumerate(self.ids)
             ]
-            self.done(frames.done({"results": results}))
+            self.done(frames.ok_response({"results": results}))
         else:
-            self.done(SINGLE_ACK[status])
+            self.done(SINGLE_ACK_RESPONSES[status])
 
 
-_Share = tuple[list[int], list[str | None], list[tuple[PendingAck, int]]]
+_PartitionGroup = tuple[list[int], list[str | None], list[tuple[PendingAck, int]]]
 """The acks for one partition: LSNs, receipts, and the request and index that each belongs to."""
 
 
@@ -84,40 +84,44 @@ def settle(
 ) -> None:
     """Send acks to their leaders, combining those for the same partition into one operation."""
     ack = acks[0]
-    if len(acks) == len(ack.ids) == 1 and (name := parse_id(ack.ids[0])) and name[0] < PARTITIONS:
+    if (
+        len(acks) == len(ack.ids) == 1
+        and (parsed := parse_id(ack.ids[0]))
+        and parsed[0] < PARTITIONS
+    ):
         # Fast path for the common case of a single ID, which needs no grouping.
-        operation = Settle(name[0], (name[1],), (ack.receipts[0],))
-        service.begin(operation, partial(_settled_one, ack, metrics), forward)
+        operation = Settle(parsed[0], (parsed[1],), (ack.receipts[0],))
+        service.begin(operation, partial(_on_single_result, ack, metrics), forward)
         return
-    shares: dict[int, _Share] = defaultdict(lambda: ([], [], []))
-    names = iter(parse_ids([text for ack in acks for text in ack.ids]))
+    groups: dict[int, _PartitionGroup] = defaultdict(lambda: ([], [], []))
+    parsed_ids = iter(parse_ids([id_text for ack in acks for id_text in ack.ids]))
     for ack in acks:
-        for place, receipt in enumerate(ack.receipts):
-            name = next(names)
-            if name is None or name[0] >= PARTITIONS:
-                ack.settled(place, 404)
+        for index, receipt in enumerate(ack.receipts):
+            parsed = next(parsed_ids)
+            if parsed is None or parsed[0] >= PARTITIONS:
+                ack.set_status(index, 404)
                 continue
-            partition, lsn = name
-            lsns, receipts, places = shares[partition]
+            partition, lsn = parsed
+            lsns, receipts, slots = groups[partition]
             lsns.append(lsn)
             receipts.append(receipt)
-            places.append((ack, place))
-    for partition, (lsns, receipts, places) in shares.items():
+            slots.append((ack, index))
+    for partition, (lsns, receipts, slots) in groups.items():
         while lsns:
             operation = Settle(partition, tuple(lsns[:MAX_BATCH]), tuple(receipts[:MAX_BATCH]))
-            service.begin(operation, partial(_settled, places[:MAX_BATCH], metrics), forward)
-            del lsns[:MAX_BATCH], receipts[:MAX_BATCH], places[:MAX_BATCH]
+            service.begin(operation, partial(_on_results, slots[:MAX_BATCH], metrics), forward)
+            del lsns[:MAX_BATCH], receipts[:MAX_BATCH], slots[:MAX_BATCH]
 
 
-def _settled_one(ack: PendingAck, metrics: Metrics, reply: Answer) -> None:
+def _on_single_result(ack: PendingAck, metrics: Metrics, reply: Answer) -> None:
     if reply is ONE_ACKED:
         metrics.acked += 1
-        ack.settled(0, 200)
+        ack.set_status(0, 200)
     else:
-        _settled([(ack, 0)], metrics, reply)
+        _on_results([(ack, 0)], metrics, reply)
 
 
-def _settled(places: list[tuple[PendingAck, int]], metrics: Metrics, reply: Answer) -> None:
+def _on_results(slots: list[tuple[PendingAck, int]], metrics: Metrics, reply: Answer) -> None:
     """Distribute a leader's results to the requests.
 
     This must not raise, because the leader calls it while it completes a whole batch.
@@ -126,19 +130,19 @@ def _settled(places: list[tuple[PendingAck, int]], metrics: Metrics, reply: Answ
         try:
             statuses = results_decoder.decode(reply.body).statuses
         except msgspec.MsgspecError:
-            log.exception("unexpected error in an ack (request %s)", places[0][0].request_id)
+            log.exception("unexpected error in an ack (request %s)", slots[0][0].request_id)
             reply = refusal(500, "Internal error", definite=False)
     if reply.status != 200:
-        for ack, place in places:
+        for ack, index in slots:
             ack.failure = reply if ack.failure is None else ack.failure
-            ack.settled(place, reply.status)
+            ack.set_status(index, reply.status)
         return
     metrics.acked += statuses.count(200)
-    for at, (ack, place) in enumerate(places):
-        ack.settled(place, statuses[at])
+    for position, (ack, index) in enumerate(slots):
+        ack.set_status(index, statuses[position])
 
 
-def by_ids(item: AckItem, done: Callable[[Answer], None]) -> PendingAck:
+def pending_ack_from_item(item: AckItem, done: Callable[[Answer], None]) -> PendingAck:
     """Convert a stream ack that lists message IDs. Raise `ApiError` (400) if it is invalid."""
     if item.message_ids is None:
         if item.message_id is None:
@@ -160,7 +164,7 @@ def by_ids(item: AckItem, done: Callable[[Answer], None]) -> PendingAck:
     return PendingAck(item.message_ids, receipts, True, done)
 
 
-def whole(item: AckItem) -> SettleRuns:
+def parse_delivery_ack(item: AckItem) -> SettleRuns:
     """Convert a stream ack of a whole delivery into an operation.
 
     Raises:
@@ -170,10 +174,10 @@ def whole(item: AckItem) -> SettleRuns:
         if getattr(item, field) is not None:
             detail = "Cannot be combined with delivery"
             raise ApiError(400, "Invalid field", field=field, detail=detail)
-    named = parse_delivery(item.delivery or "")
-    if named is None:
+    parsed = parse_delivery(item.delivery or "")
+    if parsed is None:
         raise ApiError(404, "Delivery not found")
-    partition, runs = named
+    partition, runs = parsed
     if partition >= PARTITIONS or len(runs) > MAX_RUNS or sum(run[1] for run in runs) > MAX_BATCH:
         raise ApiError(404, "Delivery not found")
     return SettleRuns(
@@ -182,13 +186,13 @@ def whole(item: AckItem) -> SettleRuns:
     )
 
 
-def whole_answer(partition: int, reply: Answer) -> tuple[int, Answer]:
+def delivery_ack_response(partition: int, reply: Answer) -> tuple[int, Answer]:
     """Return the number of messages that a delivery ack settled, and the client's response."""
     if reply.status != 200:
         return 0, reply
     settled = settled_runs_decoder.decode(reply.body)
     if not (settled.overtaken or settled.unknown):
-        return settled.acknowledged, SINGLE_ACK[200]
+        return settled.acknowledged, SINGLE_ACK_RESPONSES[200]
     if settled.unknown:
         lost, error, field = settled.unknown, ApiError(404, "Message not found"), "unknown"
     else:
@@ -196,4 +200,4 @@ def whole_answer(partition: int, reply: Answer) -> tuple[int, Answer]:
         error = ApiError(409, "Receipt overtaken by another delivery")
     error.details[field] = [message_id(partition, lsn) for lsn in lost]
     error.details["acknowledged"] = settled.acknowledged
-    return settled.acknowledged, frames.failure(error)
+    return settled.acknowledged, frames.error_response(error)

@@ -169,25 +169,25 @@ Item = (
 
 
 @final
-class Bad(msgspec.Struct, frozen=True):
+class InvalidItem(msgspec.Struct, frozen=True):
     """An item that could not be decoded. If the whole frame is invalid, `cid` is None."""
 
     cid: Cid | None
     error: ApiError
 
 
-class _Named(msgspec.Struct, frozen=True):
+class _CidOnly(msgspec.Struct, frozen=True):
     cid: Cid | None = None
 
 
-_item: Final[msgspec.json.Decoder[Item]] = msgspec.json.Decoder(Item)
-_items: Final[msgspec.json.Decoder[list[Item]]] = msgspec.json.Decoder(list[Item])
-_raws: Final = msgspec.json.Decoder(list[msgspec.Raw])
-_named: Final = msgspec.json.Decoder(_Named)
+_item_decoder: Final[msgspec.json.Decoder[Item]] = msgspec.json.Decoder(Item)
+_items_decoder: Final[msgspec.json.Decoder[list[Item]]] = msgspec.json.Decoder(list[Item])
+_raw_items_decoder: Final = msgspec.json.Decoder(list[msgspec.Raw])
+_cid_decoder: Final = msgspec.json.Decoder(_CidOnly)
 _json: Final = msgspec.json.Encoder()
 
 
-def parse(frame: bytes) -> Sequence[Item | Bad]:
+def parse(frame: bytes) -> Sequence[Item | InvalidItem]:
     """Decode the items of a frame, in order.
 
     This never raises. An invalid item is returned as an `InvalidItem` in its place.
@@ -196,74 +196,78 @@ def parse(frame: bytes) -> Sequence[Item | Bad]:
         if not frame.isascii():
             frame.decode()
         if frame.lstrip()[:1] != b"[":
-            return [_one(frame)]
-        items = _items.decode(frame)
+            return [_parse_item(frame)]
+        items = _items_decoder.decode(frame)
         if len(items) <= MAX_ITEMS and not may_be_deep(frame):
             return items
-        raws = _raws.decode(frame)
+        raw_items = _raw_items_decoder.decode(frame)
     except msgspec.ValidationError:
         try:
-            raws = _raws.decode(frame)
+            raw_items = _raw_items_decoder.decode(frame)
         except (msgspec.DecodeError, RecursionError):
-            return [Bad(None, ApiError(400, "Invalid JSON"))]
+            return [InvalidItem(None, ApiError(400, "Invalid JSON"))]
     except (msgspec.DecodeError, UnicodeDecodeError):
-        return [Bad(None, ApiError(400, "Invalid JSON"))]
+        return [InvalidItem(None, ApiError(400, "Invalid JSON"))]
     except RecursionError:
-        return [Bad(None, ApiError(400, "JSON nested too deeply"))]
-    if len(raws) > MAX_ITEMS:
-        return [Bad(None, ApiError(400, "Too many items in a frame", limit=MAX_ITEMS))]
-    return [_one(bytes(raw)) for raw in raws]
+        return [InvalidItem(None, ApiError(400, "JSON nested too deeply"))]
+    if len(raw_items) > MAX_ITEMS:
+        return [InvalidItem(None, ApiError(400, "Too many items in a frame", limit=MAX_ITEMS))]
+    return [_parse_item(bytes(raw)) for raw in raw_items]
 
 
-def _one(text: bytes) -> Item | Bad:
+def _parse_item(text: bytes) -> Item | InvalidItem:
     try:
-        return decode_json(text, _item)
+        return decode_json(text, _item_decoder)
     except ApiError as error:
-        return Bad(_cid_of(text), error)
+        return InvalidItem(_extract_cid(text), error)
 
 
-def _cid_of(text: bytes) -> Cid | None:
+def _extract_cid(text: bytes) -> Cid | None:
     try:
-        return _named.decode(text).cid
+        return _cid_decoder.decode(text).cid
     except (msgspec.MsgspecError, RecursionError):
         return None
 
 
-def answer(cid: Cid | None, reply: Answer) -> bytes:
+def encode_response(cid: Cid | None, response: Answer) -> bytes:
     """Encode the response to the item with the given `cid`."""
-    name = _json.encode(cid)
-    if reply.retry_after_s:
+    encoded_cid = _json.encode(cid)
+    if response.retry_after_s:
         return b'{"cid":%b,"status":%d,"retry_after_s":%d,"body":%b}' % (
-            name,
-            reply.status,
-            reply.retry_after_s,
-            reply.body or b"{}",
+            encoded_cid,
+            response.status,
+            response.retry_after_s,
+            response.body or b"{}",
         )
-    return b'{"cid":%b,"status":%d,"body":%b}' % (name, reply.status, reply.body or b"{}")
+    return b'{"cid":%b,"status":%d,"body":%b}' % (
+        encoded_cid,
+        response.status,
+        response.body or b"{}",
+    )
 
 
-def failure(error: ApiError) -> Answer:
+def error_response(error: ApiError) -> Answer:
     """Convert an `ApiError` into a response."""
     return Answer(error.status, _json.encode({"error": error.error, **error.details}))
 
 
-def done(body: object) -> Answer:
+def ok_response(body: object) -> Answer:
     """Return a 200 response with `body` encoded as JSON."""
     return Answer(200, _json.encode(body))
 
 
-def delivery(subscription: Cid, reply: Answer) -> bytes:
+def encode_delivery(subscription: Cid, response: Answer) -> bytes:
     """Encode a delivery for a subscription from a consume's `{"messages":[…]}` response."""
-    name = _json.encode(subscription)
-    if reply.receipt:
-        name += b',"receipt":"%b"' % reply.receipt.encode()
-    return b'{"subscription":%b,%b' % (name, reply.body[1:])
+    encoded_cid = _json.encode(subscription)
+    if response.receipt:
+        encoded_cid += b',"receipt":"%b"' % response.receipt.encode()
+    return b'{"subscription":%b,%b' % (encoded_cid, response.body[1:])
 
 
-def trouble(subscription: Cid, reply: Answer) -> bytes:
+def encode_subscription_error(subscription: Cid, response: Answer) -> bytes:
     """Encode a temporary error that keeps a subscription from receiving messages."""
     return b'{"subscription":%b,"status":%d,"body":%b}' % (
         _json.encode(subscription),
-        reply.status,
-        reply.body,
+        response.status,
+        response.body,
     )

@@ -26,10 +26,10 @@ from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
 
-AT_ONCE = 100  # Queues examined per event loop iteration.
-COUNTED_AFTER_S = 1.0
-FORGOTTEN_AFTER_S = 60.0
-LOOKED_THROUGH_S = 5.0  # Long enough for a node with very many queues.
+CHUNK_SIZE = 100  # Queues examined per event loop iteration.
+MIN_RATE_INTERVAL_S = 1.0
+RATE_EXPIRY_S = 60.0
+PEER_TIMEOUT_S = 5.0  # Long enough for a node with very many queues.
 
 
 class OverviewQuery(Struct, frozen=True, forbid_unknown_fields=True):
@@ -45,7 +45,7 @@ class OverviewQuery(Struct, frozen=True, forbid_unknown_fields=True):
     here: bool = False
 
 
-class QueueInBrief(Struct, forbid_unknown_fields=True):
+class QueueSummary(Struct, forbid_unknown_fields=True):
     """The main statistics of a queue. `stored_per_s` is null until it has been measured."""
 
     queue: str
@@ -65,19 +65,19 @@ class Overview(Struct, forbid_unknown_fields=True):
     any one node spent on the request.
     """
 
-    queues: list[QueueInBrief]
+    queues: list[QueueSummary]
     matching: Size = 0
     messages: Size = 0
     missing: dict[str, str] = {}
     cpu_ms: float = 0.0
 
 
-def depth(queue: QueueInBrief) -> int:
+def depth(queue: QueueSummary) -> int:
     """Return the total number of messages in a queue."""
     return queue.ready + queue.in_flight + queue.delayed
 
 
-_ORDER: Mapping[str, Callable[[QueueInBrief], Any]] = {
+_SORT_KEYS: Mapping[str, Callable[[QueueSummary], Any]] = {
     "depth": lambda queue: (-depth(queue), queue.queue),
     "age": lambda queue: (-(queue.oldest_age_ms or 0), queue.queue),
     "rate": lambda queue: (-(queue.stored_per_s or 0.0), queue.queue),
@@ -85,7 +85,7 @@ _ORDER: Mapping[str, Callable[[QueueInBrief], Any]] = {
 }
 
 
-class Overviews:
+class OverviewHandler:
     """The handler of `GET /overview`.
 
     `local_stats` yields the statistics of the queues that this node leads, in the format of
@@ -93,15 +93,15 @@ class Overviews:
     """
 
     def __init__(
-        self, name: str, figures: Callable[[], Iterable[dict[str, Any]]], neighbours: PeerProxy
+        self, name: str, local_stats: Callable[[], Iterable[dict[str, Any]]], peers: PeerProxy
     ) -> None:
         self._name = name
-        self._figures = figures
-        self._neighbours = neighbours
+        self._local_stats = local_stats
+        self._peers = peers
         self._arrived: dict[str, int] = {}
-        self._counted_s = 0.0
+        self._sampled_at_s = 0.0
         self._rates: dict[str, float] = {}
-        self._forgetting: asyncio.TimerHandle | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
 
     def route(self) -> Route:
         """Return the route for this handler."""
@@ -115,70 +115,77 @@ class Overviews:
             responses={200: "OK", 400: "Invalid request"},
         )
 
-    async def answer(self, call: Request) -> None:
+    async def answer(self, request: Request) -> None:
         """Rank the local queues, merge in those of the other nodes, and respond."""
-        query = read_query(call.target, OverviewQuery)
-        found = await self._here(query)
+        query = read_query(request.target, OverviewQuery)
+        overview = await self._local_overview(query)
         if not query.here:
-            asked = {"search": query.search, "by": query.by, "most": query.most, "here": "true"}
-            target = f"/overview?{urlencode(asked)}"
-            for name, _, said in await self._neighbours.query_all(call, target, LOOKED_THROUGH_S):
-                if isinstance(said, PeerQueryError):
-                    found.missing[name] = str(said)
+            parameters = {
+                "search": query.search,
+                "by": query.by,
+                "most": query.most,
+                "here": "true",
+            }
+            target = f"/overview?{urlencode(parameters)}"
+            for name, _, peer_response in await self._peers.query_all(
+                request, target, PEER_TIMEOUT_S
+            ):
+                if isinstance(peer_response, PeerQueryError):
+                    overview.missing[name] = str(peer_response)
                     continue
-                theirs = msgspec.convert(said, Overview)
-                found.queues += theirs.queues
-                found.matching += theirs.matching
-                found.messages += theirs.messages
-                found.cpu_ms = max(found.cpu_ms, theirs.cpu_ms)
-            found.queues = nsmallest(query.most, found.queues, key=_ORDER[query.by])
-        call.respond(msgspec.json.encode(found))
+                peer_overview = msgspec.convert(peer_response, Overview)
+                overview.queues += peer_overview.queues
+                overview.matching += peer_overview.matching
+                overview.messages += peer_overview.messages
+                overview.cpu_ms = max(overview.cpu_ms, peer_overview.cpu_ms)
+            overview.queues = nsmallest(query.most, overview.queues, key=_SORT_KEYS[query.by])
+        request.respond(msgspec.json.encode(overview))
 
-    async def _here(self, query: OverviewQuery) -> Overview:
-        found = Overview([])
-        sought, order = query.search.casefold(), _ORDER[query.by]
+    async def _local_overview(self, query: OverviewQuery) -> Overview:
+        overview = Overview([])
+        search, order = query.search.casefold(), _SORT_KEYS[query.by]
         arrived: dict[str, int] = {}
-        figures = iter(self._figures())
-        since_s = thread_time()
-        while some := list(islice(figures, AT_ONCE)):
-            arrived.update((q["queue"], q["arrived"]) for q in some)
-            seen = [self._brief(q) for q in some if sought in q["queue"].casefold()]
-            found.matching += len(seen)
-            found.messages += sum(map(depth, seen))
-            found.queues = nsmallest(query.most, found.queues + seen, key=order)
-            found.cpu_ms += (thread_time() - since_s) * 1000
+        remaining = iter(self._local_stats())
+        cpu_start_s = thread_time()
+        while chunk := list(islice(remaining, CHUNK_SIZE)):
+            arrived.update((q["queue"], q["arrived"]) for q in chunk)
+            matches = [self._summarize(q) for q in chunk if search in q["queue"].casefold()]
+            overview.matching += len(matches)
+            overview.messages += sum(map(depth, matches))
+            overview.queues = nsmallest(query.most, overview.queues + matches, key=order)
+            overview.cpu_ms += (thread_time() - cpu_start_s) * 1000
             await asyncio.sleep(0)
-            since_s = thread_time()
-        self._count(arrived)
-        return found
+            cpu_start_s = thread_time()
+        self._update_rates(arrived)
+        return overview
 
-    def _brief(self, figures: dict[str, Any]) -> QueueInBrief:
-        name = figures["queue"]
-        return QueueInBrief(
+    def _summarize(self, stats: dict[str, Any]) -> QueueSummary:
+        name = stats["queue"]
+        return QueueSummary(
             name,
-            figures["ready"],
-            figures["in_flight"],
-            figures["delayed"],
-            figures["oldest_age_ms"],
+            stats["ready"],
+            stats["in_flight"],
+            stats["delayed"],
+            stats["oldest_age_ms"],
             self._rates.get(name),
             self._name,
         )
 
-    def _count(self, arrived: dict[str, int]) -> None:
+    def _update_rates(self, arrived: dict[str, int]) -> None:
         """Compute the write rates since the previous sample, for use in the next response."""
         now_s = monotonic()
-        passed_s = now_s - self._counted_s
-        if passed_s < COUNTED_AFTER_S:
+        elapsed_s = now_s - self._sampled_at_s
+        if elapsed_s < MIN_RATE_INTERVAL_S:
             return
         self._rates = {
-            name: max(0, count - self._arrived[name]) / passed_s
+            name: max(0, count - self._arrived[name]) / elapsed_s
             for name, count in arrived.items()
             if name in self._arrived
         }
-        self._arrived, self._counted_s = arrived, now_s
-        if self._forgetting is not None:
-            self._forgetting.cancel()
-        self._forgetting = asyncio.get_running_loop().call_later(FORGOTTEN_AFTER_S, self._forget)
+        self._arrived, self._sampled_at_s = arrived, now_s
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        self._expiry_timer = asyncio.get_running_loop().call_later(RATE_EXPIRY_S, self._clear_rates)
 
-    def _forget(self) -> None:
-        self._arrived, self._rates, self._forgetting = {}, {}, None
+    def _clear_rates(self) -> None:
+        self._arrived, self._rates, self._expiry_timer = {}, {}, None

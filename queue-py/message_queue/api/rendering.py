@@ -21,7 +21,7 @@ _json = msgspec.json.Encoder()
 
 
 @lru_cache(maxsize=1024)
-def _second(second: int) -> bytes:
+def _format_second(second: int) -> bytes:
     return datetime.fromtimestamp(second, UTC).strftime("%Y-%m-%dT%H:%M:%S").encode()
 
 
@@ -31,7 +31,7 @@ def timestamp(wall_ms: int) -> bytes:
     seconds, ms = divmod(wall_ms, 1000)
     if not 0 <= seconds < 253402300800:
         return b"1970-01-01T00:00:00.000Z"
-    return b"%b.%03dZ" % (_second(seconds), ms)
+    return b"%b.%03dZ" % (_format_second(seconds), ms)
 
 
 class Slice(msgspec.Struct, frozen=True, gc=False):
@@ -68,30 +68,38 @@ def slice_of(entry: Entry, body: bytes) -> Slice:
     )
 
 
-def message(partition: int, its: Slice, receipt: bool) -> bytes:
+def render_message(partition: int, message_slice: Slice, receipt: bool) -> bytes:
     """Render the first message of a slice.
 
     `/consume` includes the receipt, and `/peek` does not.
     """
-    name, queue = id_bytes(partition, its.first), _json.encode(its.queue)
-    return b'{"id":"%b","queue":%b,"body":%b%b' % (name, queue, its.bodies[0], _tail(its, receipt))
+    message_id, queue = id_bytes(partition, message_slice.first), _json.encode(message_slice.queue)
+    return b'{"id":"%b","queue":%b,"body":%b%b' % (
+        message_id,
+        queue,
+        message_slice.bodies[0],
+        _render_tail(message_slice, receipt),
+    )
 
 
-def messages(partition: int, slices: Sequence[Slice], receipt: bool) -> bytes:
+def render_messages(partition: int, slices: Sequence[Slice], receipt: bool) -> bytes:
     """Render slices as `{"messages":[…]}`, encoding the shared fields once per slice."""
     if len(slices) == 1 == len(slices[0].bodies):
-        return b'{"messages":[%b]}' % message(partition, slices[0], receipt)
+        return b'{"messages":[%b]}' % render_message(partition, slices[0], receipt)
     parts = [b'{"messages":[']
-    for its in slices:
-        count = len(its.bodies)
+    for message_slice in slices:
+        count = len(message_slice.bodies)
         if count == 1:
-            parts += message(partition, its, receipt), b","
+            parts += render_message(partition, message_slice, receipt), b","
             continue
-        middle, tail = b'","queue":%b,"body":' % _json.encode(its.queue), _tail(its, receipt)
-        each = [b'{"id":"', b"", middle, b"", tail, b","] * count
-        each[1::6] = ids_of(partition, its.first, count)
-        each[3::6] = its.bodies
-        parts += each
+        middle, tail = (
+            b'","queue":%b,"body":' % _json.encode(message_slice.queue),
+            _render_tail(message_slice, receipt),
+        )
+        pieces = [b'{"id":"', b"", middle, b"", tail, b","] * count
+        pieces[1::6] = ids_of(partition, message_slice.first, count)
+        pieces[3::6] = message_slice.bodies
+        parts += pieces
     if len(parts) > 1:
         parts.pop()  # Remove the trailing comma.
     parts.append(b"]}")
@@ -105,33 +113,57 @@ def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
     `MAX_RUNS` runs.
     """
     runs: list[tuple[int, int, int, int]] = []
-    upto = 0
-    for its in slices:
-        if runs and its.first == upto and runs[-1][2:] == (its.epoch, its.attempt):
+    next_lsn = 0
+    for message_slice in slices:
+        if (
+            runs
+            and message_slice.first == next_lsn
+            and runs[-1][2:] == (message_slice.epoch, message_slice.attempt)
+        ):
             first, count, *_ = runs[-1]
-            runs[-1] = first, count + len(its.bodies), its.epoch, its.attempt
+            runs[-1] = (
+                first,
+                count + len(message_slice.bodies),
+                message_slice.epoch,
+                message_slice.attempt,
+            )
         else:
             if len(runs) == MAX_RUNS:
                 return ""
-            runs.append((its.first, len(its.bodies), its.epoch, its.attempt))
-        upto = its.first + len(its.bodies)
+            runs.append(
+                (
+                    message_slice.first,
+                    len(message_slice.bodies),
+                    message_slice.epoch,
+                    message_slice.attempt,
+                )
+            )
+        next_lsn = message_slice.first + len(message_slice.bodies)
     if len(runs) == 1 and runs[0][1] == 1:
         return ""
     return delivery_text(partition, runs)
 
 
-def _tail(its: Slice, receipt: bool) -> bytes:
+def _render_tail(message_slice: Slice, receipt: bool) -> bytes:
     """Render the fields that follow a message's body."""
-    named = b',"receipt":"%d.%d"' % (its.epoch, its.attempt) if receipt else b""
-    more = b',"suspect":true' if receipt and its.suspect else b""
-    if its.group is not None:
-        more += b',"group_id":' + _json.encode(its.group)
-    if its.origin is not None:
-        more += b"," + its.origin
-    shown = its.headers or b"{}", its.seen, named, timestamp(its.wall_ms), more
-    return b',"headers":%b,"attempt":%d%b,"enqueued_at":"%b"%b}' % shown
+    receipt_field = (
+        b',"receipt":"%d.%d"' % (message_slice.epoch, message_slice.attempt) if receipt else b""
+    )
+    extra_fields = b',"suspect":true' if receipt and message_slice.suspect else b""
+    if message_slice.group is not None:
+        extra_fields += b',"group_id":' + _json.encode(message_slice.group)
+    if message_slice.origin is not None:
+        extra_fields += b"," + message_slice.origin
+    values = (
+        message_slice.headers or b"{}",
+        message_slice.seen,
+        receipt_field,
+        timestamp(message_slice.wall_ms),
+        extra_fields,
+    )
+    return b',"headers":%b,"attempt":%d%b,"enqueued_at":"%b"%b}' % values
 
 
 async def json_list(items: Iterable[object]) -> bytes:
     """Encode a list of any length as JSON, yielding to the event loop between chunks."""
-    return b"[%b]" % b",".join([_json.encode(some)[1:-1] async for some in iter_chunks(items)])
+    return b"[%b]" % b",".join([_json.encode(chunk)[1:-1] async for chunk in iter_chunks(items)])

@@ -39,7 +39,7 @@ class CreatedBatch(Struct, forbid_unknown_fields=True):
     duplicate: bool = False
 
 
-class Seen(Struct, forbid_unknown_fields=True, kw_only=True):
+class PeekedMessage(Struct, forbid_unknown_fields=True, kw_only=True):
     """A message without a lease. A dead letter also has fields that describe its source."""
 
     id: str
@@ -56,7 +56,7 @@ class Seen(Struct, forbid_unknown_fields=True, kw_only=True):
     group_id: str = ""
 
 
-class Delivery(Seen, forbid_unknown_fields=True, kw_only=True):
+class Delivery(PeekedMessage, forbid_unknown_fields=True, kw_only=True):
     """A leased message."""
 
     attempt: Annotated[int, Meta(ge=1)]
@@ -70,10 +70,10 @@ class Deliveries(Struct, forbid_unknown_fields=True):
     messages: list[Delivery]
 
 
-class Browsed(Struct, forbid_unknown_fields=True):
+class PeekedMessages(Struct, forbid_unknown_fields=True):
     """Messages in the requested state. Ready messages are listed in delivery order."""
 
-    messages: list[Seen]
+    messages: list[PeekedMessage]
 
 
 class Acknowledged(Struct, forbid_unknown_fields=True):
@@ -107,7 +107,7 @@ class Extended(Struct, forbid_unknown_fields=True):
     status: Literal["extended"]
 
 
-class InForce(Struct, forbid_unknown_fields=True):
+class QueueSettings(Struct, forbid_unknown_fields=True):
     """The settings of a queue. Null means no limit, or no dead-letter queue."""
 
     visibility_ms: Size
@@ -122,10 +122,10 @@ class Configured(Struct, forbid_unknown_fields=True):
     """The settings of a queue after a change."""
 
     queue: str
-    settings: InForce
+    settings: QueueSettings
 
 
-class QueueFigures(Struct, forbid_unknown_fields=True):
+class QueueStats(Struct, forbid_unknown_fields=True):
     """The statistics, settings and placement of a queue.
 
     `dead` is the number of messages in its dead-letter queue. `oldest_age_ms` is null if the queue
@@ -142,7 +142,7 @@ class QueueFigures(Struct, forbid_unknown_fields=True):
     waiting_consumers: Size
     arrived: Size
     partition: Size
-    settings: InForce
+    settings: QueueSettings
     owner: str | None
     replicas: list[str]
     epoch: Size
@@ -155,7 +155,7 @@ class QueueList(Struct, forbid_unknown_fields=True):
     page.
     """
 
-    queues: list[QueueFigures]
+    queues: list[QueueStats]
     complete: bool
     next: str = ""
 
@@ -222,7 +222,7 @@ class Ring(Struct, forbid_unknown_fields=True):
     queue: str = ""
 
 
-class RingAnswer(Struct, forbid_unknown_fields=True):
+class RingChangeResponse(Struct, forbid_unknown_fields=True):
     """The result of a join or leave request.
 
     `version` is the ring version that started the change. The change is complete when the ring has

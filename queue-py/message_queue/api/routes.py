@@ -13,24 +13,24 @@ from aiohttp import web
 from message_queue import __version__
 from message_queue.api.acks import PendingAck, settle
 from message_queue.api.frames import STREAM_PROTOCOL
-from message_queue.api.overview import Overviews
+from message_queue.api.overview import OverviewHandler
 from message_queue.api.rendering import json_list
 from message_queue.api.response_schemas import (
     Acknowledged,
-    Browsed,
     Configured,
     Created,
     CreatedBatch,
     Deliveries,
     Delivery,
     Extended,
+    PeekedMessages,
     Purged,
-    QueueFigures,
     QueueList,
+    QueueStats,
     Redriven,
     Returned,
     Ring,
-    RingAnswer,
+    RingChangeResponse,
     SettledBatch,
 )
 from message_queue.api.schemas import (
@@ -50,13 +50,13 @@ from message_queue.api.schemas import (
     RingQuery,
     RouteQuery,
     SettingsBody,
-    ack_of,
     check_name,
-    consume_of,
     decode_json,
-    extend_of,
-    nack_of,
-    produce_of,
+    parse_ack,
+    parse_consume,
+    parse_extend,
+    parse_nack,
+    parse_produce,
     queue_name,
     read_forward,
     read_query,
@@ -78,12 +78,14 @@ from message_queue.vendor.nodekit.http.routes import Route
 from message_queue.vendor.nodekit.http.static import StaticFiles
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy
 
-_settings = msgspec.json.Decoder(SettingsBody)
-_redrive: msgspec.json.Decoder[RedriveBody | None] = msgspec.json.Decoder(RedriveBody | None)
-_ring = msgspec.json.Decoder(RingBody)
+_settings_decoder = msgspec.json.Decoder(SettingsBody)
+_redrive_decoder: msgspec.json.Decoder[RedriveBody | None] = msgspec.json.Decoder(
+    RedriveBody | None
+)
+_ring_decoder = msgspec.json.Decoder(RingBody)
 _encode = msgspec.json.Encoder().encode
 NAME = "message-queue"
-MAX_REMEMBERED_BYTES = 512
+MAX_CACHED_QUERY_BYTES = 512
 """Longest consume query that is cached after parsing.
 
 Consumers repeat the same query constantly.
@@ -106,58 +108,66 @@ class Handlers:
 
     # --- Messages ---------------------------------------------------------------------------------
 
-    def produce(self, call: Request) -> None:
+    def produce(self, request: Request) -> None:
         """Handle `POST /produce`."""
-        self._service.begin(produce_of(call), partial(_tell, call), read_forward(call))
+        self._service.begin(
+            parse_produce(request), partial(_respond_safely, request), read_forward(request)
+        )
 
-    def nack(self, call: Request) -> None:
+    def nack(self, request: Request) -> None:
         """Handle `POST /nack`."""
-        self._service.begin(nack_of(call.body), partial(_tell, call), read_forward(call))
+        self._service.begin(
+            parse_nack(request.body), partial(_respond_safely, request), read_forward(request)
+        )
 
-    def extend(self, call: Request) -> None:
+    def extend(self, request: Request) -> None:
         """Handle `POST /extend`."""
-        self._service.begin(extend_of(call.body), partial(_tell, call), read_forward(call))
+        self._service.begin(
+            parse_extend(request.body), partial(_respond_safely, request), read_forward(request)
+        )
 
-    async def _ask(self, operation: Operation, call: Request, *, forward: bool) -> None:
-        respond(await self._service.execute(operation, forward), call)
+    async def _execute(self, operation: Operation, request: Request, *, forward: bool) -> None:
+        respond(await self._service.execute(operation, forward), request)
 
-    def consume(self, call: Request) -> Coroutine[Any, Any, None] | None:
+    def consume(self, request: Request) -> Coroutine[Any, Any, None] | None:
         """Handle `GET /consume`."""
-        short = len(call.target) <= MAX_REMEMBERED_BYTES
-        return self._fetch(*(_wanted if short else _wanted.__wrapped__)(call.target), call)
+        cacheable = len(request.target) <= MAX_CACHED_QUERY_BYTES
+        return self._fetch(
+            *(_parse_consume if cacheable else _parse_consume.__wrapped__)(request.target), request
+        )
 
     def _fetch(
-        self, operation: Consume, forward: bool, call: Request
+        self, operation: Consume, forward: bool, request: Request
     ) -> Coroutine[Any, Any, None] | None:
         """Deliver immediately if a message is ready on this node, or else return a coroutine."""
-        if not call.is_open:
+        if not request.is_open:
             return None
         delivered = self._service.consume_now(operation) if forward else None
         if delivered is None:
-            return self._wait(operation, forward, call)
-        _deliver(delivered, call)
+            return self._wait(operation, forward, request)
+        _deliver(delivered, request)
         return None
 
-    async def _wait(self, operation: Consume, forward: bool, call: Request) -> None:
-        _deliver(await self._service.consume(operation, forward), call)
+    async def _wait(self, operation: Consume, forward: bool, request: Request) -> None:
+        _deliver(await self._service.consume(operation, forward), request)
 
-    def ack(self, call: Request) -> None:
+    def ack(self, request: Request) -> None:
         """Handle `POST /ack`, and then consume if the request has a `next` field."""
-        asked, ids = ack_of(call.body)
-        forward = read_forward(call)
+        body, ids = parse_ack(request.body)
+        forward = read_forward(request)
         statuses: dict[int, int] = {}
 
-        def done(answer: Answer) -> None:
-            if asked.next is not None and set(statuses.values()) == {200}:
+        def done(response: Answer) -> None:
+            if body.next is not None and set(statuses.values()) == {200}:
                 # Defer the consume, because the leader is still completing its batch.
-                fetch = partial(self._fetch, consume_of(asked.next), forward)
-                self._loop.call_soon(run_handler, fetch, call)
+                fetch = partial(self._fetch, parse_consume(body.next), forward)
+                self._loop.call_soon(run_handler, fetch, request)
             else:
-                _tell(call, answer)
+                _respond_safely(request, response)
 
-        several = asked.message_ids is not None
+        is_batch = body.message_ids is not None
         pending = PendingAck(
-            ids, [asked.receipt] * len(ids), several, done, statuses, call.request_id
+            ids, [body.receipt] * len(ids), is_batch, done, statuses, request.request_id
         )
         settle([pending], self._service, self._metrics, forward)
 
@@ -168,93 +178,95 @@ class Handlers:
 
     # --- Queues -----------------------------------------------------------------------------------
 
-    async def queues(self, call: Request) -> None:
+    async def queues(self, request: Request) -> None:
         """Handle `GET /queues`."""
-        query = read_query(call.target, QueuesQuery)
+        query = read_query(request.target, QueuesQuery)
         page = await self._service.queues(query.after, query.most)
-        call.respond(_encode(page | {"queues": msgspec.Raw(await json_list(page["queues"]))}))
+        request.respond(_encode(page | {"queues": msgspec.Raw(await json_list(page["queues"]))}))
 
-    async def queue(self, call: Request) -> None:
+    async def queue(self, request: Request) -> None:
         """Handle `GET /queues/{queue}`."""
-        read_query(call.target, NoQuery)
-        respond(await self._service.describe_queue(queue_name(call)), call)
+        read_query(request.target, NoQuery)
+        respond(await self._service.describe_queue(queue_name(request)), request)
 
-    async def configure(self, call: Request) -> None:
+    async def configure(self, request: Request) -> None:
         """Handle `PUT /queues/{queue}`."""
-        body = decode_json(call.body, _settings)
-        forward = read_forward(call)
-        name = queue_name(call)
+        body = decode_json(request.body, _settings_decoder)
+        forward = read_forward(request)
+        name = queue_name(request)
         if isinstance(body.dead_letter, str):
             check_name(body.dead_letter, "dead_letter")
-        respond(await self._service.configure(name, _encode(body), forward), call)
+        respond(await self._service.configure(name, _encode(body), forward), request)
 
-    async def peek(self, call: Request) -> None:
+    async def peek(self, request: Request) -> None:
         """Handle `GET /queues/{queue}/peek`."""
-        query = read_query(call.target, PeekQuery)
-        await self._ask(Peek(queue_name(call), query.max, query.state), call, forward=query.forward)
+        query = read_query(request.target, PeekQuery)
+        await self._execute(
+            Peek(queue_name(request), query.max, query.state), request, forward=query.forward
+        )
 
-    async def purge(self, call: Request) -> None:
+    async def purge(self, request: Request) -> None:
         """Handle `DELETE /queues/{queue}/messages`."""
-        operation = Purge(queue_name(call), delete=False)
-        await self._ask(operation, call, forward=read_forward(call))
+        operation = Purge(queue_name(request), delete=False)
+        await self._execute(operation, request, forward=read_forward(request))
 
-    async def delete(self, call: Request) -> None:
+    async def delete(self, request: Request) -> None:
         """Handle `DELETE /queues/{queue}`."""
-        operation = Purge(queue_name(call), delete=True)
-        await self._ask(operation, call, forward=read_forward(call))
+        operation = Purge(queue_name(request), delete=True)
+        await self._execute(operation, request, forward=read_forward(request))
 
-    async def redrive(self, call: Request) -> None:
+    async def redrive(self, request: Request) -> None:
         """Handle `POST /queues/{queue}/redrive`."""
-        query = read_query(call.target, RedriveQuery)
-        body = decode_json(call.body, _redrive) if call.body else None
-        most = body.max if body is not None and query.max is None else query.max
-        asked = self._service.redrive(queue_name(call), most, query.forward)
-        respond(await asked, call)
+        query = read_query(request.target, RedriveQuery)
+        body = decode_json(request.body, _redrive_decoder) if request.body else None
+        limit = body.max if body is not None and query.max is None else query.max
+        redrive = self._service.redrive(queue_name(request), limit, query.forward)
+        respond(await redrive, request)
 
     # --- Ring -------------------------------------------------------------------------------------
 
-    def ring(self, call: Request) -> None:
+    def ring(self, request: Request) -> None:
         """Handle `GET /ring`."""
-        query = read_query(call.target, RingQuery)
-        call.respond(_encode(self._service.ring(query.queue)))
+        query = read_query(request.target, RingQuery)
+        request.respond(_encode(self._service.ring(query.queue)))
 
-    async def join(self, call: Request) -> None:
+    async def join(self, request: Request) -> None:
         """Handle `POST /admin/join`."""
-        await self._change_ring(call, join=True)
+        await self._change_ring(request, join=True)
 
-    async def leave(self, call: Request) -> None:
+    async def leave(self, request: Request) -> None:
         """Handle `POST /admin/leave`."""
-        await self._change_ring(call, join=False)
+        await self._change_ring(request, join=False)
 
-    async def _change_ring(self, call: Request, *, join: bool) -> None:
-        body = decode_json(call.body, _ring)
-        read_query(call.target, NoQuery)
+    async def _change_ring(self, request: Request, *, join: bool) -> None:
+        body = decode_json(request.body, _ring_decoder)
+        read_query(request.target, NoQuery)
         try:
             addr = str(parse_address(body.addr))
         except ValueError as e:
             raise ApiError(400, "Invalid address", field="addr", detail=str(e)) from e
-        respond(await self._service.change_ring(join, addr), call)
+        respond(await self._service.change_ring(join, addr), request)
 
 
 @lru_cache(maxsize=1024)
-def _wanted(target: str) -> tuple[Consume, bool]:
+def _parse_consume(target: str) -> tuple[Consume, bool]:
     """Return the operation and the `forward` flag of a consume query, or raise `ApiError`."""
     query = read_query(target, ConsumeQuery)
-    return consume_of(query), query.forward
+    return parse_consume(query), query.forward
 
 
-def _tell(call: Request, answer: Answer) -> None:
+def _respond_safely(request: Request, response: Answer) -> None:
     """Send a leader's response without raising, because the leader is in the middle of a batch."""
-    run_handler(partial(respond, answer), call)
+    run_handler(partial(respond, response), request)
 
 
-def _deliver(delivered: Delivered, call: Request) -> None:
+def _deliver(delivered: Delivered, request: Request) -> None:
     """Send a delivery, and undo its leases if the client has already disconnected."""
-    call.on_disconnect = delivered.undo
-    respond(delivered.answer, call)
+    request.on_disconnect = delivered.undo
+    respond(delivered.answer, request)
 
 
-_DONE = {
+_SETTLE_STATUSES = {
     200: "OK",
     400: "Invalid request",
     404: "The message ID was never issued",
@@ -262,8 +274,13 @@ _DONE = {
     421: "Wrong node (forward=false)",
     503: "No quorum",
 }
-_ROUTED = {200: "OK", 400: "Invalid request", 421: "Wrong node (forward=false)", 503: "No quorum"}
-_CHANGED = {
+_ROUTED_STATUSES = {
+    200: "OK",
+    400: "Invalid request",
+    421: "Wrong node (forward=false)",
+    503: "No quorum",
+}
+_RING_CHANGE_STATUSES = {
     202: "Accepted: partitions are starting to move",
     200: "The ring is already in the requested state",
     400: "Invalid request",
@@ -272,7 +289,7 @@ _CHANGED = {
 }
 
 
-def api(
+def build_api(
     service: Service,
     config: Config,
     metrics: Metrics,
@@ -280,7 +297,7 @@ def api(
     streams: Streams,
     tokens: Tokens | None = None,
     peer_routes: Sequence[Route] = (),
-    neighbours: PeerProxy | None = None,
+    peers: PeerProxy | None = None,
 ) -> Api:
     """Build the API that the node's HTTP server serves.
 
@@ -294,19 +311,21 @@ def api(
         peer_routes: Routes that do their own authentication, such as those for peers.
         peers: Access to the other nodes, for the dashboard's cluster-wide routes.
     """
-    own = _table(Handlers(service, metrics, streams))
-    if neighbours is not None:
+    queue_routes = _route_table(Handlers(service, metrics, streams))
+    if peers is not None:
         url = f"{config.scheme}://{config.public_addr}"
-        own += (
-            Overviews(config.node_id, service.local_queue_stats, neighbours).route(),
-            neighbours.route(config.node_id, url, service.status),
+        queue_routes += (
+            OverviewHandler(config.node_id, service.local_queue_stats, peers).route(),
+            peers.route(config.node_id, url, service.status),
         )
     pages = StaticFiles("message_queue.dashboard")
-    common = health.with_common_routes(service, events, pages, own, "Message queue", __version__)
+    public_routes = health.with_common_routes(
+        service, events, pages, queue_routes, "Message queue", __version__
+    )
     origins = Origins(config.scheme, config.addr, config.public_addr)
     return Api(
         NAME,
-        (*common, *peer_routes),
+        (*public_routes, *peer_routes),
         metrics,
         origins=origins,
         tokens=tokens,
@@ -314,12 +333,12 @@ def api(
     )
 
 
-def _table(on: Handlers) -> tuple[Route, ...]:
+def _route_table(handlers: Handlers) -> tuple[Route, ...]:
     return (
         Route(
             "POST",
             "/produce",
-            on.produce,
+            handlers.produce,
             "Store a message or a batch of messages",
             "write",
             body=ProduceBody,
@@ -331,58 +350,58 @@ def _table(on: Handlers) -> tuple[Route, ...]:
                 200: "Deduplicated",
                 429: "Queue or node is full",
                 507: "Disk full",
-                **_ROUTED,
+                **_ROUTED_STATUSES,
             },
         ),
         Route(
             "GET",
             "/consume",
-            on.consume,
+            handlers.consume,
             "Lease messages",
             "write",
             query=ConsumeQuery,
             response_types=(Delivery, Deliveries),
-            responses={204: "Nothing to deliver", **_ROUTED},
+            responses={204: "Nothing to deliver", **_ROUTED_STATUSES},
             is_safe=False,
         ),
         Route(
             "POST",
             "/ack",
-            on.ack,
+            handlers.ack,
             "Acknowledge messages and remove them permanently",
             "write",
             body=AckBody,
             body_variants=ONE_ID_OR_MANY,
             query=RouteQuery,
             response_types=(Acknowledged, SettledBatch, Delivery, Deliveries),
-            responses={204: "Acknowledged, and no next message is ready", **_DONE},
+            responses={204: "Acknowledged, and no next message is ready", **_SETTLE_STATUSES},
         ),
         Route(
             "POST",
             "/nack",
-            on.nack,
+            handlers.nack,
             "Return a message to its queue",
             "write",
             body=NackBody,
             query=RouteQuery,
             response_types=(Returned,),
-            responses=_DONE,
+            responses=_SETTLE_STATUSES,
         ),
         Route(
             "POST",
             "/extend",
-            on.extend,
+            handlers.extend,
             "Extend a lease",
             "write",
             body=ExtendBody,
             query=RouteQuery,
             response_types=(Extended,),
-            responses=_DONE,
+            responses=_SETTLE_STATUSES,
         ),
         Route(
             "GET",
             "/queues",
-            on.queues,
+            handlers.queues,
             "List queues",
             query=QueuesQuery,
             response_types=(QueueList,),
@@ -391,67 +410,67 @@ def _table(on: Handlers) -> tuple[Route, ...]:
         Route(
             "GET",
             "/queues/{queue}",
-            on.queue,
+            handlers.queue,
             "Get a queue's statistics and settings",
-            response_types=(QueueFigures,),
+            response_types=(QueueStats,),
             responses={200: "OK", 400: "Invalid request", 404: "No such queue", 503: "No quorum"},
         ),
         Route(
             "PUT",
             "/queues/{queue}",
-            on.configure,
+            handlers.configure,
             "Create or change a queue",
             "admin",
             body=SettingsBody,
             query=RouteQuery,
             response_types=(Configured,),
-            responses=_ROUTED,
+            responses=_ROUTED_STATUSES,
         ),
         Route(
             "DELETE",
             "/queues/{queue}",
-            on.delete,
+            handlers.delete,
             "Delete a queue with its messages",
             "admin",
             query=RouteQuery,
             response_types=(Purged,),
-            responses=_ROUTED,
+            responses=_ROUTED_STATUSES,
         ),
         Route(
             "GET",
             "/queues/{queue}/peek",
-            on.peek,
+            handlers.peek,
             "List messages without leasing them",
             query=PeekQuery,
-            response_types=(Browsed,),
-            responses=_ROUTED,
+            response_types=(PeekedMessages,),
+            responses=_ROUTED_STATUSES,
         ),
         Route(
             "DELETE",
             "/queues/{queue}/messages",
-            on.purge,
+            handlers.purge,
             "Remove every message",
             "admin",
             query=RouteQuery,
             response_types=(Purged,),
-            responses=_ROUTED,
+            responses=_ROUTED_STATUSES,
         ),
         Route(
             "POST",
             "/queues/{queue}/redrive",
-            on.redrive,
+            handlers.redrive,
             "Move dead letters back to their source queue",
             "admin",
             body=RedriveBody,
             body_is_optional=True,
             query=RedriveQuery,
             response_types=(Redriven,),
-            responses={409: "A redrive is already in progress", **_ROUTED},
+            responses={409: "A redrive is already in progress", **_ROUTED_STATUSES},
         ),
         Route(
             "GET",
             "/ring",
-            on.ring,
+            handlers.ring,
             "Get the placement of queues and partitions",
             query=RingQuery,
             response_types=(Ring,),
@@ -460,27 +479,27 @@ def _table(on: Handlers) -> tuple[Route, ...]:
         Route(
             "POST",
             "/admin/join",
-            on.join,
+            handlers.join,
             "Add a node to the ring (see /events and /ring for progress)",
             "admin",
             body=RingBody,
-            response_types=(RingAnswer,),
-            responses=_CHANGED,
+            response_types=(RingChangeResponse,),
+            responses=_RING_CHANGE_STATUSES,
         ),
         Route(
             "POST",
             "/admin/leave",
-            on.leave,
+            handlers.leave,
             "Move a node's partitions away and remove it from the ring",
             "admin",
             body=RingBody,
-            response_types=(RingAnswer,),
-            responses={404: "No such node", **_CHANGED},
+            response_types=(RingChangeResponse,),
+            responses={404: "No such node", **_RING_CHANGE_STATUSES},
         ),
         Route(
             "GET",
             "/stream",
-            on.stream,
+            handlers.stream,
             "Produce and consume over a WebSocket",
             "write",
             responses={

@@ -44,7 +44,7 @@ Visibility = Annotated[int, Meta(ge=0, le=MAX_VISIBILITY_MS)]
 Delay = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
 Lifetime = Annotated[int, Meta(ge=1, le=MAX_LIFETIME_MS)]
 Priority = Annotated[int, Meta(ge=0, le=9)]
-Most = Annotated[int, Meta(ge=1, le=MAX_BATCH)]
+BatchLimit = Annotated[int, Meta(ge=1, le=MAX_BATCH)]
 ReceiptText = Annotated[str, Meta(max_length=64)]
 """Receipts are opaque to clients.
 
@@ -58,7 +58,7 @@ Headers = dict[
     str, Annotated[msgspec.Raw, Meta(extra_json_schema=msgspec.json.schema(HeaderValue))]
 ]
 """Values stay undecoded so that numbers keep their digits. `_encode_headers` validates them."""
-Forms = Sequence[Mapping[str, object]]
+Alternatives = Sequence[Mapping[str, object]]
 """JSON schemas of which a body must match exactly one."""
 
 
@@ -90,7 +90,7 @@ class ProduceBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ) = msgspec.UNSET
 
 
-ONE_OR_MANY: Forms = [
+ONE_OR_MANY: Alternatives = [
     {"required": ["body"], "not": {"required": ["messages"]}},
     {
         "required": ["messages"],
@@ -112,7 +112,7 @@ class ConsumeQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Query parameters of `GET /consume`."""
 
     queue: Name
-    max: Most | None = None
+    max: BatchLimit | None = None
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 0
     visibility_ms: Visibility | None = None
     forward: bool = True
@@ -122,7 +122,7 @@ class NextBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A consume to perform after a successful ack."""
 
     queue: Name
-    max: Most | None = None
+    max: BatchLimit | None = None
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 0
     visibility_ms: Visibility | None = None
 
@@ -136,7 +136,7 @@ class AckBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     next: NextBody | None = None
 
 
-ONE_ID_OR_MANY: Forms = [
+ONE_ID_OR_MANY: Alternatives = [
     {
         "required": ["message_id"],
         "properties": {"message_id": {"type": "string"}, "message_ids": {"type": "null"}},
@@ -190,14 +190,14 @@ class RouteQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class QueuesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Query parameters of `GET /queues`. `after` is the `next` value of the previous page."""
 
-    most: Most | None = None
+    most: BatchLimit | None = None
     after: Annotated[str, Meta(max_length=256)] = ""
 
 
 class PeekQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Query parameters of `GET /queues/{queue}/peek`."""
 
-    max: Most = 1
+    max: BatchLimit = 1
     state: Literal["ready", "in_flight", "delayed"] = "ready"
     forward: bool = True
 
@@ -280,52 +280,52 @@ def check_name(value: str, field: str) -> str:
 
 
 _json = msgspec.json.Encoder()
-_produce = msgspec.json.Decoder(ProduceBody)
-_ack = msgspec.json.Decoder(AckBody)
-_nack = msgspec.json.Decoder(NackBody)
-_extend = msgspec.json.Decoder(ExtendBody)
-_header_values = msgspec.json.Decoder(dict[str, HeaderValue])
+_produce_decoder = msgspec.json.Decoder(ProduceBody)
+_ack_decoder = msgspec.json.Decoder(AckBody)
+_nack_decoder = msgspec.json.Decoder(NackBody)
+_extend_decoder = msgspec.json.Decoder(ExtendBody)
+_header_values_decoder = msgspec.json.Decoder(dict[str, HeaderValue])
 _TRACEPARENT = re.compile(
     r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}"
 )
 _TRACESTATE = re.compile(r"[ -~]{1,512}")
 
 
-def error_of(answer: Answer) -> ApiError:
+def to_api_error(response: Answer) -> ApiError:
     """Convert a leader's error response (status 400 or above) into an `ApiError`."""
-    details: dict[str, Any] = msgspec.json.decode(answer.body, type=dict[str, Any])
+    details: dict[str, Any] = msgspec.json.decode(response.body, type=dict[str, Any])
     error = details.pop("error", "Internal error")
-    headers = {"Retry-After": str(answer.retry_after_s)} if answer.retry_after_s else None
-    return ApiError(answer.status, error, headers=headers, **details)
+    headers = {"Retry-After": str(response.retry_after_s)} if response.retry_after_s else None
+    return ApiError(response.status, error, headers=headers, **details)
 
 
-def respond(answer: Answer, call: Request) -> None:
+def respond(response: Answer, http_request: Request) -> None:
     """Send a leader's response to the client, or raise it as an `ApiError` if it is an error."""
-    if answer.status >= 400:
-        raise error_of(answer)
-    call.respond(answer.body, answer.status)
+    if response.status >= 400:
+        raise to_api_error(response)
+    http_request.respond(response.body, response.status)
 
 
-def read_forward(call: Request) -> bool:
+def read_forward(http_request: Request) -> bool:
     """Return the `forward` query parameter, which defaults to true."""
-    return "?" not in call.target or read_query(call.target, RouteQuery).forward
+    return "?" not in http_request.target or read_query(http_request.target, RouteQuery).forward
 
 
-def queue_name(call: Request) -> str:
+def queue_name(http_request: Request) -> str:
     """Return the validated queue name from the request's path."""
-    name = call.path_params["queue"]
+    name = http_request.path_params["queue"]
     if len(name) > 256:
         raise ApiError(400, "Invalid field", field="queue", detail="Expected at most 256 bytes")
     return check_name(name, "queue")
 
 
-def produce_of(call: Request) -> Produce:
+def parse_produce(http_request: Request) -> Produce:
     """Convert a `POST /produce` request into an operation, or raise `ApiError` (400)."""
-    asked = decode_json(call.body, _produce)
-    queue = check_name(asked.queue, "queue")
-    messages, batch = new_messages(asked)
-    if trace := _trace_context(call.headers):
-        messages = tuple([_traced(message, trace) for message in messages])
+    fields = decode_json(http_request.body, _produce_decoder)
+    queue = check_name(fields.queue, "queue")
+    messages, batch = new_messages(fields)
+    if trace := _trace_context(http_request.headers):
+        messages = tuple([_with_trace_context(message, trace) for message in messages])
     return Produce(queue, messages, batch)
 
 
@@ -338,15 +338,15 @@ def _trace_context(headers: Mapping[str, str]) -> dict[str, str]:
     return {"traceparent": parent} | ({"tracestate": state} if _TRACESTATE.fullmatch(state) else {})
 
 
-def _traced(message: NewMessage, trace: dict[str, str]) -> NewMessage:
+def _with_trace_context(message: NewMessage, trace: dict[str, str]) -> NewMessage:
     """Add the trace context to a message's headers, unless the message has its own."""
-    own = msgspec.json.decode(message.headers or b"{}", type=dict[str, msgspec.Raw])
-    if any(name.lower() == "traceparent" for name in own):
+    headers = msgspec.json.decode(message.headers or b"{}", type=dict[str, msgspec.Raw])
+    if any(name.lower() == "traceparent" for name in headers):
         return message
-    return replace(message, headers=_json.encode(trace | own))
+    return replace(message, headers=_json.encode(trace | headers))
 
 
-def consume_of(query: ConsumeQuery | NextBody) -> Consume:
+def parse_consume(query: ConsumeQuery | NextBody) -> Consume:
     """Convert a consume query or an ack's `next` into an operation, or raise `ApiError` (400)."""
     return Consume(
         check_name(query.queue, "queue"),
@@ -357,22 +357,22 @@ def consume_of(query: ConsumeQuery | NextBody) -> Consume:
     )
 
 
-def ack_of(body: bytes) -> tuple[AckBody, list[str]]:
+def parse_ack(body: bytes) -> tuple[AckBody, list[str]]:
     """Return the decoded body of `POST /ack` and its message IDs, or raise `ApiError` (400)."""
-    asked = decode_json(body, _ack)
-    return asked, ids_of(asked)
+    fields = decode_json(body, _ack_decoder)
+    return fields, _validate_ack(fields)
 
 
-def nack_of(body: bytes) -> Nack:
+def parse_nack(body: bytes) -> Nack:
     """Convert the body of `POST /nack` into an operation, or raise `ApiError` (400 or 404)."""
-    asked = decode_json(body, _nack)
-    return Nack(*known_id(asked.message_id), asked.receipt, asked.delay_ms)
+    fields = decode_json(body, _nack_decoder)
+    return Nack(*require_message_id(fields.message_id), fields.receipt, fields.delay_ms)
 
 
-def extend_of(body: bytes) -> Extend:
+def parse_extend(body: bytes) -> Extend:
     """Convert the body of `POST /extend` into an operation, or raise `ApiError` (400 or 404)."""
-    asked = decode_json(body, _extend)
-    return Extend(*known_id(asked.message_id), asked.receipt, asked.visibility_ms)
+    fields = decode_json(body, _extend_decoder)
+    return Extend(*require_message_id(fields.message_id), fields.receipt, fields.visibility_ms)
 
 
 def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
@@ -380,7 +380,7 @@ def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
     if body.messages is UNSET:
         if body.body is UNSET:
             raise ApiError(400, "Missing field", field="body")
-        return (_message(body, body.body),), False
+        return (_new_message(body, body.body),), False
     if body.body is not UNSET:
         raise ApiError(
             400, "Invalid field", field="body", detail="Cannot be combined with messages"
@@ -390,13 +390,17 @@ def new_messages(body: ProduceBody) -> tuple[tuple[NewMessage, ...], bool]:
             raise ApiError(
                 400, "Invalid field", field=field, detail="Must be set on each message of a batch"
             )
-    return tuple([_message(its, its.body, at) for at, its in enumerate(body.messages)]), True
+    return tuple(
+        [_new_message(message, message.body, index) for index, message in enumerate(body.messages)]
+    ), True
 
 
-def _message(fields: ProduceBody | MessageBody, body: msgspec.Raw, place: int = -1) -> NewMessage:
+def _new_message(
+    fields: ProduceBody | MessageBody, body: msgspec.Raw, index: int = -1
+) -> NewMessage:
     return NewMessage(
         bytes(body),
-        _headers(fields.headers, place) if fields.headers else None,
+        _encode_headers(fields.headers, index) if fields.headers else None,
         fields.delay_ms,
         fields.priority,
         fields.ttl_ms or 0,
@@ -405,21 +409,21 @@ def _message(fields: ProduceBody | MessageBody, body: msgspec.Raw, place: int = 
     )
 
 
-def _headers(headers: Headers, place: int) -> bytes:
+def _encode_headers(headers: Headers, index: int) -> bytes:
     """Validate headers and encode them with their values unchanged, or raise `ApiError` (400).
 
     `index` is the position of the message in its batch, or -1 for a single message.
     """
     text = _json.encode(headers)
     try:
-        _header_values.decode(text)
+        _header_values_decoder.decode(text)
     except msgspec.MsgspecError as e:
-        path = "`$.headers" if place < 0 else f"`$.messages[{place}].headers"
+        path = "`$.headers" if index < 0 else f"`$.messages[{index}].headers"
         raise field_error(msgspec.ValidationError(str(e).replace("`$", path))) from None
     return text
 
 
-def known_id(text: str) -> MessageName:
+def require_message_id(text: str) -> MessageName:
     """Parse a message ID. Raise `ApiError` (404) if no node can have issued it."""
     name = parse_id(text)
     if name is None:
@@ -427,7 +431,7 @@ def known_id(text: str) -> MessageName:
     return name
 
 
-def ids_of(body: AckBody) -> list[str]:
+def _validate_ack(body: AckBody) -> list[str]:
     """Return the message IDs of an ack, or raise `ApiError` (400) if the ack is invalid.
 
     The `next` field is validated here too, because a rejected request must not change anything.

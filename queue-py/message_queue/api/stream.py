@@ -26,13 +26,19 @@ from typing import Any, assert_never
 from aiohttp import WSCloseCode, web
 
 from message_queue.api import frames
-from message_queue.api.acks import PendingAck, by_ids, settle, whole, whole_answer
+from message_queue.api.acks import (
+    PendingAck,
+    delivery_ack_response,
+    parse_delivery_ack,
+    pending_ack_from_item,
+    settle,
+)
 from message_queue.api.frames import (
     AckItem,
-    Bad,
     Cid,
     CreditItem,
     ExtendItem,
+    InvalidItem,
     Item,
     NackItem,
     ProduceItem,
@@ -40,7 +46,7 @@ from message_queue.api.frames import (
     SubscribeItem,
     UnsubscribeItem,
 )
-from message_queue.api.schemas import check_name, known_id, new_messages
+from message_queue.api.schemas import check_name, new_messages, require_message_id
 from message_queue.api.service import Delivered, Service
 from message_queue.api.websocket import TEXT, WebSocket
 from message_queue.core.operations import (
@@ -62,21 +68,21 @@ MAX_STREAMS = 4096
 """Maximum number of stream connections per node."""
 MAX_SUBSCRIPTIONS = 64
 """Maximum number of subscriptions per connection."""
-MAX_UNDER_WAY = 4096
+MAX_IN_FLIGHT = 4096
 """Maximum number of items per connection that await a response. Further ones get 429."""
-UNSENT_BYTES = 4 << 20
+MAX_UNSENT_BYTES = 4 << 20
 """While more output than this is buffered, the server does not read from the client."""
-FRAME_BYTES = 1 << 20
+TARGET_FRAME_BYTES = 1 << 20
 HEARTBEAT_S = 15.0
-FLUSH_S = 0.3
+SHUTDOWN_WAIT_S = 0.3
 """How long a stopping node waits for responses in flight, and then for the close handshake."""
-PUT_OFF_S = 0.03
+MAX_DELIVERY_DEFER_S = 0.03
 """How long a delivery may wait for the response to an ack, so that both share a frame.
 
 This applies only while the client holds at least half its window.
 """
-_DRY_S = (0.05, 0.2)
-_TROUBLE_S = (0.1, 0.5)
+_EMPTY_POLL_BACKOFF_S = (0.05, 0.2)
+_ERROR_BACKOFF_S = (0.1, 0.5)
 _OK = Answer(200, b'{"status":"ok"}')
 
 
@@ -87,9 +93,9 @@ class Streams:
     """
 
     def __init__(
-        self, service: Service, metrics: Metrics, max_bytes: int, turn: StepScheduler
+        self, service: Service, metrics: Metrics, max_bytes: int, scheduler: StepScheduler
     ) -> None:
-        self.turn = turn
+        self.scheduler = scheduler
         self.service = service
         self.metrics = metrics
         self._max_bytes = max_bytes
@@ -100,7 +106,7 @@ class Streams:
         """Acks received on any stream during the current step, which are sent to their leaders
         together.
         """
-        self.put_off: dict[_Stream, float] = {}
+        self.deferred: dict[_Stream, float] = {}
         """The deadline of each stream whose deliveries wait for an ack's response, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
 
@@ -132,23 +138,23 @@ class Streams:
         if acks:
             settle(acks, self.service, self.metrics)
 
-    def wait_for_acks(self, stream: _Stream) -> None:
+    def set_defer_deadline(self, stream: _Stream) -> None:
         """Resume the stream's deferred deliveries after `MAX_DELIVERY_DEFER_S` at the latest."""
-        due_s = self.put_off[stream] = self._loop.time() + PUT_OFF_S
+        due_s = self.deferred[stream] = self._loop.time() + MAX_DELIVERY_DEFER_S
         if self._timer is None:
-            self._timer = self._loop.call_at(due_s, self._feed_late, due_s)
+            self._timer = self._loop.call_at(due_s, self._on_defer_deadline, due_s)
 
-    def _feed_late(self, now_s: float) -> None:
+    def _on_defer_deadline(self, now_s: float) -> None:
         """Resume the streams whose deadline has passed, and set the timer for the next one.
 
         All streams share one timer, because most of them resume long before their deadline.
         """
         self._timer = None
-        for stream, due_s in list(self.put_off.items()):
+        for stream, due_s in list(self.deferred.items()):
             if due_s > now_s:
-                self._timer = self._loop.call_at(due_s, self._feed_late, due_s)
+                self._timer = self._loop.call_at(due_s, self._on_defer_deadline, due_s)
                 return
-            stream.feed_later()
+            stream.resume_deferred()
 
 
 class _Stream:
@@ -158,7 +164,7 @@ class _Stream:
         self._ws: WebSocket
         self._loop = asyncio.get_running_loop()
         self._streams = streams
-        self._turn = streams.turn
+        self._scheduler = streams.scheduler
         self._service = streams.service
         self._metrics = streams.metrics
         self._unsent: list[bytes] = []
@@ -171,10 +177,10 @@ class _Stream:
 
         Reading and delivering pause until it is set.
         """
-        self._under_way = 0
+        self._in_flight = 0
         self._subscriptions: dict[Cid, Subscriber] = {}
-        self._acking = 0
-        self._later: list[Subscriber] = []
+        self._acks_in_flight = 0
+        self._deferred: list[Subscriber] = []
         """Subscriptions with credit whose delivery waits for the response to an ack."""
         self._closed = False
         self._stopping = False
@@ -183,7 +189,7 @@ class _Stream:
 
     async def run(self, request: web.BaseRequest, max_bytes: int) -> web.StreamResponse:
         """Serve the connection until either side closes it."""
-        self._ws = WebSocket(request, self._take, max_bytes=max_bytes, heartbeat_s=HEARTBEAT_S)
+        self._ws = WebSocket(request, self._on_frame, max_bytes=max_bytes, heartbeat_s=HEARTBEAT_S)
         try:
             await self._ws.closed()
         finally:
@@ -193,14 +199,14 @@ class _Stream:
                 delivered.undo()
             self._undelivered.clear()
             self._unsent.clear()
-            self._streams.put_off.pop(self, None)
+            self._streams.deferred.pop(self, None)
             feeders = [subscription.task for subscription in self._subscriptions.values()]
             for task in feeders:
                 task.cancel()
             await asyncio.gather(*feeders, return_exceptions=True)
         return web.Response()
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_feeder_done(self, task: asyncio.Task[None]) -> None:
         """Abort the connection if a subscription's task has ended without being canceled."""
         if task.cancelled() or self._closed:
             return
@@ -211,75 +217,82 @@ class _Stream:
     async def stop(self) -> None:
         """Stop delivering, wait briefly for the items in flight, and close the connection."""
         self._stopping = True
-        self._note_idle()
+        self._check_idle()
         for subscription in self._subscriptions.values():
             subscription.task.cancel()
         with suppress(TimeoutError):
-            async with asyncio.timeout(FLUSH_S):
+            async with asyncio.timeout(SHUTDOWN_WAIT_S):
                 await self._idle.wait()
         self._ws.close(WSCloseCode.GOING_AWAY, "node is stopping")
         with suppress(TimeoutError):
-            async with asyncio.timeout(FLUSH_S):
+            async with asyncio.timeout(SHUTDOWN_WAIT_S):
                 await self._ws.closed()
 
     # --- Input ------------------------------------------------------------------------------------
 
-    def _take(self, opcode: int, payload: bytes) -> None:
+    def _on_frame(self, opcode: int, payload: bytes) -> None:
         if opcode != TEXT:
             self._ws.close(WSCloseCode.UNSUPPORTED_DATA, "only text frames are supported")
             return
         for item in frames.parse(payload):
             self._metrics.requests += 1
-            if type(item) is Bad:
+            if type(item) is InvalidItem:
                 self._fail(item.cid, item.error)
                 continue
             try:
-                self._do(item)
+                self._handle_item(item)
             except ApiError as error:
                 self._fail(item.cid, error)
 
-    def _do(self, item: Item) -> None:
+    def _handle_item(self, item: Item) -> None:
         """Start processing an item. Raise `ApiError` if it is rejected immediately."""
         if self._stopping:
             raise ApiError(503, "Node is stopping", definite=True)
-        if self._under_way >= MAX_UNDER_WAY:
-            raise ApiError(429, "Too many items under way", limit=MAX_UNDER_WAY, definite=True)
+        if self._in_flight >= MAX_IN_FLIGHT:
+            raise ApiError(429, "Too many items under way", limit=MAX_IN_FLIGHT, definite=True)
         if type(item) is ProduceItem:
             messages, batch = new_messages(item)
             self._begin(item.cid, Produce(check_name(item.queue, "queue"), messages, batch))
         elif type(item) is AckItem:
             if item.delivery is None:
-                ack, acks = by_ids(item, partial(self._acked, item.cid)), self._streams.acks
+                ack, acks = (
+                    pending_ack_from_item(item, partial(self._on_acked, item.cid)),
+                    self._streams.acks,
+                )
                 if not acks:
-                    self._turn.at_end(self._streams.settle)
+                    self._scheduler.at_end(self._streams.settle)
                 acks.append(ack)
-                self._under_way += 1
-                self._acking += 1
+                self._in_flight += 1
+                self._acks_in_flight += 1
                 return
-            operation = whole(item)
-            self._begin(item.cid, operation, partial(self._acked_whole, operation.partition))
+            operation = parse_delivery_ack(item)
+            self._begin(item.cid, operation, partial(self._on_delivery_acked, operation.partition))
         elif type(item) is CreditItem:
-            found = self._subscription(item.subscription)
-            found.add(item.credit)
+            subscription = self._get_subscription(item.subscription)
+            subscription.add_credit(item.credit)
             if item.cid is not None:
-                self._answer(item.cid, _OK)
-            if self._acking and found.has_plenty():
-                self._put_off(found)
-            elif found.waits and found.credit:
-                self._feed_now(found)
+                self._respond(item.cid, _OK)
+            if self._acks_in_flight and subscription.client_has_backlog():
+                self._defer(subscription)
+            elif subscription.is_waiting and subscription.credit:
+                self._feed_now(subscription)
         elif isinstance(item, NackItem):
-            self._begin(item.cid, Nack(*known_id(item.message_id), item.receipt, item.delay_ms))
+            self._begin(
+                item.cid, Nack(*require_message_id(item.message_id), item.receipt, item.delay_ms)
+            )
         elif isinstance(item, ReleaseItem):
-            self._begin(item.cid, Nack(*known_id(item.message_id), item.receipt, unseen=True))
+            self._begin(
+                item.cid, Nack(*require_message_id(item.message_id), item.receipt, unseen=True)
+            )
         elif isinstance(item, ExtendItem):
-            name = known_id(item.message_id)
+            name = require_message_id(item.message_id)
             self._begin(item.cid, Extend(*name, item.receipt, item.visibility_ms, item.begun))
         elif isinstance(item, SubscribeItem):
             self._subscribe(item)
         elif isinstance(item, UnsubscribeItem):
-            self._subscription(item.subscription).task.cancel()
+            self._get_subscription(item.subscription).task.cancel()
             del self._subscriptions[item.subscription]
-            self._answer(item.cid, Answer(200, b'{"status":"unsubscribed"}'))
+            self._respond(item.cid, Answer(200, b'{"status":"unsubscribed"}'))
         else:
             assert_never(item)
 
@@ -289,34 +302,34 @@ class _Stream:
         operation: Direct,
         done: Callable[[Cid | None, Answer], None] | None = None,
     ) -> None:
-        if self._acking:
+        if self._acks_in_flight:
             self._streams.settle()  # Acks that this client sent earlier must not be overtaken.
-        self._under_way += 1
-        self._service.begin(operation, partial(done or self._done, cid))
+        self._in_flight += 1
+        self._service.begin(operation, partial(done or self._complete, cid))
 
-    def _done(self, cid: Cid | None, reply: Answer) -> None:
-        self._under_way -= 1
-        self._answer(cid, reply)
+    def _complete(self, cid: Cid | None, response: Answer) -> None:
+        self._in_flight -= 1
+        self._respond(cid, response)
         if self._stopping:
-            self._note_idle()
+            self._check_idle()
 
-    def _note_idle(self) -> None:
-        if self._stopping and not (self._under_way or self._unsent):
+    def _check_idle(self) -> None:
+        if self._stopping and not (self._in_flight or self._unsent):
             self._idle.set()
 
     def _fail(self, cid: Cid | None, error: ApiError) -> None:
-        self._answer(cid, frames.failure(error))
+        self._respond(cid, frames.error_response(error))
 
-    def _acked_whole(self, partition: int, cid: Cid | None, reply: Answer) -> None:
-        acknowledged, answer = whole_answer(partition, reply)
+    def _on_delivery_acked(self, partition: int, cid: Cid | None, response: Answer) -> None:
+        acknowledged, client_response = delivery_ack_response(partition, response)
         self._metrics.acked += acknowledged
-        self._done(cid, answer)
+        self._complete(cid, client_response)
 
-    def _acked(self, cid: Cid | None, answer: Answer) -> None:
-        self._acking -= 1
-        self._done(cid, answer)
-        if self._later:
-            self.feed_later()
+    def _on_acked(self, cid: Cid | None, response: Answer) -> None:
+        self._acks_in_flight -= 1
+        self._complete(cid, response)
+        if self._deferred:
+            self.resume_deferred()
 
     # --- Subscriptions ----------------------------------------------------------------------------
 
@@ -327,14 +340,16 @@ class _Stream:
             raise ApiError(429, "Too many subscriptions", limit=MAX_SUBSCRIPTIONS)
         queue = check_name(item.queue, "queue")
         body = b'{"status":"subscribed"}'
-        self._answer(item.cid, Answer(200, body))
-        self._subscriptions[item.cid] = Subscriber(item.cid, queue, item, self._feed, self._ended)
+        self._respond(item.cid, Answer(200, body))
+        self._subscriptions[item.cid] = Subscriber(
+            item.cid, queue, item, self._feed, self._on_feeder_done
+        )
 
-    def _subscription(self, cid: Cid) -> Subscriber:
-        found = self._subscriptions.get(cid)
-        if found is None:
+    def _get_subscription(self, cid: Cid) -> Subscriber:
+        subscription = self._subscriptions.get(cid)
+        if subscription is None:
             raise ApiError(404, "No such subscription", subscription=cid)
-        return found
+        return subscription
 
     def _feed_now(self, subscription: Subscriber) -> None:
         """Deliver ready messages immediately to a subscription that has just received credit.
@@ -342,28 +357,28 @@ class _Stream:
         The subscription's task is woken only if credit remains afterward.
         """
         if self._drained is None:
-            delivered = self._service.consume_now(subscription.next())
+            delivered = self._service.consume_now(subscription.next_consume())
             if delivered is not None:
-                reply = delivered.answer
-                subscription.credit -= reply.messages
-                self._put(frames.delivery(subscription.cid, reply), delivered)
+                response = delivered.answer
+                subscription.credit -= response.messages
+                self._enqueue(frames.encode_delivery(subscription.cid, response), delivered)
         if subscription.credit:
             subscription.wake()
 
-    def _put_off(self, subscription: Subscriber) -> None:
+    def _defer(self, subscription: Subscriber) -> None:
         """Delay a subscription's delivery, so that it shares a frame with the next ack response."""
-        if subscription not in self._later:
-            if not self._later:
-                self._streams.wait_for_acks(self)
-            self._later.append(subscription)
+        if subscription not in self._deferred:
+            if not self._deferred:
+                self._streams.set_defer_deadline(self)
+            self._deferred.append(subscription)
 
-    def feed_later(self) -> None:
+    def resume_deferred(self) -> None:
         """Deliver to the subscriptions that were deferred."""
-        later, self._later = self._later, []
-        self._streams.put_off.pop(self, None)
-        for subscription in later:
+        deferred, self._deferred = self._deferred, []
+        self._streams.deferred.pop(self, None)
+        for subscription in deferred:
             current = self._subscriptions.get(subscription.cid) is subscription
-            if current and subscription.waits and subscription.credit and not self._closed:
+            if current and subscription.is_waiting and subscription.credit and not self._closed:
                 self._feed_now(subscription)
 
     async def _feed(self, subscription: Subscriber) -> None:
@@ -373,31 +388,31 @@ class _Stream:
         changes. Canceling this task leaves no message leased.
         """
         while True:
-            await subscription.has_credit()
-            asked_s = self._loop.time()
-            delivered = await self._service.consume(subscription.next())
-            reply = delivered.answer
-            if reply.status == 200:
-                subscription.credit -= reply.messages
-                self._put(frames.delivery(subscription.cid, reply), delivered)
+            await subscription.wait_for_credit()
+            started_s = self._loop.time()
+            delivered = await self._service.consume(subscription.next_consume())
+            response = delivered.answer
+            if response.status == 200:
+                subscription.credit -= response.messages
+                self._enqueue(frames.encode_delivery(subscription.cid, response), delivered)
                 if self._drained is not None:
                     await self._drained.wait()
-            elif reply.status != 204:
-                self._put(frames.trouble(subscription.cid, reply), None)
-                await asyncio.sleep(random.uniform(*_TROUBLE_S))  # noqa: S311 - jitter
-            elif self._loop.time() - asked_s < MAX_WAIT_MS / 2000:
+            elif response.status != 204:
+                self._enqueue(frames.encode_subscription_error(subscription.cid, response), None)
+                await asyncio.sleep(random.uniform(*_ERROR_BACKOFF_S))  # noqa: S311 - jitter
+            elif self._loop.time() - started_s < MAX_WAIT_MS / 2000:
                 # The long poll returned early because the leader has too many waiters.
-                await asyncio.sleep(random.uniform(*_DRY_S))  # noqa: S311 - jitter
+                await asyncio.sleep(random.uniform(*_EMPTY_POLL_BACKOFF_S))  # noqa: S311 - jitter
 
     # --- Output -----------------------------------------------------------------------------------
 
-    def _answer(self, cid: Cid | None, reply: Answer) -> None:
-        if reply.status >= 400:
+    def _respond(self, cid: Cid | None, response: Answer) -> None:
+        if response.status >= 400:
             self._metrics.errors += 1
-        if cid is not None or reply.status >= 400:
-            self._put(frames.answer(cid, reply), None)
+        if cid is not None or response.status >= 400:
+            self._enqueue(frames.encode_response(cid, response), None)
 
-    def _put(self, item: bytes, delivered: Delivered | None) -> None:
+    def _enqueue(self, item: bytes, delivered: Delivered | None) -> None:
         if self._closed:
             if delivered is not None:
                 delivered.undo()
@@ -408,8 +423,8 @@ class _Stream:
         self._unsent_bytes += len(item)
         if not self._flushing:
             self._flushing = True
-            self._turn.at_end(self.flush)
-        if self._unsent_bytes > UNSENT_BYTES and self._drained is None:
+            self._scheduler.at_end(self.flush)
+        if self._unsent_bytes > MAX_UNSENT_BYTES and self._drained is None:
             self._drained = asyncio.Event()
             self._ws.pause_reading()
 
@@ -423,37 +438,37 @@ class _Stream:
             if ws.full:
                 ws.when_drained(self.flush)
                 return
-            part = self._unsent
-            if self._unsent_bytes > FRAME_BYTES:
-                part = self._first(FRAME_BYTES)
-            if not ws.send(b"[%b]" % b",".join(part), TEXT):
+            items = self._unsent
+            if self._unsent_bytes > TARGET_FRAME_BYTES:
+                items = self._take_prefix(TARGET_FRAME_BYTES)
+            if not ws.send(b"[%b]" % b",".join(items), TEXT):
                 return
-            self._sent(part)
+            self._mark_sent(items)
         self._flushing = False
         if self._stopping:
-            self._note_idle()
+            self._check_idle()
 
-    def _first(self, most_bytes: int) -> list[bytes]:
+    def _take_prefix(self, max_bytes: int) -> list[bytes]:
         """Return about `max_bytes` of the buffered items, and at least one item."""
         size = 0
         for count, item in enumerate(self._unsent, 1):
             size += len(item)
-            if size >= most_bytes:
+            if size >= max_bytes:
                 return self._unsent[:count]
         return self._unsent
 
-    def _sent(self, part: list[bytes]) -> None:
+    def _mark_sent(self, items: list[bytes]) -> None:
         """Remove written items from the buffer, and resume reading if it has drained enough."""
-        if part is self._unsent:
+        if items is self._unsent:
             self._unsent, self._unsent_bytes = [], 0
             if self._undelivered:
                 self._undelivered = {}
         else:
-            count = len(part)
+            count = len(items)
             self._unsent = self._unsent[count:]
-            self._unsent_bytes -= sum(map(len, part))
+            self._unsent_bytes -= sum(map(len, items))
             self._undelivered = {n - count: d for n, d in self._undelivered.items() if n >= count}
-        if self._drained is not None and self._unsent_bytes <= UNSENT_BYTES // 2:
+        if self._drained is not None and self._unsent_bytes <= MAX_UNSENT_BYTES // 2:
             self._drained.set()
             self._drained = None
             self._ws.resume_reading()
@@ -468,21 +483,21 @@ class Subscriber:
         queue: str,
         item: SubscribeItem,
         feed: Callable[[Subscriber], Coroutine[Any, Any, None]],
-        ended: Callable[[asyncio.Task[None]], None],
+        on_done: Callable[[asyncio.Task[None]], None],
     ) -> None:
         self.cid = cid
         self.credit = item.credit
-        self.waits = False
+        self.is_waiting = False
         """Whether the task is waiting for credit."""
         self._window = item.credit
         self._queue = queue
         self._visibility_ms = item.visibility_ms
         self._prefetch = item.prefetch
-        self._more = asyncio.Event()
+        self._credit_added = asyncio.Event()
         self.task = asyncio.create_task(feed(self), name=f"feed of {queue}")
-        self.task.add_done_callback(ended)
+        self.task.add_done_callback(on_done)
 
-    def has_plenty(self) -> bool:
+    def client_has_backlog(self) -> bool:
         """Return whether the client still holds at least half of its initial window.
 
         A client returns credit as it finishes messages, so such a client is not waiting for the
@@ -491,7 +506,7 @@ class Subscriber:
         """
         return 2 * self.credit <= self._window
 
-    def add(self, credit: int) -> None:
+    def add_credit(self, credit: int) -> None:
         """Add credit. Raise `ApiError` (429) if the total would exceed the limit."""
         if self.credit + credit > frames.MAX_CREDIT:
             raise ApiError(429, "Too much credit", limit=frames.MAX_CREDIT)
@@ -499,17 +514,17 @@ class Subscriber:
 
     def wake(self) -> None:
         """Wake the task, because credit is available."""
-        self.waits = False
-        self._more.set()
+        self.is_waiting = False
+        self._credit_added.set()
 
-    async def has_credit(self) -> None:
+    async def wait_for_credit(self) -> None:
         """Wait until the subscription has credit."""
         while not self.credit:
-            self.waits = True
-            self._more.clear()
-            await self._more.wait()
+            self.is_waiting = True
+            self._credit_added.clear()
+            await self._credit_added.wait()
 
-    def next(self) -> Consume:
+    def next_consume(self) -> Consume:
         """Return the long poll that requests as many messages as there is credit for."""
         return Consume(
             self._queue, self.credit, True, MAX_WAIT_MS, self._visibility_ms, self._prefetch

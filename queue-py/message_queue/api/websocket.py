@@ -29,15 +29,15 @@ BINARY: Final = 2
 CLOSE: Final = 8
 PING: Final = 9
 PONG: Final = 10
-_KNOWN = frozenset((CONTINUATION, TEXT, BINARY, CLOSE, PING, PONG))
+_KNOWN_OPCODES = frozenset((CONTINUATION, TEXT, BINARY, CLOSE, PING, PONG))
 _GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
-_CONTROL_BYTES = 125
-_WHOLE_TEXT: Final = 0x80 | TEXT
+_MAX_CONTROL_BYTES = 125
+_FINAL_TEXT: Final = 0x80 | TEXT
 _SHORT, _MEDIUM, _LONG = (struct.Struct(head).pack for head in ("!BB", "!BBH", "!BBQ"))
 _NO_MASK: Final = b"\0\0\0\0"
-_CLOSE_WITHIN_S = 1.0
+_CLOSE_TIMEOUT_S = 1.0
 _CLOSE_CODES: Final = frozenset((*range(1000, 1004), *range(1007, 1015)))
-_FULL_BYTES: Final = 256 * 1024
+_HIGH_WATER_BYTES: Final = 256 * 1024
 """When the transport has buffered this much, senders must wait until it has drained."""
 
 
@@ -55,14 +55,14 @@ class FrameReader:
     It reassembles fragmented messages, and rejects messages longer than `max_bytes`.
     """
 
-    __slots__ = ("_have", "_max_bytes", "_need", "_opcode", "_partial", "_parts")
+    __slots__ = ("_buffered_bytes", "_max_bytes", "_needed_bytes", "_opcode", "_partial", "_parts")
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
         self._parts: list[bytes] = []
         """The chunks received so far of an incomplete frame."""
-        self._have = 0
-        self._need = 0
+        self._buffered_bytes = 0
+        self._needed_bytes = 0
         """How many bytes must be buffered before parsing can make progress."""
         self._opcode = CONTINUATION
         """The opcode of the fragmented message in progress, or `CONTINUATION` if there is none."""
@@ -76,59 +76,62 @@ class FrameReader:
         """
         if self._parts:
             self._parts.append(data)
-            self._have += len(data)
-            if self._have < self._need:
+            self._buffered_bytes += len(data)
+            if self._buffered_bytes < self._needed_bytes:
                 return []
             data = b"".join(self._parts)
             self._parts.clear()
-        found: list[tuple[int, bytes]] = []
-        at, end = 0, len(data)
-        while end - at >= 2:
-            first, second = data[at], data[at + 1]
-            size, start = second & 0x7F, at + 6
+        messages: list[tuple[int, bytes]] = []
+        offset, end = 0, len(data)
+        while end - offset >= 2:
+            first, second = data[offset], data[offset + 1]
+            size, start = second & 0x7F, offset + 6
             if size == 126:
-                size, start = data[at + 2] << 8 | data[at + 3] if end > at + 3 else 0, at + 8
+                size, start = (
+                    data[offset + 2] << 8 | data[offset + 3] if end > offset + 3 else 0,
+                    offset + 8,
+                )
             elif size == 127:
-                size, start = int.from_bytes(data[at + 2 : at + 10], "big"), at + 14
+                size, start = int.from_bytes(data[offset + 2 : offset + 10], "big"), offset + 14
             if end < start:
-                self._need = start - at
+                self._needed_bytes = start - offset
                 break
-            usual = first == _WHOLE_TEXT and second > 0x7F and self._opcode == CONTINUATION
-            if not usual or size > self._max_bytes:
+            is_simple = first == _FINAL_TEXT and second > 0x7F and self._opcode == CONTINUATION
+            if not is_simple or size > self._max_bytes:
                 self._check(first, second, size)
             if end < start + size:
-                self._need = start + size - at
+                self._needed_bytes = start + size - offset
                 break
             payload = data[start : start + size]
             mask = data[start - 4 : start]
             if mask != _NO_MASK:
-                payload = _unmasked(payload, mask)
-            at = start + size
-            if usual and at == end:
-                found.append((TEXT, payload))
-                return found
+                payload = _unmask(payload, mask)
+            offset = start + size
+            if is_simple and offset == end:
+                messages.append((TEXT, payload))
+                return messages
             opcode = first & 0x0F
             if first & 0x80 and opcode != CONTINUATION:
                 if opcode == CLOSE:
                     _check_close(payload)
-                found.append((opcode, payload))
+                messages.append((opcode, payload))
             else:
-                self._continue(opcode, bool(first & 0x80), payload, found)
+                self._add_fragment(opcode, bool(first & 0x80), payload, messages)
         else:
-            self._need = 2
-        if at < end:
-            self._parts.append(data[at:] if at else data)
-            self._have = end - at
-        return found
+            self._needed_bytes = 2
+        if offset < end:
+            self._parts.append(data[offset:] if offset else data)
+            self._buffered_bytes = end - offset
+        return messages
 
     def _check(self, first: int, second: int, size: int) -> None:
         opcode = first & 0x0F
-        if first & 0x70 or opcode not in _KNOWN:
+        if first & 0x70 or opcode not in _KNOWN_OPCODES:
             raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "reserved bits or unknown opcode")
         if not second & 0x80:
             raise ProtocolError(WSCloseCode.PROTOCOL_ERROR, "frame is not masked")
         if opcode >= CLOSE:
-            if size > _CONTROL_BYTES or not first & 0x80:
+            if size > _MAX_CONTROL_BYTES or not first & 0x80:
                 raise ProtocolError(
                     WSCloseCode.PROTOCOL_ERROR, "control frame is fragmented or too long"
                 )
@@ -140,14 +143,14 @@ class FrameReader:
         if len(self._partial) + size > self._max_bytes:
             raise ProtocolError(WSCloseCode.MESSAGE_TOO_BIG, "message too big")
 
-    def _continue(
-        self, opcode: int, last: bool, payload: bytes, found: list[tuple[int, bytes]]
+    def _add_fragment(
+        self, opcode: int, is_final: bool, payload: bytes, messages: list[tuple[int, bytes]]
     ) -> None:
         if opcode != CONTINUATION:
             self._opcode = opcode
         self._partial += payload
-        if last:
-            found.append((self._opcode, bytes(self._partial)))
+        if is_final:
+            messages.append((self._opcode, bytes(self._partial)))
             self._opcode = CONTINUATION
             self._partial.clear()
 
@@ -165,14 +168,14 @@ def _check_close(payload: bytes) -> None:
         raise ProtocolError(WSCloseCode.INVALID_TEXT, "close reason is not valid UTF-8") from None
 
 
-def _unmasked(payload: bytes, mask: bytes) -> bytes:
+def _unmask(payload: bytes, mask: bytes) -> bytes:
     """Unmask a payload with one big-integer XOR, which runs in C and in linear time."""
     size = len(payload)
     pad = int.from_bytes((mask * (size // 4 + 1))[:size], "little")
     return (int.from_bytes(payload, "little") ^ pad).to_bytes(size, "little")
 
 
-def frame(payload: bytes, opcode: int) -> bytes:
+def encode_frame(payload: bytes, opcode: int) -> bytes:
     """Encode an unfragmented, unmasked server frame."""
     size = len(payload)
     if size < 126:
@@ -182,30 +185,30 @@ def frame(payload: bytes, opcode: int) -> bytes:
     return _LONG(0x80 | opcode, 127, size) + payload
 
 
-def accept_key(given: Mapping[str, str]) -> str:
+def accept_key(headers: Mapping[str, str]) -> str:
     """Validate a client's handshake headers, and return the `Sec-WebSocket-Accept` value.
 
     Raises:
         web.HTTPBadRequest: The handshake is invalid.
     """
-    if given.get("Upgrade", "").strip().lower() != "websocket":
+    if headers.get("Upgrade", "").strip().lower() != "websocket":
         raise web.HTTPBadRequest(text="Expected Upgrade: websocket")
-    if "upgrade" not in [word.strip() for word in given.get("Connection", "").lower().split(",")]:
+    if "upgrade" not in [word.strip() for word in headers.get("Connection", "").lower().split(",")]:
         raise web.HTTPBadRequest(text="Expected Connection: Upgrade")
-    if given.get("Sec-WebSocket-Version", "") != "13":
+    if headers.get("Sec-WebSocket-Version", "") != "13":
         raise web.HTTPBadRequest(text="Unsupported WebSocket version")
-    key = given.get("Sec-WebSocket-Key", "")
+    key = headers.get("Sec-WebSocket-Key", "")
     try:
-        good = len(base64.b64decode(key, validate=True)) == 16
+        is_valid = len(base64.b64decode(key, validate=True)) == 16
     except (binascii.Error, ValueError):
-        good = False
-    if not good:
+        is_valid = False
+    if not is_valid:
         raise web.HTTPBadRequest(text="Bad Sec-WebSocket-Key")
     digest = hashlib.sha1(key.encode() + _GUID, usedforsecurity=False).digest()
     return base64.b64encode(digest).decode()
 
 
-class Messages(Protocol):
+class MessageCallback(Protocol):
     """A callback that receives each text or binary message as soon as it is parsed."""
 
     def __call__(self, opcode: int, payload: bytes, /) -> None: ...
@@ -226,9 +229,17 @@ class WebSocket(asyncio.Protocol):
     """
 
     def __init__(
-        self, request: web.BaseRequest, on_message: Messages, *, max_bytes: int, heartbeat_s: float
+        self,
+        request: web.BaseRequest,
+        on_message: MessageCallback,
+        *,
+        max_bytes: int,
+        heartbeat_s: float,
     ) -> None:
-        lines = (("Sec-WebSocket-Accept", accept_key(request.headers)), *request[COMMON_HEADERS])
+        response_headers = (
+            ("Sec-WebSocket-Accept", accept_key(request.headers)),
+            *request[COMMON_HEADERS],
+        )
         if request.transport is None:
             raise ConnectionResetError("the client has disconnected")
         self.full = False
@@ -238,39 +249,39 @@ class WebSocket(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader(max_bytes)
         self._heartbeat_s = heartbeat_s
-        self._heard = True
+        self._received_data = True
         self._closing = False
-        self._gone: asyncio.Future[None] = self._loop.create_future()
-        self._timer = self._loop.call_later(heartbeat_s, self._beat)
-        self._before = request.protocol
+        self._closed_future: asyncio.Future[None] = self._loop.create_future()
+        self._timer = self._loop.call_later(heartbeat_s, self._heartbeat)
+        self._http_protocol = request.protocol
         """The connection's previous protocol, which must also be notified when the connection is
         lost.
         """
         self._transport = request.transport
-        more = "".join(f"{name}: {value}\r\n" for name, value in lines)
+        header_lines = "".join(f"{name}: {value}\r\n" for name, value in response_headers)
         self._transport.write(
             "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
-            f"{more}\r\n".encode("latin-1")
+            f"{header_lines}\r\n".encode("latin-1")
         )
-        self._transport.set_write_buffer_limits(high=_FULL_BYTES)
+        self._transport.set_write_buffer_limits(high=_HIGH_WATER_BYTES)
         self._transport.set_protocol(self)
 
     async def closed(self) -> None:
         """Wait until the connection is closed."""
-        await self._gone
+        await self._closed_future
 
     def end(self) -> None:
         """Close the transport and cancel all callbacks. Call this when the handler exits."""
         self._timer.cancel()
         self._on_drained = None
         self._transport.close()
-        self._is_gone()
+        self._mark_closed()
 
     # --- Input ------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         """Parse incoming bytes, and dispatch the messages that they complete."""
-        self._heard = True
+        self._received_data = True
         try:
             messages = self._reader.feed(data if type(data) is bytes else bytes(data))
         except ProtocolError as error:
@@ -282,31 +293,31 @@ class WebSocket(asyncio.Protocol):
                     continue
                 self._on_message(opcode, payload)
             elif opcode == PING:
-                self._send(payload, PONG)
+                self._send_control(payload, PONG)
             elif opcode == CLOSE:
                 if not self._closing:
-                    self._send(payload[:2], CLOSE)
+                    self._send_control(payload[:2], CLOSE)
                 self._transport.close()
-                self._is_gone()
+                self._mark_closed()
                 break
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Mark the connection as closed, and notify the HTTP protocol."""
-        self._is_gone()
-        self._before.connection_lost(exc)
+        self._mark_closed()
+        self._http_protocol.connection_lost(exc)
 
-    def _is_gone(self) -> None:
+    def _mark_closed(self) -> None:
         self._closing = True
-        if not self._gone.done():
-            self._gone.set_result(None)
+        if not self._closed_future.done():
+            self._closed_future.set_result(None)
 
-    def _beat(self) -> None:
-        if not self._heard:
+    def _heartbeat(self) -> None:
+        if not self._received_data:
             self._transport.abort()
             return
-        self._heard = False
-        self._send(b"", PING)
-        self._timer = self._loop.call_later(self._heartbeat_s, self._beat)
+        self._received_data = False
+        self._send_control(b"", PING)
+        self._timer = self._loop.call_later(self._heartbeat_s, self._heartbeat)
 
     def pause_reading(self) -> None:
         """Stop reading from the socket, which applies backpressure to the peer."""
@@ -332,7 +343,7 @@ class WebSocket(asyncio.Protocol):
         """
         if self._closing or self._transport.is_closing():
             return False
-        self._transport.write(frame(payload, opcode))
+        self._transport.write(encode_frame(payload, opcode))
         return True
 
     def pause_writing(self) -> None:
@@ -342,30 +353,32 @@ class WebSocket(asyncio.Protocol):
     def resume_writing(self) -> None:
         """Record that the transport's buffer has drained, and run the waiting callback."""
         self.full = False
-        call, self._on_drained = self._on_drained, None
-        if call is not None:
-            call()
+        callback, self._on_drained = self._on_drained, None
+        if callback is not None:
+            callback()
 
-    def when_drained(self, call: Callable[[], None]) -> None:
+    def when_drained(self, callback: Callable[[], None]) -> None:
         """Run `callback` once the transport's buffer has drained."""
-        self._on_drained = call
+        self._on_drained = callback
 
-    def _send(self, payload: bytes, opcode: int) -> None:
+    def _send_control(self, payload: bytes, opcode: int) -> None:
         if not self._transport.is_closing():
-            self._transport.write(frame(payload, opcode))
+            self._transport.write(encode_frame(payload, opcode))
 
     def close(self, code: int, reason: str) -> None:
         """Send a close frame, and give the peer one second to complete the close handshake."""
         if self._closing:
             return
-        self._send(code.to_bytes(2, "big") + reason.encode()[: _CONTROL_BYTES - 2], CLOSE)
+        self._send_control(
+            code.to_bytes(2, "big") + reason.encode()[: _MAX_CONTROL_BYTES - 2], CLOSE
+        )
         self._closing = True
         self._timer.cancel()
-        self._timer = self._loop.call_later(_CLOSE_WITHIN_S, self._cut)
+        self._timer = self._loop.call_later(_CLOSE_TIMEOUT_S, self._on_close_timeout)
 
-    def _cut(self) -> None:
+    def _on_close_timeout(self) -> None:
         self._transport.abort()
-        self._is_gone()
+        self._mark_closed()
 
     def abort(self) -> None:
         """Close the connection immediately, without a close handshake."""

@@ -12,7 +12,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from message_queue.api.rendering import Slice, delivery_receipt, message, messages
+from message_queue.api.rendering import Slice, delivery_receipt, render_message, render_messages
 from message_queue.core.delivery.dedupe import repeats
 from message_queue.core.delivery.in_flight import Spanned, Taken, receipts_of
 from message_queue.core.delivery.machine import PartitionMachine
@@ -332,9 +332,9 @@ class PartitionLeader:
             self._read_ahead.schedule(op.queue)
             receipt = delivery_receipt(self.partition, slices)
         body = (
-            messages(self.partition, slices, True)
+            render_messages(self.partition, slices, True)
             if op.batch
-            else message(self.partition, slices[0], True)
+            else render_message(self.partition, slices[0], True)
         )
         # The client needs the lease duration to know when to extend.
         if op.prefetch and op.visibility_ms is None:
@@ -526,7 +526,7 @@ class PartitionLeader:
         for position, message_slice in enumerate(slices):  # The last slice may exceed the limit.
             slices[position] = replace(message_slice, bodies=message_slice.bodies[:limit])
             limit -= len(message_slice.bodies)
-        return Answer(200, messages(self.partition, slices, receipt=False))
+        return Answer(200, render_messages(self.partition, slices, receipt=False))
 
 
 # --- Batching -------------------------------------------------------------------------------------

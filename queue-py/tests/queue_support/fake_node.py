@@ -12,7 +12,7 @@ from typing import cast
 import msgspec
 
 from message_queue import config as configuration
-from message_queue.api.routes import NAME, api
+from message_queue.api.routes import NAME, build_api
 from message_queue.api.service import Service
 from message_queue.api.stream import Streams
 from message_queue.core.ids import unpack_lsn
@@ -234,7 +234,7 @@ async def serving(tmp_path: Path, tokens: Tokens | None = None) -> AsyncIterator
     service = cast("Service", node)
     served = Served(node)
     streams = Streams(service, node.metrics, config.max_body_bytes, StepScheduler())
-    served.serve(api(service, config, node.metrics, EventHub(), streams, tokens))
+    served.serve(build_api(service, config, node.metrics, EventHub(), streams, tokens))
     with socket.create_server(("127.0.0.1", 0)) as listening:
         served.address = listening.getsockname()
         await served.listen(listening, None)

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from message_queue.api.overview import Overview, Overviews
+from message_queue.api.overview import Overview, OverviewHandler
 from message_queue.vendor.nodekit.http.request import NO_HEADERS, Request
 from message_queue.vendor.nodekit.peers.proxy import PeerProxy, PeerQueryError
 
@@ -52,7 +52,7 @@ async def overview(here: list[dict[str, Any]], others: Others, query: str) -> Ov
         "",
         lambda status, headers, kind, body: answers.append(body),
     )
-    await Overviews("a", lambda: here, others).answer(call)
+    await OverviewHandler("a", lambda: here, others).answer(call)
     return msgspec.json.decode(answers[0], type=Overview)
 
 

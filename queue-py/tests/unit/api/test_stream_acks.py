@@ -27,7 +27,7 @@ class Client:
         self._stream._ws = self
 
     def say(self, *items: dict) -> None:
-        self._stream._take(TEXT, msgspec.json.encode(items))
+        self._stream._on_frame(TEXT, msgspec.json.encode(items))
 
     def send(self, payload: bytes, _: int) -> bool:
         self.heard += msgspec.json.decode(payload)
@@ -82,10 +82,10 @@ def test_deliveries_wait_for_the_answer_to_an_ack_each_for_its_own_time() -> Non
         await until(lambda: all(client.deliveries == 2 for client in everybody))
         for client in everybody:
             client.say(ack(WAIT, 1), {"op": "credit", "subscription": "s", "credit": 1})
-            await asyncio.sleep(0.4 * stream.PUT_OFF_S)
+            await asyncio.sleep(0.4 * stream.MAX_DELIVERY_DEFER_S)
         for expected in ([2, 2], [3, 2], [3, 3]):
             assert [client.deliveries for client in everybody] == expected
-            await asyncio.sleep(0.4 * stream.PUT_OFF_S)
+            await asyncio.sleep(0.4 * stream.MAX_DELIVERY_DEFER_S)
         assert sum(type(operation) is Consume for operation in node.asked) == 6
 
     run_virtually(main, Random(1))

@@ -15,7 +15,7 @@ from message_queue.api.websocket import (
     TEXT,
     FrameReader,
     ProtocolError,
-    frame,
+    encode_frame,
 )
 
 
@@ -23,7 +23,7 @@ def masked(
     payload: bytes, opcode: int, mask: bytes = b"\x01\xfe\x00\x99", last: bool = True
 ) -> bytes:
     """A frame as a client sends it."""
-    plain = frame(payload, opcode)
+    plain = encode_frame(payload, opcode)
     head = plain[: len(plain) - len(payload)]
     first = head[0] if last else head[0] & 0x7F
     text = bytes(byte ^ mask[at % 4] for at, byte in enumerate(payload))
@@ -66,7 +66,7 @@ def test_a_peer_may_close_with_a_code_and_a_reason_or_without() -> None:
 @pytest.mark.parametrize(
     ("data", "code"),
     [
-        (frame(b"plain", TEXT) + b"....", WSCloseCode.PROTOCOL_ERROR),
+        (encode_frame(b"plain", TEXT) + b"....", WSCloseCode.PROTOCOL_ERROR),
         (b"\xc1\x80....", WSCloseCode.PROTOCOL_ERROR),
         (b"\x83\x80....", WSCloseCode.PROTOCOL_ERROR),
         (masked(b"x" * 126, PING), WSCloseCode.PROTOCOL_ERROR),
