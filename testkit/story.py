@@ -29,7 +29,7 @@ def main(argv: list[str] | None = None) -> int:
     known = stories()
     parser = argparse.ArgumentParser(prog="python -m testkit.story", description=__doc__)
     parser.add_argument("name", nargs="?", choices=[*known, "all"], metavar="NAME")
-    options.add(parser)
+    options.add_arguments(parser)
     given = parser.parse_args(argv)
     if not (given.name or given.html):
         sys.stdout.write(

@@ -3,12 +3,12 @@
 from testkit.sim.clock import Clock, Timer
 from testkit.sim.coverage import Coverage
 from testkit.sim.disk import Damaged, Disk, DiskSettings
-from testkit.sim.driver import Harness, Result, Scenario, SimFailure, many, run, seeds
+from testkit.sim.driver import Harness, Result, Scenario, SimFailure, run, run_many, seeds
 from testkit.sim.faults import Faults
 from testkit.sim.loading import scenarios
 from testkit.sim.network import PERFECT, ROUGH, DropRule, LinkSettings, Network
 from testkit.sim.tasks import TIMED_OUT, Promise
-from testkit.sim.world import Host, Node, World
+from testkit.sim.world import Host, SimulatedNode, World
 
 __all__ = [
     "PERFECT",
@@ -25,15 +25,15 @@ __all__ = [
     "Host",
     "LinkSettings",
     "Network",
-    "Node",
     "Promise",
     "Result",
     "Scenario",
     "SimFailure",
+    "SimulatedNode",
     "Timer",
     "World",
-    "many",
     "run",
+    "run_many",
     "scenarios",
     "seeds",
 ]

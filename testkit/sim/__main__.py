@@ -13,19 +13,19 @@ import argparse
 import re
 import sys
 
-from testkit.sim.driver import Scenario, main_run
+from testkit.sim.driver import Scenario, run_and_report
 from testkit.sim.loading import load, scenarios
 from testkit.visualize import options, simulation
 
 
-def split(text: str) -> tuple[str, str]:
+def split_target(text: str) -> tuple[str, str]:
     """Split `TARGET:NAME` into the target and the scenario name, which may be empty.
 
     The colon after a Windows drive letter belongs to the target.
     """
-    drive = 2 if re.match(r"[A-Za-z]:[\\/]", text) else 0
-    what, _, name = text[drive:].partition(":")
-    return text[:drive] + what, name
+    drive_length = 2 if re.match(r"[A-Za-z]:[\\/]", text) else 0
+    target, _, name = text[drive_length:].partition(":")
+    return text[:drive_length] + target, name
 
 
 def main() -> int:
@@ -35,35 +35,35 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="first (or only) seed to run")
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds to run")
     parser.add_argument("--verbose", action="store_true", help="print every event of a single seed")
-    options.add(parser)
+    options.add_arguments(parser)
     parser.add_argument(
         "--from_ms", type=float, default=0, help="start the visualization at this virtual time"
     )
     arguments = parser.parse_args()
-    what, name = split(arguments.target)
+    target, name = split_target(arguments.target)
     try:
-        found = scenarios(what)
-        chosen = list(found.values())
+        available = scenarios(target)
+        selected = list(available.values())
         if name:
-            one = found.get(name) or getattr(load(what), name, None)
-            if not isinstance(one, Scenario):
-                parser.error(f"no scenario {name!r} in {what}; available: {', '.join(found)}")
-            chosen = [one]
+            scenario = available.get(name) or getattr(load(target), name, None)
+            if not isinstance(scenario, Scenario):
+                parser.error(f"no scenario {name!r} in {target}; available: {', '.join(available)}")
+            selected = [scenario]
     except (FileNotFoundError, ImportError) as error:
         parser.error(str(error))
-    if not chosen:
-        parser.error(f"{what} defines no scenarios")
+    if not selected:
+        parser.error(f"{target} defines no scenarios")
     if arguments.step or arguments.html:
         if arguments.seeds != 1:
             parser.error("--step and --html show a single seed; use --seed N instead of --seeds")
-        title = f"Simulation {what}:{chosen[0].name}"
-        recording = options.recording(arguments, title, f"seed {arguments.seed}")
-        view = simulation.view_of(what)
-        simulation.record(chosen[0], arguments.seed, recording, view, arguments.from_ms)
+        title = f"Simulation {target}:{selected[0].name}"
+        recording = options.new_recording(arguments, title, f"seed {arguments.seed}")
+        view = simulation.load_view(target)
+        simulation.record(selected[0], arguments.seed, recording, view, arguments.from_ms)
         if not recording.frames and not recording.failure:
             parser.error(f"the run ends before --from_ms={arguments.from_ms:g}")
         return options.present(arguments, [recording])
-    return main_run(chosen, arguments.seed, arguments.seeds, verbose=arguments.verbose)
+    return run_and_report(selected, arguments.seed, arguments.seeds, verbose=arguments.verbose)
 
 
 if __name__ == "__main__":

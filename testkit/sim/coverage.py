@@ -19,10 +19,10 @@ class Coverage(Counter[str]):
     def require(self, name: str, at_least: int = 1) -> None:
         """Raise AssertionError unless the event `name` occurred at least `at_least` times."""
         if self[name] < at_least:
-            met = ", ".join(f"{key}={self[key]}" for key in sorted(self)) or "nothing"
+            observed = ", ".join(f"{key}={self[key]}" for key in sorted(self)) or "nothing"
             raise AssertionError(
                 f"coverage: {name!r} occurred {self[name]} times, {at_least} required; observed: "
-                f"{met}"
+                f"{observed}"
             )
 
     def table(self) -> str:

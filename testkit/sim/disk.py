@@ -48,7 +48,7 @@ class Damaged:
     A torn `bytes` record is truncated instead of being replaced by this class.
     """
 
-    why: str
+    reason: str
 
 
 class _Image:
@@ -106,10 +106,10 @@ class Disk:
         self._durable = _Image()
         self._visible = _Image()
         self._pending: list[tuple[Any, ...]] = []
-        self._flushed = 0  # Number of pending operations that survive a process crash.
-        self._boundaries: list[int] = []  # Positions in _pending at which a sync was requested.
-        self._free_at_us = 0
-        self._life = 0
+        self._flushed_count = 0  # Number of pending operations that survive a process crash.
+        self._sync_positions: list[int] = []  # Positions in _pending at which a sync was requested.
+        self._busy_until_us = 0
+        self._incarnation = 0
         self._fail_next = False
 
     # Interface for the node
@@ -158,7 +158,7 @@ class Disk:
 
     def flush(self) -> None:
         """Make all writes so far survive a process crash, but not a power failure."""
-        self._flushed = len(self._pending)
+        self._flushed_count = len(self._pending)
 
     def sync(self, token: Any = None) -> None:
         """Start making all writes so far durable, and call `on_sync_done(token)` when done.
@@ -171,13 +171,13 @@ class Disk:
         """
         self.syncs += 1
         position = len(self._pending)
-        self._boundaries.append(position)
+        self._sync_positions.append(position)
         low, high = self.settings.sync_ms
         if self.settings.slow and self._rng.random() < self.settings.slow:
             high = self.settings.slow_ms
-        taken_us = int((low + (high - low) * self._rng.random()) * 1000)
-        self._free_at_us = max(self._free_at_us, self._clock.now_us) + taken_us
-        self._clock.call_at(self._free_at_us, self._synced, self._life, token)
+        duration_us = int((low + (high - low) * self._rng.random()) * 1000)
+        self._busy_until_us = max(self._busy_until_us, self._clock.now_us) + duration_us
+        self._clock.call_at(self._busy_until_us, self._complete_sync, self._incarnation, token)
 
     @property
     def unsynced(self) -> int:
@@ -196,16 +196,16 @@ class Disk:
 
     def crash(self, *, power: bool = False) -> None:
         """Simulate a process crash, or a power failure if `power` is true."""
-        safe = 0 if power else self._flushed
+        protected = 0 if power else self._flushed_count
         if self.settings.atomic:
-            ends = [0, *self._boundaries, safe]
-            kept = self._rng.choice([end for end in ends if end >= safe])
+            ends = [0, *self._sync_positions, protected]
+            surviving = self._rng.choice([end for end in ends if end >= protected])
         else:
-            kept = self._rng.randint(safe, len(self._pending))
-        for operation in self._pending[:kept]:
+            surviving = self._rng.randint(protected, len(self._pending))
+        for operation in self._pending[:surviving]:
             self._durable.apply(operation)
-        if not self.settings.atomic and safe <= kept < len(self._pending):
-            self._tear(self._pending[kept])
+        if not self.settings.atomic and protected <= surviving < len(self._pending):
+            self._tear(self._pending[surviving])
         self._restart_from_durable()
 
     def wipe(self) -> None:
@@ -226,20 +226,20 @@ class Disk:
         self._visible.apply(operation)
         self._pending.append(operation)
 
-    def _synced(self, life: int, token: Any) -> None:
-        if life != self._life:
+    def _complete_sync(self, incarnation: int, token: Any) -> None:
+        if incarnation != self._incarnation:
             return
-        position = self._boundaries.pop(0)
+        position = self._sync_positions.pop(0)
         covered = self._pending[:position]
         del self._pending[:position]
-        self._flushed = max(0, self._flushed - position)
-        self._boundaries = [boundary - position for boundary in self._boundaries]
+        self._flushed_count = max(0, self._flushed_count - position)
+        self._sync_positions = [boundary - position for boundary in self._sync_positions]
         if self._fail_next:
             # After a failed fsync, Linux marks the pages clean even if they never reached the disk
             # ("fsyncgate"). Any of the writes may be lost. A random prefix approximates that.
             self._fail_next = False
-            kept = 0 if self.settings.atomic else self._rng.randint(0, len(covered))
-            for operation in covered[:kept]:
+            surviving = 0 if self.settings.atomic else self._rng.randint(0, len(covered))
+            for operation in covered[:surviving]:
                 self._durable.apply(operation)
             self._on_sync(token, False)
             return
@@ -260,8 +260,8 @@ class Disk:
     def _restart_from_durable(self) -> None:
         self._visible = self._durable.copy()
         self._pending.clear()
-        self._boundaries.clear()
-        self._flushed = 0
-        self._free_at_us = self._clock.now_us
-        self._life += 1
+        self._sync_positions.clear()
+        self._flushed_count = 0
+        self._busy_until_us = self._clock.now_us
+        self._incarnation += 1
         self._fail_next = False

@@ -27,12 +27,12 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from testkit.sim.coverage import Coverage
 from testkit.sim.disk import DiskSettings
-from testkit.sim.faults import NONE, FaultPlan, Faults
+from testkit.sim.faults import NO_FAULTS, FaultPlan, Faults
 from testkit.sim.network import LinkSettings
 from testkit.sim.trace import Trace
-from testkit.sim.world import Host, Node, World
+from testkit.sim.world import Host, SimulatedNode, World
 
-N = TypeVar("N", bound=Node)
+N = TypeVar("N", bound=SimulatedNode)
 
 
 class Harness(Generic[N]):
@@ -84,7 +84,7 @@ class Scenario(Generic[N]):
     harness: Callable[[World[N]], Harness[N]]
     duration_ms: float = 5_000
     settle_ms: float = 3_000
-    faults: Faults = NONE
+    faults: Faults = NO_FAULTS
     links: Sequence[LinkSettings] = (LinkSettings(),)
     disk: DiskSettings = field(default_factory=DiskSettings)
     wire: Callable[[Any], Any] | None = None
@@ -117,12 +117,12 @@ class SimFailure(AssertionError):
 
     def __str__(self) -> str:
         # Print the headline twice: summaries show the first line, and people read the end of a log.
-        head = f"{self.scenario} seed {self.seed}: {self.reason}"
+        headline = f"{self.scenario} seed {self.seed}: {self.reason}"
         replay = (
             f"replay: python -m testkit.sim {self.where}:{self.scenario}"
             f" --seed {self.seed} --verbose"
         )
-        return f"{head}\n{self.report}\n{head}\n{replay}"
+        return f"{headline}\n{self.report}\n{headline}\n{replay}"
 
 
 class Watcher(Protocol):
@@ -131,7 +131,7 @@ class Watcher(Protocol):
     def begin(self, world: World[Any]) -> None:
         """Handle the start of a run, before the first node starts."""
 
-    def stepped(self) -> None:
+    def after_step(self) -> None:
         """Handle a step of the clock, including a step that violated an invariant."""
 
 
@@ -186,39 +186,39 @@ def run(
         _advance(world, scenario.duration_ms + scenario.settle_ms, scenario.max_events, watcher)
         harness.finish()
     except Exception as error:
-        where = traceback.format_exc(limit=-4) if not _plain(error) else ""
+        stack = traceback.format_exc(limit=-4) if not _is_self_explanatory(error) else ""
         reason = str(error) or type(error).__name__
-        at = f"at {world.clock.now_ms:.3f} ms, event {world.events}: {reason}"
-        report = f"{trace.tail()}\n{where}"
-        raise SimFailure(scenario.name, seed, at, report, _home(scenario)) from error
+        summary = f"at {world.clock.now_ms:.3f} ms, event {world.events}: {reason}"
+        report = f"{trace.tail()}\n{stack}"
+        raise SimFailure(scenario.name, seed, summary, report, _defining_file(scenario)) from error
     world.coverage.update({f"net_{key}": n for key, n in world.network.counters.items()})
     world.coverage.hit("runs")
     world.coverage.hit("events", world.events)
     return Result(seed, world.events, world.coverage, trace.fingerprint)
 
 
-def _home(scenario: Scenario[Any]) -> str:
+def _defining_file(scenario: Scenario[Any]) -> str:
     """Return the path of the file that defines `scenario`, for use in a replay command.
 
     Test modules rank last, because they usually only import the scenario.
     """
     root = Path(__file__).resolve().parents[2]
-    holders = [
+    candidates = [
         Path(file).resolve()
         for module in list(sys.modules.values())
         if (file := getattr(module, "__file__", None))
         and any(value is scenario for value in vars(module).values())
     ]
-    holders.sort(key=lambda path: path.name.startswith("test_"))
-    if not holders:
+    candidates.sort(key=lambda path: path.name.startswith("test_"))
+    if not candidates:
         return "SERVICE"
-    file = holders[0]
+    file = candidates[0]
     return file.relative_to(root).as_posix() if file.is_relative_to(root) else file.as_posix()
 
 
 def _advance(world: World[Any], until_ms: float, max_events: int, watcher: Watcher | None) -> None:
     until_us = round(until_ms * 1000)
-    step = world.clock.step if watcher is None else _watched(world, watcher)
+    step = world.clock.step if watcher is None else _step_with_watcher(world, watcher)
     while step(until_us):
         if world.events > max_events:
             raise AssertionError(
@@ -227,18 +227,18 @@ def _advance(world: World[Any], until_ms: float, max_events: int, watcher: Watch
             )
 
 
-def _watched(world: World[Any], watcher: Watcher) -> Callable[[int], bool]:
+def _step_with_watcher(world: World[Any], watcher: Watcher) -> Callable[[int], bool]:
     def step(until_us: int) -> bool:
         try:
             return world.clock.step(until_us)
         finally:
-            watcher.stepped()
+            watcher.after_step()
 
-    watcher.stepped()  # Report changes that were made to the world since the last step.
+    watcher.after_step()  # Report changes that were made to the world since the last step.
     return step
 
 
-def _plain(error: Exception) -> bool:
+def _is_self_explanatory(error: Exception) -> bool:
     """Return whether `error` is an assertion with a message, which needs no traceback."""
     return isinstance(error, AssertionError) and bool(str(error))
 
@@ -252,7 +252,7 @@ def seeds(default: int) -> range:
     return range(first, first + int(os.environ.get("SIM_SEEDS", str(default))))
 
 
-def many(scenario: Scenario[Any], numbers: Iterable[int], workers: int = 2) -> Coverage:
+def run_many(scenario: Scenario[Any], seed_values: Iterable[int], workers: int = 2) -> Coverage:
     """Run a scenario for many seeds in parallel and return the combined coverage.
 
     The workers are forked, so a scenario may contain closures. The seeds run in the current process
@@ -261,32 +261,34 @@ def many(scenario: Scenario[Any], numbers: Iterable[int], workers: int = 2) -> C
     Raises:
         SimFailure: The failure of the first seed that failed.
     """
-    numbers = list(numbers)
+    seed_values = list(seed_values)
     total = Coverage()
-    if workers < 2 or len(numbers) < 8 or "fork" not in get_all_start_methods():
-        for seed in numbers:
+    if workers < 2 or len(seed_values) < 8 or "fork" not in get_all_start_methods():
+        for seed in seed_values:
             total.update(run(scenario, seed).coverage)
         return total
-    size = max(1, min(50, len(numbers) // (workers * 4)))
-    chunks = [numbers[start : start + size] for start in range(0, len(numbers), size)]
+    chunk_size = max(1, min(50, len(seed_values) // (workers * 4)))
+    chunks = [
+        seed_values[start : start + chunk_size] for start in range(0, len(seed_values), chunk_size)
+    ]
     with ProcessPoolExecutor(
-        workers, mp_context=get_context("fork"), initializer=_adopt, initargs=(scenario,)
+        workers, mp_context=get_context("fork"), initializer=_init_worker, initargs=(scenario,)
     ) as pool:
-        outcomes = [pool.submit(_run_chunk, chunk) for chunk in chunks]
-        for outcome in outcomes:
-            found = outcome.result()
-            if isinstance(found, SimFailure):
+        futures = [pool.submit(_run_chunk, chunk) for chunk in chunks]
+        for future in futures:
+            result = future.result()
+            if isinstance(result, SimFailure):
                 pool.shutdown(cancel_futures=True)
-                raise found
-            total.update(found)
+                raise result
+            total.update(result)
     return total
 
 
-_adopted: list[Scenario[Any]] = []
+_worker_scenario: list[Scenario[Any]] = []
 
 
-def _adopt(scenario: Scenario[Any]) -> None:
-    _adopted[:] = [scenario]
+def _init_worker(scenario: Scenario[Any]) -> None:
+    _worker_scenario[:] = [scenario]
 
 
 def _run_chunk(chunk: list[int]) -> Coverage | SimFailure:
@@ -294,24 +296,26 @@ def _run_chunk(chunk: list[int]) -> Coverage | SimFailure:
     total = Coverage()
     for seed in chunk:
         try:
-            total.update(run(_adopted[0], seed).coverage)
+            total.update(run(_worker_scenario[0], seed).coverage)
         except SimFailure as failure:
             return failure
     return total
 
 
-def main_run(scenarios: Sequence[Scenario[Any]], first: int, count: int, *, verbose: bool) -> int:
+def run_and_report(
+    scenarios: Sequence[Scenario[Any]], first_seed: int, count: int, *, verbose: bool
+) -> int:
     """Run scenarios for the command line, print the results and return the exit code."""
     for scenario in scenarios:
-        began = time.perf_counter()
+        started = time.perf_counter()
         try:
             if count == 1:
-                coverage = run(scenario, first, verbose=verbose).coverage
+                coverage = run(scenario, first_seed, verbose=verbose).coverage
             else:
-                coverage = many(scenario, range(first, first + count))
+                coverage = run_many(scenario, range(first_seed, first_seed + count))
         except SimFailure as failure:
             print(failure, file=sys.stderr)
             return 1
-        print(f"{scenario.name}: {count} seed(s) ok in {time.perf_counter() - began:.1f} s")
+        print(f"{scenario.name}: {count} seed(s) ok in {time.perf_counter() - started:.1f} s")
         print(coverage.table())
     return 0

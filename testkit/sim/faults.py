@@ -73,7 +73,7 @@ class Faults:
         return [int(getattr(self, kind)) for kind in KINDS]
 
 
-NONE: Final = Faults()
+NO_FAULTS: Final = Faults()
 
 
 class FaultPlan:
@@ -93,32 +93,34 @@ class FaultPlan:
     def begin(self) -> None:
         """Schedule the first fault, unless all weights are 0."""
         if any(self._weights):
-            self._next()
+            self._schedule_next()
 
     def stop(self) -> None:
         """Stop injecting faults. Call `World.heal_everything()` to end the active ones."""
         self._running = False
 
-    def _next(self) -> None:
-        self._world.clock.call_later(self._rng.uniform(*self._faults.every_ms), self._strike)
+    def _schedule_next(self) -> None:
+        self._world.clock.call_later(self._rng.uniform(*self._faults.every_ms), self._inject)
 
-    def _strike(self) -> None:
+    def _inject(self) -> None:
         if not self._running:
             return
         kind = self._rng.choices(KINDS, self._weights)[0]
         apply: Callable[[], bool] = getattr(self, "_" + kind)
         if apply():
             self._world.coverage.hit("fault_" + kind)
-        self._next()
+        self._schedule_next()
 
-    def _later(self, span_ms: tuple[float, float], action: Callable[..., None], *args: Any) -> None:
+    def _schedule_recovery(
+        self, span_ms: tuple[float, float], action: Callable[..., None], *args: Any
+    ) -> None:
         def undo() -> None:
             if self._running:
                 action(*args)
 
         self._world.clock.call_later(self._rng.uniform(*span_ms), undo)
 
-    def _victim(self) -> str | None:
+    def _pick_victim(self) -> str | None:
         """Return a random running node, or None if no further node may go down."""
         world = self._world
         running = [n for n in world.names if world.is_up(n) and not world.is_paused(n)]
@@ -129,42 +131,42 @@ class FaultPlan:
     # One method per kind, looked up by name in _inject(). Each returns whether it had an effect.
 
     def _crash(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is not None:
             self._world.crash(victim, power=self._rng.random() < 0.5)
-            self._later(self._faults.down_ms, self._world.start, victim)
+            self._schedule_recovery(self._faults.down_ms, self._world.start, victim)
         return victim is not None
 
     def _stop(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is not None:
             self._world.stop(victim)
-            self._later(self._faults.down_ms, self._world.start, victim)
+            self._schedule_recovery(self._faults.down_ms, self._world.start, victim)
         return victim is not None
 
     def _pause(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is not None:
             self._world.pause(victim)
-            self._later(self._faults.pause_ms, self._world.resume, victim)
+            self._schedule_recovery(self._faults.pause_ms, self._world.resume, victim)
         return victim is not None
 
     def _wipe(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None or self._wipes >= self._faults.max_wipes:
             return False
         self._wipes += 1
         self._world.wipe(victim)
-        self._later(self._faults.down_ms, self._world.start, victim)
+        self._schedule_recovery(self._faults.down_ms, self._world.start, victim)
         return True
 
     def _corrupt(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None or self._corruptions >= self._faults.max_corruptions:
             return False
         world, disk = self._world, self._world.disks[victim]
         world.crash(victim)
-        self._later(self._faults.down_ms, world.start, victim)
+        self._schedule_recovery(self._faults.down_ms, world.start, victim)
         logs = [name for name in disk.logs() if disk.log(name)]
         if not logs:
             return False
@@ -178,16 +180,16 @@ class FaultPlan:
     def _power_cut(self) -> bool:
         self._world.power_cut()
         for name in self._world.names:
-            self._later(self._faults.down_ms, self._world.start, name)
+            self._schedule_recovery(self._faults.down_ms, self._world.start, name)
         return True
 
     def _sync_failure(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is not None:
             self._world.disks[victim].fail_next_sync()
             # The node halts at its next sync, whose time is unknown, so restart it after a long
             # delay.
-            self._later(
+            self._schedule_recovery(
                 (self._faults.down_ms[1], 2 * self._faults.down_ms[1]), self._world.start, victim
             )
         return victim is not None
@@ -202,14 +204,14 @@ class FaultPlan:
             self._world.clock.now_us, "PARTITION", sorted(names[:split]), sorted(names[split:])
         )
         self._world.network.partition(names[:split], names[split:])
-        self._later(self._faults.cut_ms, self._heal)
+        self._schedule_recovery(self._faults.cut_ms, self._heal)
         return True
 
     def _isolate(self) -> bool:
         name = self._rng.choice(self._world.names)
         self._world.trace.add(self._world.clock.now_us, "ISOLATE", name)
         self._world.network.isolate(name)
-        self._later(self._faults.cut_ms, self._heal)
+        self._schedule_recovery(self._faults.cut_ms, self._heal)
         return True
 
     def _one_way(self) -> bool:
@@ -218,7 +220,7 @@ class FaultPlan:
         source, target = self._rng.sample(self._world.names, 2)
         self._world.trace.add(self._world.clock.now_us, "CUT", source, "->", target)
         self._world.network.cut(source, target, one_way=True)
-        self._later(self._faults.cut_ms, self._heal)
+        self._schedule_recovery(self._faults.cut_ms, self._heal)
         return True
 
     def _wall_jump(self) -> bool:

@@ -25,7 +25,7 @@ SERVICES: Final = {
 SOURCES: Final = ("distributed-lock-py/src", "queue-py", "cache-py", "secure-app-py")
 
 
-def load(what: str) -> ModuleType:
+def load(target: str) -> ModuleType:
     """Import a module that defines scenarios. Each file is loaded once per process.
 
     Args:
@@ -39,11 +39,11 @@ def load(what: str) -> ModuleType:
     for source in (*SOURCES, *(f"{service}/tests" for service in SERVICES.values())):
         if str(ROOT / source) not in sys.path:
             sys.path.append(str(ROOT / source))
-    if what in SERVICES:
-        what = str(ROOT / SERVICES[what] / "tests" / "sim" / "harness.py")
-    if not what.endswith(".py"):
-        return importlib.import_module(what)
-    path = Path(what).resolve()
+    if target in SERVICES:
+        target = str(ROOT / SERVICES[target] / "tests" / "sim" / "harness.py")
+    if not target.endswith(".py"):
+        return importlib.import_module(target)
+    path = Path(target).resolve()
     if not path.is_file():
         raise FileNotFoundError(f"no such simulation: {path}")
     # Derive the module name from the path, because one pytest process loads the harness.py of all
@@ -62,11 +62,11 @@ def load(what: str) -> ModuleType:
     return module
 
 
-def scenarios(what: str) -> dict[str, Scenario[Any]]:
+def scenarios(target: str) -> dict[str, Scenario[Any]]:
     """Return a module's scenarios by name, in definition order, including those in lists."""
-    found: dict[str, Scenario[Any]] = {}
-    for value in vars(load(what)).values():
+    by_name: dict[str, Scenario[Any]] = {}
+    for value in vars(load(target)).values():
         for scenario in value if isinstance(value, list | tuple) else (value,):
             if isinstance(scenario, Scenario):
-                found.setdefault(scenario.name, scenario)
-    return found
+                by_name.setdefault(scenario.name, scenario)
+    return by_name

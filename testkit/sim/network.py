@@ -16,7 +16,7 @@ from testkit.sim.clock import Clock
 
 Deliver = Callable[[str, str, Any], None]
 Predicate = Callable[[str, str, Any], bool]
-Fate = Literal["sent", "lost", "arrived"]
+TransitEvent = Literal["sent", "lost", "arrived"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class DropRule:
         self.times = times
         self.hits = 0
 
-    def takes(self, source: str, target: str, message: Any) -> bool:
+    def should_drop(self, source: str, target: str, message: Any) -> bool:
         """Return whether this rule drops the message, and count it if so."""
         if self.times is not None and self.hits >= self.times:
             return False
@@ -100,7 +100,7 @@ class Network:
     ) -> None:
         self.names = tuple(names)
         self.counters: Counter[str] = Counter()
-        self.tap: Callable[[Fate, str, str, int, Any], None] | None = None
+        self.tap: Callable[[TransitEvent, str, str, int, Any], None] | None = None
         self._clock = clock
         self._rng = rng
         self._deliver = deliver
@@ -118,13 +118,13 @@ class Network:
         counters, rng, settings = self.counters, self._rng, link.settings
         counters["sent"] += 1
         if link.cut:
-            self._lose("cut", source, target, link.sent, message)
+            self._record_loss("cut", source, target, link.sent, message)
             return
         if settings.drop and rng.random() < settings.drop:
-            self._lose("dropped", source, target, link.sent, message)
+            self._record_loss("dropped", source, target, link.sent, message)
             return
-        if self._rules and any(rule.takes(source, target, message) for rule in self._rules):
-            self._lose("targeted", source, target, link.sent, message)
+        if self._rules and any(rule.should_drop(source, target, message) for rule in self._rules):
+            self._record_loss("targeted", source, target, link.sent, message)
             return
         if self.tap is not None:
             self.tap("sent", source, target, link.sent, message)
@@ -135,8 +135,10 @@ class Network:
             counters["duplicated"] += 1
             self._schedule(source, target, link, message)
 
-    def _lose(self, why: str, source: str, target: str, number: int, message: Any) -> None:
-        self.counters[why] += 1
+    def _record_loss(
+        self, reason: str, source: str, target: str, number: int, message: Any
+    ) -> None:
+        self.counters[reason] += 1
         if self.tap is not None:
             self.tap("lost", source, target, number, message)
 
@@ -154,7 +156,7 @@ class Network:
     def _arrive(self, source: str, target: str, link: _Link, number: int, message: Any) -> None:
         # A cut also drops messages in flight, like data buffered in a connection that is reset.
         if link.cut:
-            self._lose("cut", source, target, number, message)
+            self._record_loss("cut", source, target, number, message)
             return
         if self.tap is not None:
             self.tap("arrived", source, target, number, message)
@@ -197,11 +199,13 @@ class Network:
 
     def partition(self, *groups: Iterable[str]) -> None:
         """Allow traffic only within each group. A node that is in no group is isolated."""
-        side = {name: number for number, group in enumerate(groups) for name in group}
+        group_of = {name: number for number, group in enumerate(groups) for name in group}
         for a in self.names:
             for b in self.names:
-                same = a == b or (a in side and b in side and side[a] == side[b])
-                self._links[a, b].cut = not same
+                connected = a == b or (
+                    a in group_of and b in group_of and group_of[a] == group_of[b]
+                )
+                self._links[a, b].cut = not connected
 
     def heal_all(self) -> None:
         """Restore all links. Link settings and drop rules remain in effect."""

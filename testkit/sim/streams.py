@@ -37,7 +37,7 @@ T = TypeVar("T")
 Address = tuple[str, int]
 
 HIGH_WATER = 64 << 10
-ANY = "0.0.0.0"  # noqa: S104 - no real socket is bound here
+ANY_HOST = "0.0.0.0"  # noqa: S104 - no real socket is bound here
 
 
 class Network:
@@ -63,57 +63,59 @@ class Network:
         self.listening: dict[Address, Server] = {}
         self.connections: list[Connection] = []
         self._next_port = 40_000
-        self._wake = asyncio.Event()
+        self._unsilenced = asyncio.Event()
 
-    def reset(self, of: Callable[[Connection], bool] = lambda _: True) -> int:
+    def reset(self, predicate: Callable[[Connection], bool] = lambda _: True) -> int:
         """Reset the connections that match `predicate`, and return how many there were."""
-        broken = [each for each in self.connections if of(each)]
-        for connection in broken:
+        matching = [connection for connection in self.connections if predicate(connection)]
+        for connection in matching:
             connection.reset()
-        return len(broken)
+        return len(matching)
 
-    def speak(self, address: Address) -> None:
+    def unsilence(self, address: Address) -> None:
         """Remove `address` from `silent` and deliver the traffic that was held back."""
         self.silent.discard(address)
-        self._wake.set()
-        self._wake = asyncio.Event()
+        self._unsilenced.set()
+        self._unsilenced = asyncio.Event()
         for connection in list(self.connections):
             if connection.address == address:
-                connection.client.move()
-                connection.server.move()
+                connection.client.schedule_delivery()
+                connection.server.schedule_delivery()
 
-    def buried(self, process: Process) -> None:
+    def on_process_killed(self, process: Process) -> None:
         """Close the ports and reset the connections of a killed process, as its kernel would."""
         for address, server in list(self.listening.items()):
             if server.process is process:
                 del self.listening[address]
-        self.reset(lambda each: process in (each.client.process, each.server.process))
+        self.reset(
+            lambda connection: process in (connection.client.process, connection.server.process)
+        )
 
     def free_port(self) -> int:
         """Return a port number that has not been used before."""
         self._next_port += 1
         return self._next_port
 
-    def moment_s(self) -> float:
+    def random_delay_s(self) -> float:
         """Return a random network delay."""
         return self._rng.uniform(*self.delay_ms) / 1000
 
-    def piece(self, size: int) -> int | None:
+    def bytes_before_reset(self, size: int) -> int | None:
         """Return how many bytes of a write arrive before a reset, or None for no reset."""
         if self.break_chance and self._rng.random() < self.break_chance:
             return self._rng.randrange(size + 1)
         return None
 
-    async def reached(self, address: Address) -> Server:
+    async def reach_server(self, address: Address) -> Server:
         """Return the server that listens on `address`.
 
         Like a real connect(), this blocks while the address is blackholed, and raises
         ConnectionRefusedError if nothing listens there.
         """
-        await asyncio.sleep(self.moment_s())
+        await asyncio.sleep(self.random_delay_s())
         while address in self.silent:
-            await self._wake.wait()
-        server = self.listening.get(address) or self.listening.get((ANY, address[1]))
+            await self._unsilenced.wait()
+        server = self.listening.get(address) or self.listening.get((ANY_HOST, address[1]))
         if server is None or address in self.refusing:
             raise ConnectionRefusedError(111, f"Connect call failed {address}")
         return server
@@ -127,15 +129,15 @@ class Connection:
     ) -> None:
         self.address = address
         self.client_address: Address = ("127.0.0.1", loop.net.free_port())
-        self.client = End(loop, self, context)
-        self.server = End(loop, self, server.context.copy())
+        self.client = Endpoint(loop, self, context)
+        self.server = Endpoint(loop, self, server.context.copy())
         self._loop = loop
-        self.spoke_s = loop.time()
+        self.last_activity_s = loop.time()
         loop.net.connections.append(self)
         if loop.net.idle_limit_s is not None:
-            loop.call_later(loop.net.idle_limit_s, self._grow_tired, loop.net.idle_limit_s)
+            loop.call_later(loop.net.idle_limit_s, self._reset_if_idle, loop.net.idle_limit_s)
 
-    def other(self, end: End) -> End:
+    def peer_of(self, end: Endpoint) -> Endpoint:
         """Return the endpoint at the other side of the connection."""
         return self.server if end is self.client else self.client
 
@@ -144,19 +146,19 @@ class Connection:
         if self in self._loop.net.connections:
             self._loop.net.connections.remove(self)
         for end in (self.client, self.server):
-            end.lose(ConnectionResetError(104, "Connection reset by peer"))
+            end.mark_lost(ConnectionResetError(104, "Connection reset by peer"))
 
-    def _grow_tired(self, limit_s: float) -> None:
+    def _reset_if_idle(self, limit_s: float) -> None:
         if self not in self._loop.net.connections:
             return
-        idle_s = self._loop.time() - self.spoke_s
+        idle_s = self._loop.time() - self.last_activity_s
         if idle_s >= limit_s - 1e-9:
             self.reset()
         else:
-            self._loop.call_later(limit_s - idle_s, self._grow_tired, limit_s)
+            self._loop.call_later(limit_s - idle_s, self._reset_if_idle, limit_s)
 
 
-class End(asyncio.Transport):
+class Endpoint(asyncio.Transport):
     """The transport for one side of a connection."""
 
     def __init__(self, loop: StreamLoop, connection: Connection, context: Context) -> None:
@@ -166,37 +168,39 @@ class End(asyncio.Transport):
         self._context = context
         self.process: Process | None = context.run(current_process)
         self._protocol: asyncio.Protocol
-        self._begun = False
-        self._coming: deque[bytes | None] = deque()
+        self._is_connected = False
+        self._inbound: deque[bytes | None] = deque()
         """Chunks that the peer has written and that have not arrived yet. None stands for EOF."""
-        self._coming_bytes = 0
-        self._moving = False
-        self._reads = True
+        self._inbound_bytes = 0
+        self._delivery_scheduled = False
+        self._is_reading = True
         self._closing = False
-        self._ended = False
+        self._eof_sent = False
         self._lost = False
-        self._told_to_pause = False
+        self._writing_paused = False
         self._high_water = HIGH_WATER
-        self._facts: dict[str, Any] = {}
+        self._extra_info: dict[str, Any] = {}
 
-    def begin(self, protocol: asyncio.BaseProtocol, facts: dict[str, Any]) -> None:
+    def attach(self, protocol: asyncio.BaseProtocol, extra_info: dict[str, Any]) -> None:
         """Attach `protocol` to this transport. The caller must run in this side's context."""
         if self._lost:
             return  # The connection was reset before it was accepted, so accept() skips it.
-        self._begun = True
-        self._facts = facts
+        self._is_connected = True
+        self._extra_info = extra_info
         self._protocol = cast(asyncio.Protocol, protocol)
         protocol.connection_made(self)
 
-    def accepted(self, factory: Callable[[], asyncio.BaseProtocol], facts: dict[str, Any]) -> None:
+    def accept_soon(
+        self, factory: Callable[[], asyncio.BaseProtocol], extra_info: dict[str, Any]
+    ) -> None:
         """Create and attach the protocol as soon as this side's process runs."""
-        self._soon(lambda: self.begin(factory(), facts))
+        self._call_soon(lambda: self.attach(factory(), extra_info))
 
     # The asyncio.Transport interface
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return optional information about the transport."""
-        return self._facts.get(name, default)
+        return self._extra_info.get(name, default)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         """Replace the protocol."""
@@ -212,29 +216,29 @@ class End(asyncio.Transport):
 
     def is_reading(self) -> bool:
         """Return whether the transport is receiving data."""
-        return self._reads and not self._closing
+        return self._is_reading and not self._closing
 
     def pause_reading(self) -> None:
         """Stop delivering data to the protocol."""
-        self._reads = False
+        self._is_reading = False
 
     def resume_reading(self) -> None:
         """Resume delivering data to the protocol."""
-        self._reads = True
-        self.move()
+        self._is_reading = True
+        self.schedule_delivery()
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Send data to the peer, and pause the protocol if too much is buffered."""
-        if self._closing or self._ended or not data:
+        if self._closing or self._eof_sent or not data:
             return
-        other = self._connection.other(self)
-        whole = bytes(data)
-        arrives = self._loop.net.piece(len(whole))
-        other.send(whole if arrives is None else whole[:arrives])
-        if arrives is not None:
+        peer = self._connection.peer_of(self)
+        payload = bytes(data)
+        delivered_bytes = self._loop.net.bytes_before_reset(len(payload))
+        peer.enqueue_inbound(payload if delivered_bytes is None else payload[:delivered_bytes])
+        if delivered_bytes is not None:
             self._loop.call_later(self._loop.net.delay_ms[1] / 1000, self._connection.reset)
-        elif other.waiting_bytes > self._high_water and not self._told_to_pause:
-            self._told_to_pause = True
+        elif peer.pending_bytes > self._high_water and not self._writing_paused:
+            self._writing_paused = True
             self._protocol.pause_writing()
 
     def writelines(self, list_of_data: Any) -> None:
@@ -247,13 +251,13 @@ class End(asyncio.Transport):
 
     def write_eof(self) -> None:
         """Close the write side after the buffered data has been delivered."""
-        if not self._ended and not self._closing:
-            self._ended = True
-            self._connection.other(self).send(None)
+        if not self._eof_sent and not self._closing:
+            self._eof_sent = True
+            self._connection.peer_of(self).enqueue_inbound(None)
 
     def get_write_buffer_size(self) -> int:
         """Return the number of bytes that the peer has not received yet."""
-        return self._connection.other(self).waiting_bytes
+        return self._connection.peer_of(self).pending_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Set the high-water mark. The low-water mark is always a quarter of it."""
@@ -268,7 +272,7 @@ class End(asyncio.Transport):
         if not self._closing:
             self.write_eof()
             self._closing = True
-            self._soon(self.lose, None)
+            self._call_soon(self.mark_lost, None)
 
     def abort(self) -> None:
         """Reset the connection."""
@@ -277,59 +281,59 @@ class End(asyncio.Transport):
     # Methods used by the peer endpoint and the network
 
     @property
-    def waiting_bytes(self) -> int:
+    def pending_bytes(self) -> int:
         """The number of bytes in flight to this endpoint."""
-        return self._coming_bytes
+        return self._inbound_bytes
 
-    def send(self, data: bytes | None) -> None:
+    def enqueue_inbound(self, data: bytes | None) -> None:
         """Queue a chunk that the peer wrote, or None for EOF."""
-        self._connection.spoke_s = self._loop.time()
-        self._coming.append(data)
-        self._coming_bytes += len(data or b"")
-        self.move()
+        self._connection.last_activity_s = self._loop.time()
+        self._inbound.append(data)
+        self._inbound_bytes += len(data or b"")
+        self.schedule_delivery()
 
-    def move(self) -> None:
+    def schedule_delivery(self) -> None:
         """Schedule the delivery of the next queued chunk after a random delay."""
-        if self._coming and not self._moving and not self._lost:
-            self._moving = True
-            delay_s = self._loop.net.moment_s()
-            self._loop.call_later(delay_s, self._arrive, context=self._context)
+        if self._inbound and not self._delivery_scheduled and not self._lost:
+            self._delivery_scheduled = True
+            delay_s = self._loop.net.random_delay_s()
+            self._loop.call_later(delay_s, self._deliver_next, context=self._context)
 
-    def _arrive(self) -> None:
-        self._moving = False
-        held = self._connection.address in self._loop.net.silent
-        if not self._reads or self._lost or held or not self._coming:
+    def _deliver_next(self) -> None:
+        self._delivery_scheduled = False
+        is_blackholed = self._connection.address in self._loop.net.silent
+        if not self._is_reading or self._lost or is_blackholed or not self._inbound:
             return
-        data = self._coming.popleft()
-        self._coming_bytes -= len(data or b"")
-        self._connection.other(self).drained()
+        data = self._inbound.popleft()
+        self._inbound_bytes -= len(data or b"")
+        self._connection.peer_of(self).on_peer_read()
         if self._closing:
             pass  # This side has closed, so the data is discarded.
         elif data is not None:
             self._protocol.data_received(data)
         elif not self._protocol.eof_received():
             self.close()
-        self.move()
+        self.schedule_delivery()
 
-    def drained(self) -> None:
+    def on_peer_read(self) -> None:
         """Resume a paused writer once the buffer has drained to the low-water mark."""
-        if self._told_to_pause and self.get_write_buffer_size() <= self._high_water // 4:
-            self._told_to_pause = False
-            self._soon(self._protocol.resume_writing)
+        if self._writing_paused and self.get_write_buffer_size() <= self._high_water // 4:
+            self._writing_paused = False
+            self._call_soon(self._protocol.resume_writing)
 
-    def lose(self, error: Exception | None) -> None:
+    def mark_lost(self, error: Exception | None) -> None:
         """Mark this side as disconnected and notify its protocol."""
         if self._lost:
             return
         self._lost = self._closing = True
-        if self._begun:
-            self._soon(self._protocol.connection_lost, error)
-        if self._connection.other(self).is_closing():
+        if self._is_connected:
+            self._call_soon(self._protocol.connection_lost, error)
+        if self._connection.peer_of(self).is_closing():
             connections = self._loop.net.connections
             if self._connection in connections:
                 connections.remove(self._connection)
 
-    def _soon(self, function: Callable[..., object], *arguments: Any) -> None:
+    def _call_soon(self, function: Callable[..., object], *arguments: Any) -> None:
         self._loop.call_soon(function, *arguments, context=self._context)
 
 
@@ -395,7 +399,7 @@ class Server(asyncio.AbstractServer):
         await asyncio.sleep(0)
 
 
-class _Certificate:
+class _FakeSslObject:
     """A stand-in for the `ssl_object` of a TLS connection."""
 
     def __init__(self, der: bytes) -> None:
@@ -414,16 +418,16 @@ class StreamLoop(VirtualLoop):
     def __init__(self, rng: Random, executor_ms: tuple[float, float] = (0.05, 2.0)) -> None:
         super().__init__(rng, executor_ms)
         self.net = Network(self, rng)
-        self._dialled: dict[int, Address] = {}
+        self._address_by_fd: dict[int, Address] = {}
 
-    def buried(self, process: Process) -> None:
+    def on_process_killed(self, process: Process) -> None:
         """Close the ports and reset the connections of a killed process."""
-        self.net.buried(process)
+        self.net.on_process_killed(process)
 
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
         """Remember the address for `create_connection()`. The real socket stays unconnected."""
-        await self.net.reached(address[:2])
-        self._dialled[sock.fileno()] = address[:2]
+        await self.net.reach_server(address[:2])
+        self._address_by_fd[sock.fileno()] = address[:2]
 
     async def create_connection(  # type: ignore[override]  # The base class has overloads.
         self,
@@ -437,31 +441,31 @@ class StreamLoop(VirtualLoop):
     ) -> tuple[asyncio.Transport, asyncio.BaseProtocol]:
         """Open an in-memory connection and return its transport and protocol."""
         if sock is not None:
-            address = self._dialled.pop(sock.fileno())
+            address = self._address_by_fd.pop(sock.fileno())
             sock.close()
         else:
             address = (str(host), int(port or 0))
-        server = await self.net.reached(address)
+        server = await self.net.reach_server(address)
         if (server.tls is None) != (not ssl):
             raise _tls_error()
         connection = Connection(self, address, server, copy_context())
-        to_server = {
+        client_info = {
             "socket": _Socket(address),
             "peername": address,
             "sockname": connection.client_address,
             "sslcontext": ssl or None,
-            "ssl_object": _Certificate(self.net.certificates.get(address, b"")) if ssl else None,
+            "ssl_object": _FakeSslObject(self.net.certificates.get(address, b"")) if ssl else None,
         }
-        to_client = {
+        server_info = {
             "peername": connection.client_address,
             "sockname": address,
             "sslcontext": server.tls,
         }
         # Accept in the server's context. If its process is paused, the connection is established
         # now, as the kernel would do, but is handled only after the process resumes.
-        connection.server.accepted(server.factory, to_client)
+        connection.server.accept_soon(server.factory, server_info)
         protocol = protocol_factory()
-        connection.client.begin(protocol, to_server)
+        connection.client.attach(protocol, client_info)
         return connection.client, protocol
 
     async def create_server(  # type: ignore[override]  # The base class has overloads.
@@ -478,7 +482,7 @@ class StreamLoop(VirtualLoop):
         if sock is not None:
             address: Address = sock.getsockname()[:2]
         else:
-            address = (str(host or ANY), port or self.net.free_port())
+            address = (str(host or ANY_HOST), port or self.net.free_port())
         if address in self.net.listening:
             raise OSError(98, f"error while attempting to bind on address {address}: in use")
         return Server(self, address, protocol_factory, ssl)

@@ -65,13 +65,13 @@ class Promise:
 
 def promise(clock: Clock, timeout_ms: float | None = None) -> Promise:
     """Create a promise. If `timeout_ms` is given, it resolves to TIMED_OUT after that time."""
-    made = Promise()
+    result = Promise()
     if timeout_ms is not None:
-        clock.call_later(timeout_ms, lambda: void(made.resolve(TIMED_OUT)))
-    return made
+        clock.call_later(timeout_ms, lambda: _discard(result.resolve(TIMED_OUT)))
+    return result
 
 
-def void(_: object) -> None:
+def _discard(_: object) -> None:
     """Discard a value, for use in a callback that must return None."""
 
 
@@ -89,7 +89,7 @@ def spawn(clock: Clock, coroutine: Coroutine[Promise, Any, Any]) -> Promise:
             finished.resolve(stop.value)
             return
         # Resume through the clock, which avoids deep recursion and preserves the event order.
-        awaited.on_done(lambda result: void(clock.call_later(0, resume, result)))
+        awaited.on_done(lambda result: _discard(clock.call_later(0, resume, result)))
 
     clock.call_later(0, resume, None)
     return finished

@@ -24,13 +24,13 @@ class Trace:
     maintains a checksum of all events.
     """
 
-    __slots__ = ("_ring", "_sum", "fingerprinting", "tap", "verbose")
+    __slots__ = ("_checksum", "_ring", "fingerprinting", "tap", "verbose")
 
     def __init__(
         self, capacity: int = 120, *, verbose: bool = False, fingerprint: bool = False
     ) -> None:
         self._ring: deque[Event] = deque(maxlen=capacity)
-        self._sum = 0
+        self._checksum = 0
         self.verbose = verbose
         self.fingerprinting = fingerprint
         self.tap: Callable[[Event], None] | None = None  # Called with every event.
@@ -46,12 +46,12 @@ class Trace:
             if self.verbose:
                 print(line, flush=True)
             if self.fingerprinting:
-                self._sum = zlib.crc32(line.encode(), self._sum)
+                self._checksum = zlib.crc32(line.encode(), self._checksum)
 
     @property
     def fingerprint(self) -> int:
         """The checksum of all events so far, or 0 if fingerprinting is disabled."""
-        return self._sum
+        return self._checksum
 
     def tail(self) -> str:
         """Format the buffered events, one per line."""

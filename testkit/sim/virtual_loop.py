@@ -43,7 +43,7 @@ class Process:
         self._loop = loop
         self._rate = rate
         self._offset_ms = offset_ms
-        self._parked: list[asyncio.Handle] = []
+        self._deferred: list[asyncio.Handle] = []
         self.context: Context = copy_context()
         self.context.run(_current.set, self)
 
@@ -62,9 +62,9 @@ class Process:
         """Schedule a call in this process after `delay_s` of virtual time."""
         self._loop.call_later(delay_s, function, *arguments, context=self.context)
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task in this process."""
-        return self._loop.create_task(work, context=self.context)
+        return self._loop.create_task(coroutine, context=self.context)
 
     def pause(self) -> None:
         """Suspend the process, like SIGSTOP."""
@@ -73,19 +73,19 @@ class Process:
     def resume(self) -> None:
         """Resume the process, like SIGCONT. Its deferred callbacks run in order."""
         self.paused = False
-        parked, self._parked = self._parked, []
-        self._loop.unpark(parked)
+        deferred, self._deferred = self._deferred, []
+        self._loop.run_deferred(deferred)
 
     def kill(self) -> None:
         """Kill the process, like SIGKILL."""
         self.alive = False
-        self._parked.clear()
-        self._loop.keep_tasks()
-        self._loop.buried(self)
+        self._deferred.clear()
+        self._loop.retain_tasks()
+        self._loop.on_process_killed(self)
 
-    def park(self, handle: asyncio.Handle) -> None:
+    def defer(self, handle: asyncio.Handle) -> None:
         """Hold a callback until the process resumes. The event loop calls this method."""
-        self._parked.append(handle)
+        self._deferred.append(handle)
 
 
 def current_process() -> Process | None:
@@ -93,7 +93,7 @@ def current_process() -> Process | None:
     return _current.get()
 
 
-class Deadlock(AssertionError):
+class DeadlockError(AssertionError):
     """The loop has no ready callback and no timer, so it can never make progress."""
 
 
@@ -109,19 +109,19 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._now_s = 0.0
         self._rng = rng
         self._executor_ms = executor_ms
-        self.turns = 0
+        self.iterations = 0
         self.failures: list[Mapping[str, Any]] = []
         """Contexts of unhandled exceptions. Any entry ends the run."""
         self.set_exception_handler(lambda _, context: self.failures.append(context))
-        self.each_turn: Callable[[], None] = lambda: None
+        self.after_iteration: Callable[[], None] = lambda: None
         """Hook that runs after every event loop iteration, typically to check invariants."""
-        self._kept: list[asyncio.Task[Any]] = []
+        self._retained_tasks: list[asyncio.Task[Any]] = []
         """Strong references to the tasks of simulated processes.
 
         Garbage-collecting a coroutine runs its `finally` blocks, which must not happen when a
         process is killed.
         """
-        self.set_task_factory(self._keep_task)  # type: ignore[arg-type]  # Matches asyncio's call.
+        self.set_task_factory(self._create_retained_task)  # type: ignore[arg-type]  # Matches asyncio's call.
 
     def time(self) -> float:
         """Return the virtual time in seconds."""
@@ -131,55 +131,55 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Create a process. A `drift` of 0.001 makes its clock run 0.1% fast."""
         return Process(self, name, 1 + drift, offset_ms)
 
-    def buried(self, process: Process) -> None:
+    def on_process_killed(self, process: Process) -> None:
         """Handle the death of a process. Subclasses override this to release its resources."""
 
-    def keep_tasks(self) -> None:
+    def retain_tasks(self) -> None:
         """Keep references to all tasks, including those that bypassed the task factory.
 
         aiohttp creates such tasks on Python 3.12 and later.
         """
-        kept = set(self._kept)
-        self._kept += [task for task in asyncio.all_tasks(self) if task not in kept]
+        retained = set(self._retained_tasks)
+        self._retained_tasks += [task for task in asyncio.all_tasks(self) if task not in retained]
 
-    def unpark(self, handles: list[asyncio.Handle]) -> None:
+    def run_deferred(self, handles: list[asyncio.Handle]) -> None:
         """Add the deferred callbacks of a resumed process to the ready queue."""
         self._internals["_ready"].extend(handles)
 
-    def bury(self) -> None:
+    def close_tasks(self) -> None:
         """Close all unfinished coroutines at the end of a run, and ignore their errors."""
-        self.keep_tasks()
-        kept, self._kept = self._kept, []
-        for task in kept:
-            work = task.get_coro()
-            if isinstance(work, CoroutineType) and not task.done():
+        self.retain_tasks()
+        tasks, self._retained_tasks = self._retained_tasks, []
+        for task in tasks:
+            coroutine = task.get_coro()
+            if isinstance(coroutine, CoroutineType) and not task.done():
                 with suppress(Exception):
-                    copy_context().run(work.close)
+                    copy_context().run(coroutine.close)
 
     def run_in_executor(  # type: ignore[override]  # Narrower than the base class's overloads.
         self, executor: Executor | None, function: Callable[..., T], *arguments: Any
     ) -> asyncio.Future[T]:
         """Call `function` immediately, and deliver its result after a short virtual delay."""
-        done: asyncio.Future[T] = self.create_future()
+        future: asyncio.Future[T] = self.create_future()
         try:
             result = function(*arguments)
         except Exception as error:  # noqa: BLE001 - every exception is passed on to the caller
-            self.call_later(self._moment_s(), _fail, done, error)
+            self.call_later(self._executor_delay_s(), _set_exception, future, error)
         else:
-            self.call_later(self._moment_s(), _answer, done, result)
-        return done
+            self.call_later(self._executor_delay_s(), _set_result, future, result)
+        return future
 
-    def _moment_s(self) -> float:
+    def _executor_delay_s(self) -> float:
         return self._rng.uniform(*self._executor_ms) / 1000
 
-    def _keep_task(
-        self, _: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], **options: Any
+    def _create_retained_task(
+        self, _: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], **options: Any
     ) -> asyncio.Task[T]:
-        task = asyncio.Task(work, loop=self, **options)
+        task = asyncio.Task(coroutine, loop=self, **options)
         # The tasks of a killed process never finish, so suppress asyncio's warning.
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         if current_process() is not None or options.get("context") is not None:
-            self._kept.append(task)
+            self._retained_tasks.append(task)
         return task
 
     @property
@@ -188,14 +188,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def _run_once(self) -> None:
         """Run one iteration like `BaseEventLoop._run_once()`, with processes but no selector."""
-        inside = self._internals
-        ready, scheduled = inside["_ready"], inside["_scheduled"]
+        internals = self._internals
+        ready, scheduled = internals["_ready"], internals["_scheduled"]
         while scheduled and scheduled[0]._cancelled:
             heapq.heappop(scheduled)._scheduled = False
-            inside["_timer_cancelled_count"] -= 1
-        if not ready and not inside["_stopping"]:
+            internals["_timer_cancelled_count"] -= 1
+        if not ready and not internals["_stopping"]:
             if not scheduled:
-                raise Deadlock("no callback is ready and no timer is scheduled")
+                raise DeadlockError("no callback is ready and no timer is scheduled")
             self._now_s = max(self._now_s, scheduled[0]._when)
         while scheduled and scheduled[0]._when <= self._now_s:
             timer = heapq.heappop(scheduled)
@@ -209,40 +209,40 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             if process is not None and not process.alive:
                 continue
             if process is not None and process.paused:
-                process.park(handle)
+                process.defer(handle)
                 continue
             handle._run()
-        self.turns += 1
+        self.iterations += 1
         if self.failures:
             failure = self.failures.pop()
             raise failure.get("exception") or AssertionError(str(failure))
-        self.each_turn()
+        self.after_iteration()
 
 
-def _answer(done: asyncio.Future[T], result: T) -> None:
-    if not done.done():
-        done.set_result(result)
+def _set_result(future: asyncio.Future[T], result: T) -> None:
+    if not future.done():
+        future.set_result(result)
 
 
-def _fail(done: asyncio.Future[Any], error: Exception) -> None:
-    if not done.done():
-        done.set_exception(error)
+def _set_exception(future: asyncio.Future[Any], error: Exception) -> None:
+    if not future.done():
+        future.set_exception(error)
 
 
 def run_virtually(
     main: Callable[[L], Coroutine[Any, Any, T]],
     rng: Random,
-    make: Callable[[Random], L] = VirtualLoop,  # type: ignore[assignment]
+    loop_factory: Callable[[Random], L] = VirtualLoop,  # type: ignore[assignment]
 ) -> T:
     """Run `main(loop)` to completion on a new virtual loop and return its result.
 
     An unhandled exception in any callback is raised from this function.
     """
     random.setstate(rng.getstate())  # The clients use the global generator for their jitter.
-    loop = make(rng)
+    loop = loop_factory(rng)
     try:
         return loop.run_until_complete(main(loop))
     finally:
-        loop.each_turn = lambda: None
-        loop.bury()
+        loop.after_iteration = lambda: None
+        loop.close_tasks()
         loop.close()

@@ -20,7 +20,7 @@ from testkit.sim.network import LinkSettings, Network
 from testkit.sim.trace import Trace
 
 
-class Node(Protocol):
+class SimulatedNode(Protocol):
     """The interface of a simulated node.
 
     A node may also define these optional methods:
@@ -43,7 +43,7 @@ class Node(Protocol):
         """Handle a completed sync. All writes before `disk.sync(token)` are now durable."""
 
 
-N = TypeVar("N", bound=Node)
+N = TypeVar("N", bound=SimulatedNode)
 
 
 class Host:
@@ -127,9 +127,9 @@ class Host:
         """Add a line to the trace."""
         self._world.trace.add(self._world.clock.now_us, "log", self.name, *details)
 
-    def halt(self, why: str) -> None:
+    def halt(self, reason: str) -> None:
         """Stop the node deliberately, for example after a failed fsync. It may restart later."""
-        self._world.halt(self, why)
+        self._world.halt(self, reason)
 
     def retire(self) -> None:
         """End this incarnation. Its timers are canceled and it can no longer send messages."""
@@ -168,10 +168,10 @@ class World(Generic[N]):
         self.events = 0
         self.wall_offset_ms = dict.fromkeys(names, 0)
         self.network = Network(
-            self.clock, Random(f"{seed}/network"), names, self._arrived, link, wire
+            self.clock, Random(f"{seed}/network"), names, self._deliver_message, link, wire
         )
         self.disks = {
-            name: Disk(self.clock, Random(f"{seed}/disk/{name}"), self._on_sync(name), disk)
+            name: Disk(self.clock, Random(f"{seed}/disk/{name}"), self._sync_callback(name), disk)
             for name in names
         }
         self._build = build
@@ -187,13 +187,13 @@ class World(Generic[N]):
         """Return the node object, or None if the node is down."""
         return self.nodes.get(name)
 
-    def tell(self, name: str, action: Callable[[N], None], delay_ms: float = 0.1) -> None:
+    def submit(self, name: str, action: Callable[[N], None], delay_ms: float = 0.1) -> None:
         """Deliver a client request by calling `action(node)` after `delay_ms`.
 
         The request is deferred while the node is paused and is lost if the node is down, so the
         client must wait for the reply with a timeout.
         """
-        self.clock.call_later(delay_ms, self._enter, name, "request", action)
+        self.clock.call_later(delay_ms, self._dispatch, name, "request", action)
 
     def promise(self, timeout_ms: float | None = None) -> tasks.Promise:
         """Create a promise for a reply, which resolves to TIMED_OUT after `timeout_ms`."""
@@ -223,13 +223,13 @@ class World(Generic[N]):
             return
         self._incarnations[name] += 1
         host = Host(self, name, self._incarnations[name])
-        self._note("start", name, self._incarnations[name])
+        self._trace_fault("start", name, self._incarnations[name])
         self._hosts[name] = host
         node = self._build(host)
         if not host.alive:  # The node halted during construction, for example on a corrupt disk.
             return
         self.nodes[name] = node
-        self._enter(name, "", lambda started: started.start(host.disk))
+        self._dispatch(name, "", lambda started: started.start(host.disk))
 
     def crash(self, name: str, *, power: bool = False) -> None:
         """Kill a node's process, or cut the power to its machine if `power` is true.
@@ -238,8 +238,8 @@ class World(Generic[N]):
         """
         if name not in self.nodes:
             return
-        self._note("crash", name, "power" if power else "process")
-        self._down(name)
+        self._trace_fault("crash", name, "power" if power else "process")
+        self._take_down(name)
         self.disks[name].crash(power=power)
 
     def stop(self, name: str) -> None:
@@ -249,7 +249,7 @@ class World(Generic[N]):
             return
         on_stop = getattr(node, "on_stop", None)
         if on_stop is not None:
-            self._enter(name, "stop", lambda _: on_stop())
+            self._dispatch(name, "stop", lambda _: on_stop())
         self.crash(name)
 
     def power_cut(self) -> None:
@@ -265,47 +265,47 @@ class World(Generic[N]):
     def pause(self, name: str) -> None:
         """Suspend a node. Its messages, timers and syncs are deferred, but its clock runs on."""
         if name in self.nodes and name not in self._paused:
-            self._note("pause", name)
+            self._trace_fault("pause", name)
             self._paused[name] = []
 
     def resume(self, name: str) -> None:
         """Resume a paused node and deliver its deferred events in their original order."""
-        waiting = self._paused.pop(name, None)
-        if waiting is not None:
-            self._note("resume", name)
-            for what, action in waiting:
-                self.clock.call_later(0, self._enter, name, what, action, self._hosts[name])
+        deferred = self._paused.pop(name, None)
+        if deferred is not None:
+            self._trace_fault("resume", name)
+            for label, action in deferred:
+                self.clock.call_later(0, self._dispatch, name, label, action, self._hosts[name])
 
     def wipe(self, name: str) -> None:
         """Crash a node and erase its disk."""
         self.crash(name)
-        self._note("wipe", name)
+        self._trace_fault("wipe", name)
         self.disks[name].wipe()
 
     def heal_everything(self) -> None:
         """Remove all network and disk faults, resume paused nodes and start stopped ones."""
-        self._note("heal")
+        self._trace_fault("heal")
         self.network.heal_all()
         for name in self.names:
             self.disks[name].heal()
             self.resume(name)
         self.start_all()
 
-    def halt(self, host: Host, why: str) -> None:
+    def halt(self, host: Host, reason: str) -> None:
         """Take a node down on behalf of `Host.halt()`."""
         if host.alive:
-            self._note("halt", host.name, why)
+            self._trace_fault("halt", host.name, reason)
             self.coverage.hit("halts")
-            self._down(host.name)
+            self._take_down(host.name)
             self.disks[host.name].crash(power=True)
 
     # Event delivery
 
     def timer_due(self, host: Host, name: str) -> None:
         """Deliver an expired timer to the incarnation that set it."""
-        self._enter(host.name, "timer " + name, lambda node: node.on_timer(name), host)
+        self._dispatch(host.name, "timer " + name, lambda node: node.on_timer(name), host)
 
-    def _arrived(self, source: str, target: str, message: Any) -> None:
+    def _deliver_message(self, source: str, target: str, message: Any) -> None:
         host = self._hosts.get(target)
         if host is None or not host.alive:
             self.network.counters["to_dead"] += 1
@@ -318,13 +318,15 @@ class World(Generic[N]):
         self.nodes[target].on_message(source, message)
         self._check(target)
 
-    def _on_sync(self, name: str) -> Callable[[Any, bool], None]:
+    def _sync_callback(self, name: str) -> Callable[[Any, bool], None]:
         def completed(token: Any, ok: bool) -> None:
             if ok:
-                self._enter(name, "synced", lambda node: node.on_sync_done(token))
+                self._dispatch(name, "synced", lambda node: node.on_sync_done(token))
             else:
                 self.coverage.hit("failed_syncs")
-                self._enter(name, "sync failed", lambda node: self._sync_failed(node, name, token))
+                self._dispatch(
+                    name, "sync failed", lambda node: self._sync_failed(node, name, token)
+                )
 
         return completed
 
@@ -337,8 +339,8 @@ class World(Generic[N]):
         on_failed(token)
         assert not host.alive, f"{name} kept running after a failed fsync"
 
-    def _enter(
-        self, name: str, what: str, action: Callable[[N], None], host: Host | None = None
+    def _dispatch(
+        self, name: str, label: str, action: Callable[[N], None], host: Host | None = None
     ) -> None:
         """Run `action` on a node and then check the invariants.
 
@@ -348,15 +350,15 @@ class World(Generic[N]):
         if node is None or (host is not None and not host.alive):
             return
         if name in self._paused:
-            self._paused[name].append((what, action))
+            self._paused[name].append((label, action))
             return
-        if what:
-            self.trace.add(self.clock.now_us, what, name)
+        if label:
+            self.trace.add(self.clock.now_us, label, name)
         self.events += 1
         action(node)
         self._check(name)
 
-    def _down(self, name: str) -> None:
+    def _take_down(self, name: str) -> None:
         self._hosts[name].retire()
         self.nodes.pop(name, None)
         self._paused.pop(name, None)
@@ -364,16 +366,18 @@ class World(Generic[N]):
             for peer in self.names:
                 if peer in self.nodes and not self.network.is_cut(name, peer):
                     delay_ms = 0.1 + self.rng.random()
-                    self.clock.call_later(delay_ms, self._enter, peer, "reset", _hint(name))
+                    self.clock.call_later(
+                        delay_ms, self._dispatch, peer, "reset", _disconnect_notification(name)
+                    )
 
-    def _note(self, kind: str, *details: Any) -> None:
+    def _trace_fault(self, kind: str, *details: Any) -> None:
         self.trace.add(self.clock.now_us, kind.upper(), *details)
 
 
-def _hint(dead: str) -> Callable[[Any], None]:
-    def tell(node: Any) -> None:
-        hear = getattr(node, "on_peer_disconnected", None)
-        if hear is not None:
-            hear(dead)
+def _disconnect_notification(peer: str) -> Callable[[Any], None]:
+    def notify(node: Any) -> None:
+        handler = getattr(node, "on_peer_disconnected", None)
+        if handler is not None:
+            handler(peer)
 
-    return tell
+    return notify

@@ -23,12 +23,12 @@ from testkit.sim import (
     Scenario,
     SimFailure,
     World,
-    many,
     run,
+    run_many,
     scenarios,
     seeds,
 )
-from testkit.sim.__main__ import split
+from testkit.sim.__main__ import split_target
 from testkit.tests.toy_sim import HASTY, HONEST, ToyHarness, ToyNode
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -36,7 +36,7 @@ KINDS = ("crash", "stop", "pause", "partition", "isolate", "one_way", "power_cut
 
 
 def test_every_kind_of_fault_happens_and_the_honest_toy_survives_them() -> None:
-    coverage = many(HONEST, seeds(60))
+    coverage = run_many(HONEST, seeds(60))
     for kind in (*KINDS, "wall_jump"):
         coverage.require("fault_" + kind, 5)
     for name in ("starts", "timeouts", "heard", "halts", "net_cut", "net_dropped"):
@@ -47,7 +47,7 @@ def test_every_kind_of_fault_happens_and_the_honest_toy_survives_them() -> None:
 
 def test_a_node_that_answers_before_its_sync_is_caught_and_its_seed_replays() -> None:
     with pytest.raises(SimFailure, match="forgot an answered addition") as caught:
-        many(HASTY, range(60))
+        run_many(HASTY, range(60))
     failure = caught.value
     assert f"seed {failure.seed}" in str(failure)
     assert "CRASH" in failure.report
@@ -68,7 +68,7 @@ def test_the_seed_alone_decides_in_any_process_whatever_its_hash_seed() -> None:
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             check=True,
             capture_output=True,
-            stdin=True,
+            text=True,
         ).stdout
         for hash_seed in ("1", "2")
     }
@@ -89,7 +89,7 @@ def test_the_seed_alone_decides_in_any_process_whatever_its_hash_seed() -> None:
     ],
 )
 def test_a_scenario_is_told_from_its_file_and_a_drive(text: str, what: str, name: str) -> None:
-    assert split(text) == (what, name)
+    assert split_target(text) == (what, name)
 
 
 def test_the_command_line_replays_a_seed_and_fails_with_it() -> None:
@@ -99,7 +99,7 @@ def test_the_command_line_replays_a_seed_and_fails_with_it() -> None:
             [sys.executable, "-m", "testkit.sim", toy + arguments[0], *arguments[1:]],
             cwd=ROOT,
             capture_output=True,
-            stdin=True,
+            text=True,
             check=False,
         )
 
@@ -113,7 +113,7 @@ def test_the_command_line_replays_a_seed_and_fails_with_it() -> None:
     told = bad.stderr.splitlines()[-1]
     assert told.startswith("replay: python -m testkit.sim testkit/tests/toy_sim.py:"), told
     again = subprocess.run(
-        [sys.executable, *told.split()[2:]], cwd=ROOT, capture_output=True, stdin=True, check=False
+        [sys.executable, *told.split()[2:]], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert again.returncode == 1
     assert "forgot an answered addition" in again.stderr
@@ -333,14 +333,14 @@ def test_a_paused_node_gets_everything_later_and_a_dead_one_nothing() -> None:
     async def script(world: World[ToyNode]) -> None:
         world.pause("a")
         reply = world.promise()
-        world.tell("a", lambda node: node.add(reply))
+        world.submit("a", lambda node: node.add(reply))
         await world.sleep_ms(50)
         seen.append(reply.done)
         world.resume("a")
         seen.append(await reply)
         world.crash("b")
         lost = world.promise(timeout_ms=50)
-        world.tell("b", lambda node: node.add(lost))
+        world.submit("b", lambda node: node.add(lost))
         seen.append(await lost)
         world.start("b")
 
@@ -364,7 +364,7 @@ def test_an_incarnation_that_died_reaches_nobody() -> None:
 def test_a_livelock_is_an_error_and_so_is_an_exception_in_a_node() -> None:
     async def spin(world: World[ToyNode]) -> None:
         while True:
-            world.tell("a", lambda node: None, delay_ms=0)
+            world.submit("a", lambda node: None, delay_ms=0)
             await world.sleep_ms(0)
 
     scenario = scripted(spin)
@@ -372,7 +372,7 @@ def test_a_livelock_is_an_error_and_so_is_an_exception_in_a_node() -> None:
         run(Scenario("spin", scenario.nodes, scenario.harness, max_events=1_000), 1)
 
     async def explode(world: World[ToyNode]) -> None:
-        world.tell("a", lambda node: node.no_such_method())  # type: ignore[attr-defined]  # meant
+        world.submit("a", lambda node: node.no_such_method())  # type: ignore[attr-defined]  # meant
 
     with pytest.raises(SimFailure, match="no_such_method"):
         run(scripted(explode), 1)

@@ -73,7 +73,7 @@ def test_a_runner_shows_a_scenario_up_to_its_failure(
 def test_looking_at_a_simulation_does_not_change_it(service: str) -> None:
     scenario = next(iter(loading.scenarios(service).values()))
     recording = Recording(service, max_frames=150)
-    watched = simulation.record(scenario, 1, recording, simulation.view_of(service))
+    watched = simulation.record(scenario, 1, recording, simulation.load_view(service))
     assert recording.failure == ""
     assert watched == run(scenario, 1, fingerprint=True).fingerprint
     assert len(recording.frames) == 150

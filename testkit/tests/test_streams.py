@@ -120,7 +120,7 @@ def test_silence_ends_and_what_waited_arrives() -> None:
             loop.net.silent.add(address)
             await socket.send_str("a")
             await asyncio.sleep(60)
-            loop.call_later(1, loop.net.speak, address)
+            loop.call_later(1, loop.net.unsilence, address)
             before_s = loop.time()
             assert await socket.receive_str(timeout=5) == "aa"
             assert loop.time() >= before_s + 1
@@ -169,7 +169,7 @@ def test_one_seed_gives_one_run() -> None:
         async with aiohttp.ClientSession() as session:
             for _ in range(20):
                 await fails(session, "/")
-        return loop.time(), loop.turns
+        return loop.time(), loop.iterations
 
     assert run_streaming(main, Random(7)) == run_streaming(main, Random(7))
 

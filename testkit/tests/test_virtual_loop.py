@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from testkit.sim.virtual_loop import Deadlock, VirtualLoop, current_process, run_virtually
+from testkit.sim.virtual_loop import DeadlockError, VirtualLoop, current_process, run_virtually
 
 
 async def beating(beats: list[float]) -> None:
@@ -29,7 +29,7 @@ def test_an_hour_takes_no_time_and_blocking_calls_a_moment() -> None:
         with pytest.raises(ZeroDivisionError):
             await asyncio.to_thread(lambda: 1 // 0)
         assert 0 < loop.time() - began_s < 0.01
-        return loop.time(), loop.turns
+        return loop.time(), loop.iterations
 
     began_s = time.monotonic()
     now_s, turns = run_virtually(main, Random(1))
@@ -66,5 +66,5 @@ def test_who_waits_for_ever_is_told() -> None:
     async def main(loop: VirtualLoop) -> None:
         await loop.create_future()
 
-    with pytest.raises(Deadlock):
+    with pytest.raises(DeadlockError):
         run_virtually(main, Random(1))

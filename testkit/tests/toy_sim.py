@@ -73,7 +73,7 @@ class ToyHarness(Harness[ToyNode]):
         world = self.world
         for _ in range(30):
             reply = world.promise(timeout_ms=100)
-            world.tell(name, partial(ToyNode.add, reply=reply))
+            world.submit(name, partial(ToyNode.add, reply=reply))
             outcome = await reply
             if outcome is TIMED_OUT:
                 world.coverage.hit("timeouts")

@@ -5,6 +5,6 @@ A run is first recorded (recording.py) and then shown in a terminal (terminal.py
 service defines how its nodes and messages are displayed in its `tests/sim/view.py`.
 """
 
-from testkit.visualize.recording import Box, Identity, Message, Recording, Row, fields
+from testkit.visualize.recording import Box, Identity, Message, Recording, Row, format_fields
 
-__all__ = ["Box", "Identity", "Message", "Recording", "Row", "fields"]
+__all__ = ["Box", "Identity", "Message", "Recording", "Row", "format_fields"]

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 MAX_FRAMES: Final = 2_000
-MAX_FIELD: Final = 40
+MAX_FIELD_LENGTH: Final = 40
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class Box:
 
     text: str
     tone: int = 0
-    firm: bool = True
+    solid: bool = True
 
 
 Cell = str | tuple[Box, ...]
@@ -52,13 +52,13 @@ class Message:
 class Identity:
     """A dictionary key that compares by identity, so that equal messages remain distinct."""
 
-    of: object
+    target: object
 
     def __hash__(self) -> int:
-        return id(self.of)
+        return id(self.target)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Identity) and other.of is self.of
+        return isinstance(other, Identity) and other.target is self.target
 
 
 @dataclass(slots=True)
@@ -101,20 +101,20 @@ class Recording:
     heartbeats: bool = False
     max_frames: int = MAX_FRAMES
     failure: str = ""
-    cut_short: bool = False
+    is_truncated: bool = False
     frames: list[Frame] = field(default_factory=list)
     arrows: list[Arrow] = field(default_factory=list)
-    _flying: dict[Hashable, Arrow] = field(default_factory=dict)
+    _in_flight_arrows: dict[Hashable, Arrow] = field(default_factory=dict)
     _notes: list[str] = field(default_factory=list)
     _caption: str = ""
-    _traffic: bool = False
+    _had_traffic: bool = False
 
     def sent(self, key: Hashable, message: Message) -> None:
         """Record that a message was sent, unless it is already known to be in flight."""
-        if key not in self._flying and not self.cut_short and self.shows(message):
-            self._flying[key] = Arrow(message, len(self.frames))
-            self.arrows.append(self._flying[key])
-            self._traffic = True
+        if key not in self._in_flight_arrows and not self.is_truncated and self.shows(message):
+            self._in_flight_arrows[key] = Arrow(message, len(self.frames))
+            self.arrows.append(self._in_flight_arrows[key])
+            self._had_traffic = True
 
     def arrived(self, key: Hashable, message: Message) -> None:
         """Record that a message arrived.
@@ -123,24 +123,24 @@ class Recording:
         script.
         """
         self.sent(key, message)
-        self._end(key, lost=False)
+        self._end_arrow(key, lost=False)
 
     def lost(self, key: Hashable, message: Message) -> None:
         """Record that a message was lost."""
         self.sent(key, message)
-        self._end(key, lost=True)
+        self._end_arrow(key, lost=True)
 
     def in_flight(self, messages: Mapping[Any, Message]) -> None:
         """Set the messages in flight. New ones count as sent, and missing ones as lost."""
-        for key in [key for key in self._flying if key not in messages]:
-            self._end(key, lost=True)
+        for key in [key for key in self._in_flight_arrows if key not in messages]:
+            self._end_arrow(key, lost=True)
         for key, message in messages.items():
             self.sent(key, message)
 
-    def _end(self, key: Hashable, *, lost: bool) -> None:
-        if arrow := self._flying.pop(key, None):
+    def _end_arrow(self, key: Hashable, *, lost: bool) -> None:
+        if arrow := self._in_flight_arrows.pop(key, None):
             arrow.ended, arrow.lost = len(self.frames), lost
-            self._traffic = True
+            self._had_traffic = True
 
     def shows(self, message: Message) -> bool:
         """Return whether `message` is displayed."""
@@ -148,13 +148,17 @@ class Recording:
 
     def note(self, text: str) -> None:
         """Add a note, such as a node's decision or a client's response, to the next frame."""
-        if not self.cut_short:
+        if not self.is_truncated:
             self._notes.append(text)
 
-    def say(self, caption: str, rows: Mapping[str, Row], clock: str = "") -> None:
+    def add_caption(self, caption: str, rows: Mapping[str, Row], clock: str = "") -> None:
         """Start a new caption. Frames before the first caption are setup and are discarded."""
         if not self._caption:
-            self.frames, self.arrows, self.cut_short = [], list(self._flying.values()), False
+            self.frames, self.arrows, self.is_truncated = (
+                [],
+                list(self._in_flight_arrows.values()),
+                False,
+            )
             for arrow in self.arrows:
                 arrow.sent = 0
         self._caption = caption
@@ -164,12 +168,12 @@ class Recording:
         self, event: str, rows: Mapping[str, Row], clock: str = "", *, minor: bool = False
     ) -> None:
         """Finish the current event. A `minor` event is omitted if it had no visible effect."""
-        notes, traffic = tuple(self._notes), self._traffic
-        self._notes, self._traffic = [], False
-        if minor and not notes and not traffic and self.frames and rows == self.frames[-1].rows:
+        notes, had_traffic = tuple(self._notes), self._had_traffic
+        self._notes, self._had_traffic = [], False
+        if minor and not notes and not had_traffic and self.frames and rows == self.frames[-1].rows:
             return
         if len(self.frames) >= self.max_frames:
-            self.cut_short = True
+            self.is_truncated = True
             return
         self.frames.append(Frame(self._caption, event, clock, notes, rows))
 
@@ -182,17 +186,23 @@ class Recording:
     @property
     def verdict(self) -> str:
         """A sentence that describes the outcome of the run."""
-        end = f"FAILED {self.failure}" if self.failure else "All invariants and expectations held."
-        if self.cut_short:
-            return f"The run continues beyond these {len(self.frames)} steps (see --frames). {end}"
-        return end
+        outcome = (
+            f"FAILED {self.failure}" if self.failure else "All invariants and expectations held."
+        )
+        if self.is_truncated:
+            return (
+                f"The run continues beyond these {len(self.frames)} steps (see --frames). {outcome}"
+            )
+        return outcome
 
 
-def fields(value: object, *left_out: str) -> str:
+def format_fields(value: object, *excluded: str) -> str:
     """Format the truthy fields of a struct or dataclass, as in `term=2 granted=True`."""
-    shown = []
+    parts = []
     for name in getattr(value, "__struct_fields__", getattr(value, "__match_args__", ())):
-        if name not in left_out and (found := getattr(value, name)):
-            text = str(found)
-            shown.append(f"{name}={text if len(text) <= MAX_FIELD else text[:MAX_FIELD] + '...'}")
-    return " ".join(shown)
+        if name not in excluded and (field_value := getattr(value, name)):
+            text = str(field_value)
+            parts.append(
+                f"{name}={text if len(text) <= MAX_FIELD_LENGTH else text[:MAX_FIELD_LENGTH] + '...'}"
+            )
+    return " ".join(parts)

@@ -25,17 +25,17 @@ def read(path: Path) -> list[Scenario]:
         document = json.loads(path.read_text(encoding="utf-8-sig"))
     except (OSError, ValueError, RecursionError) as error:
         raise ValueError(f"{path}: {error}") from error
-    found = document if isinstance(document, list) else [document]
-    if not all(isinstance(one, dict) and {"id", "steps"} <= one.keys() for one in found):
+    scenarios = document if isinstance(document, list) else [document]
+    if not all(isinstance(item, dict) and {"id", "steps"} <= item.keys() for item in scenarios):
         raise ValueError(f"{path}: every scenario needs the keys id and steps")
-    return found
+    return scenarios
 
 
-def record(folder: Path, scenario: Scenario, given: argparse.Namespace) -> Recording:
+def record(runner_dir: Path, scenario: Scenario, args: argparse.Namespace) -> Recording:
     """Play a scenario with the runner in `runner_dir` and return its recording."""
     title, source = scenario.get("title", scenario["id"]), scenario.get("source", "")
-    recording = options.recording(given, str(title), str(source))
-    play = load(str(folder / "show.py")).record
+    recording = options.new_recording(args, str(title), str(source))
+    play = load(str(runner_dir / "show.py")).record
     try:
         recording.failure = play(scenario, recording) or ""
     except (LookupError, TypeError, ValueError, AttributeError) as error:  # A malformed step.
@@ -43,7 +43,7 @@ def record(folder: Path, scenario: Scenario, given: argparse.Namespace) -> Recor
     return recording
 
 
-def main(folder: Path, argv: Sequence[str]) -> int:
+def main(runner_dir: Path, argv: Sequence[str]) -> int:
     """Run the command line of the runner in `runner_dir` and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="run.py",
@@ -53,19 +53,19 @@ def main(folder: Path, argv: Sequence[str]) -> int:
         "paths", nargs="+", type=Path, metavar="PATH", help="scenario file or directory"
     )
     parser.add_argument("--only", metavar="ID", help="show only the scenario with this ID")
-    options.add(parser)
-    given = parser.parse_intermixed_args(argv)
+    options.add_arguments(parser)
+    args = parser.parse_intermixed_args(argv)
     files = [
         file
-        for path in given.paths
+        for path in args.paths
         for file in (sorted(path.rglob("*.json")) if path.is_dir() else [path])
     ]
     try:
-        found = [scenario for file in files for scenario in read(file)]
+        scenarios = [scenario for file in files for scenario in read(file)]
     except ValueError as error:
         parser.error(str(error))
-    chosen = [scenario for scenario in found if given.only in (None, scenario["id"])]
-    if not chosen:
-        there = ", ".join(str(scenario["id"]) for scenario in found) or "none"
-        parser.error(f"no such scenario; available: {there}")
-    return options.present(given, [record(folder, scenario, given) for scenario in chosen])
+    selected = [scenario for scenario in scenarios if args.only in (None, scenario["id"])]
+    if not selected:
+        available = ", ".join(str(scenario["id"]) for scenario in scenarios) or "none"
+        parser.error(f"no such scenario; available: {available}")
+    return options.present(args, [record(runner_dir, scenario, args) for scenario in selected])

@@ -8,10 +8,10 @@ from typing import Any, Protocol
 
 from testkit.sim.driver import Scenario, SimFailure, run
 from testkit.sim.loading import load
-from testkit.sim.network import Fate
+from testkit.sim.network import TransitEvent
 from testkit.sim.trace import Event
 from testkit.sim.world import World
-from testkit.visualize.recording import Message, Recording, Row, fields
+from testkit.visualize.recording import Message, Recording, Row, format_fields
 
 
 class View(Protocol):
@@ -22,7 +22,7 @@ class View(Protocol):
     def knows(self, node: Any) -> Row:
         """Return the table row that shows the state of a running node."""
 
-    def message(self, source: str, target: str, sent: Any) -> Message:
+    def message(self, source: str, target: str, payload: Any) -> Message:
         """Describe a message that a node passed to `host.send()`."""
 
 
@@ -35,14 +35,16 @@ class PlainView:
         """Return an empty row."""
         return {}
 
-    def message(self, source: str, target: str, sent: Any) -> Message:
+    def message(self, source: str, target: str, payload: Any) -> Message:
         """Describe a message by its type and fields."""
-        return Message(source, target, type(sent).__name__, fields(sent) or repr(sent))
+        return Message(
+            source, target, type(payload).__name__, format_fields(payload) or repr(payload)
+        )
 
 
-def view_of(what: str) -> View:
+def load_view(target: str) -> View:
     """Return the view for `target`, which has the same meaning as in `loading.load()`."""
-    file = Path(load(what).__file__ or what).with_name("view.py")
+    file = Path(load(target).__file__ or target).with_name("view.py")
     return load(str(file)) if file.is_file() else PlainView()
 
 
@@ -54,52 +56,54 @@ class _Recorder:
         self._view = view
         self._from_ms = from_ms
         self._events: list[str] = []
-        self._fault = False
+        self._had_fault = False
         self._world: World[Any]
 
     @property
-    def _looking(self) -> bool:
-        return self._world.clock.now_ms >= self._from_ms and not self._recording.cut_short
+    def _is_recording(self) -> bool:
+        return self._world.clock.now_ms >= self._from_ms and not self._recording.is_truncated
 
     def begin(self, world: World[Any]) -> None:
         self._world = world
-        world.network.tap = self._carried
-        world.trace.tap = self._traced
+        world.network.tap = self._on_network_event
+        world.trace.tap = self._on_trace_event
 
-    def _carried(self, fate: Fate, source: str, target: str, number: int, sent: Any) -> None:
-        if not self._looking:
+    def _on_network_event(
+        self, event: TransitEvent, source: str, target: str, number: int, payload: Any
+    ) -> None:
+        if not self._is_recording:
             return
         key: Hashable = (source, target, number)
-        message = self._view.message(source, target, sent)
-        if fate == "sent":
+        message = self._view.message(source, target, payload)
+        if event == "sent":
             self._recording.sent(key, message)
-        elif fate == "lost" or not self._world.is_up(target):
+        elif event == "lost" or not self._world.is_up(target):
             self._recording.lost(key, message)
         else:
             self._recording.arrived(key, message)
             unread = f" (unread: {target} is paused)" if self._world.is_paused(target) else ""
             self._events.append(f"{message}{unread}")
 
-    def _traced(self, event: Event) -> None:
+    def _on_trace_event(self, event: Event) -> None:
         _, kind, details = event
-        if not self._looking or kind == "send" or (kind == "deliver" and len(details) > 1):
+        if not self._is_recording or kind == "send" or (kind == "deliver" and len(details) > 1):
             return  # These are recorded by _on_network_event().
         text = " ".join(map(str, details))
         if kind == "log":
             self._recording.note(text)
         elif kind.isupper():
-            self._fault = True
+            self._had_fault = True
             self._events.append(f"{kind} {text}".rstrip())
         else:
             self._events.append(f"{text}: {kind}")
 
-    def stepped(self) -> None:
-        if self._looking:
+    def after_step(self) -> None:
+        if self._is_recording:
             rows = {name: self._row(name) for name in self._world.names}
             event = "; ".join(self._events) or "time passes"
             clock = f"{self._world.clock.now_ms:.1f} ms"
-            self._recording.frame(event, rows, clock, minor=not self._fault)
-            self._events, self._fault = [], False
+            self._recording.frame(event, rows, clock, minor=not self._had_fault)
+            self._events, self._had_fault = [], False
 
     def _row(self, name: str) -> Row:
         world = self._world

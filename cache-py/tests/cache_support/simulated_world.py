@@ -111,7 +111,7 @@ class World:
         address = ("127.0.0.1", number + 1)
         self._loop.net.silent.add(address)
         await asyncio.sleep(self.rng.uniform(0.1, 3))
-        self._loop.net.speak(address)
+        self._loop.net.unsilence(address)
 
 
 async def attempt(

@@ -56,7 +56,7 @@ def test_an_outage_costs_one_short_wait_at_most(
             waited_s = await one.do(f.waits(range(100, 200)))
             assert PATIENCE_S <= waited_s < PATIENCE_S + 0.5
         workers.kill(two)
-        loop.net.speak(("127.0.0.1", 2))
+        loop.net.unsilence(("127.0.0.1", 2))
         await asyncio.sleep(10)  # the leases of its copies end
         assert await one.do(f.waits(range(200))) < 1  # there is nobody to wait for
         assert await one.do(g.waits(range(100))) < 1  # knows it already
@@ -94,12 +94,12 @@ def test_a_result_that_is_ready_does_not_wait_for_the_cache(
 
         loop.call_later(2.5, loop.net.silent.add, home)
         assert await one.do(waits(range(20))) < 3 + 2 * PATIENCE_S
-        loop.net.speak(home)
+        loop.net.unsilence(home)
         await asyncio.sleep(5)
         # Now it begins when some have asked, and their claims are on the way: these arrive late,
         # and nobody works for them.
         loop.call_later(0.001, loop.net.silent.add, home)
-        loop.call_later(1, loop.net.speak, home)
+        loop.call_later(1, loop.net.unsilence, home)
         assert await one.do(waits(range(20, 200))) < 3 + 2 * PATIENCE_S
         assert await one.do(waits(range(200))) < 3 + PATIENCE_S
         assert await one.do(waits(range(200))) < PATIENCE_S

@@ -52,7 +52,7 @@ class RecordedPlayer(runner.Player):
     def step(self, verb: str, *arguments: Any) -> None:
         super().step(verb, *arguments)
         if verb == "say":
-            self.recording.say(str(arguments[0]), self.rows())
+            self.recording.add_caption(str(arguments[0]), self.rows())
         elif verb in EVENTS:
             self.frame(EVENTS[verb].format(*arguments))
 

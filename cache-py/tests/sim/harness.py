@@ -383,9 +383,9 @@ class CacheHarness(Harness[SimNode]):
         while not self._late():
             await world.sleep_ms(world.rng.uniform(100, 900))
             name, home = world.rng.sample(self.names, 2)
-            world.tell(name, lambda node, home=home: node.reach(home, lost=True))  # type: ignore[misc]
+            world.submit(name, lambda node, home=home: node.reach(home, lost=True))  # type: ignore[misc]
             await world.sleep_ms(world.rng.uniform(1, 60))
-            world.tell(name, lambda node, home=home: node.reach(home, lost=False))  # type: ignore[misc]
+            world.submit(name, lambda node, home=home: node.reach(home, lost=False))  # type: ignore[misc]
 
     async def killer(self) -> None:
         """kill -9, of one node or of all; what was written to the log stays."""
@@ -447,7 +447,7 @@ class CacheHarness(Harness[SimNode]):
         self, target: str, key: str, operation: Operation | None, once: IdempotencyKey | None
     ) -> Any:
         reply = self.world.promise(timeout_ms=2_300)
-        self.world.tell(target, lambda node: node.ask(key, operation, reply, once))
+        self.world.submit(target, lambda node: node.ask(key, operation, reply, once))
         return await reply
 
     def _draw(self, me: str, key: str, versions: dict[str, int]) -> tuple[Operation | None, Any]:
@@ -579,7 +579,7 @@ class MembersHarness(CacheHarness):
     def _wish(self, kind: str, name: str, members: tuple[str, ...]) -> None:
         """Ask everybody: one of them decides."""
         for member in members:
-            self.world.tell(member, lambda node: node.wish(kind, name))
+            self.world.submit(member, lambda node: node.wish(kind, name))
 
     def finish(self) -> None:
         super().finish()
@@ -607,7 +607,7 @@ class FullDiskHarness(MembersHarness):
             name = world.rng.choice(self.names)
             for why in (FULL, ""):
                 await world.sleep_ms(world.rng.uniform(1, 120))
-                world.tell(name, lambda node, why=why: node.fill(why))  # type: ignore[misc]
+                world.submit(name, lambda node, why=why: node.fill(why))  # type: ignore[misc]
 
 
 class DurableHarness(CacheHarness):

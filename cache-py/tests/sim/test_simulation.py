@@ -12,7 +12,7 @@ from types import ModuleType
 
 import pytest
 
-from testkit.sim import many, run, seeds
+from testkit.sim import run, run_many, seeds
 
 
 def _load_harness() -> ModuleType:
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.sim
 
 
 def test_races_partitions_pauses_and_kills_never_show_an_old_value() -> None:
-    coverage = many(harness.RACES, seeds(50))
+    coverage = run_many(harness.RACES, seeds(50))
     for happening in (
         "line IS_D inv",  # an invalidation overtakes its grant …
         "line IS_D_I data_dead",  # … whose data may then be used only once
@@ -71,13 +71,13 @@ def test_races_partitions_pauses_and_kills_never_show_an_old_value() -> None:
 
 
 def test_a_power_cut_at_any_time_loses_nothing_that_was_acknowledged() -> None:
-    coverage = many(harness.POWER, seeds(30))
+    coverage = run_many(harness.POWER, seeds(30))
     for happening in ("fault_crash", "fault_power_cut", "fault_stop", "line M commit"):
         coverage.require(happening, 10)
 
 
 def test_members_that_come_and_go_at_any_time_lose_and_show_nothing_old() -> None:
-    coverage = many(harness.MEMBERS, seeds(30))
+    coverage = run_many(harness.MEMBERS, seeds(30))
     for happening in (
         "join_begun",
         "leave_begun",
@@ -95,11 +95,11 @@ def test_members_that_come_and_go_at_any_time_lose_and_show_nothing_old() -> Non
 
 
 def test_a_change_that_a_full_disk_refused_never_happens() -> None:
-    many(harness.FULL_DISKS, seeds(15)).require("refused_for_room", 10)
+    run_many(harness.FULL_DISKS, seeds(15)).require("refused_for_room", 10)
 
 
 def test_values_that_run_out_on_clocks_that_jump_keep_every_invariant() -> None:
-    coverage = many(harness.DEADLINES, seeds(30))
+    coverage = run_many(harness.DEADLINES, seeds(30))
     for happening in ("entry S outdated", "entry EM outdated", "entry U outdated", "line S passed"):
         coverage.require(happening, 1)
 

@@ -8,7 +8,7 @@ from typing import Any
 from mesi_cache import explain
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.messages import Backup, Fetch, GetM, Grant, Hello, Renew, RenewAck
-from testkit.visualize import Box, Message, Row, fields
+from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
     "A line is Modified, Exclusive, Shared or Invalid. Each key has a home, whose directory lists"
@@ -32,9 +32,9 @@ def _line(machine: Machine, key: str, now_ms: float) -> tuple[Box, ...]:
     if letter != "I":
         boxes.append(Box(_value(line.record.value)))
         if not line.is_valid(now_ms):
-            boxes.append(Box("lease over", firm=False))
+            boxes.append(Box("lease over", solid=False))
     if state != letter:
-        boxes.append(Box(WAITING.get(state, "giving it back"), firm=False))
+        boxes.append(Box(WAITING.get(state, "giving it back"), solid=False))
     return tuple(boxes)
 
 
@@ -74,7 +74,7 @@ def described(source: str, target: str, sent: Any, keys: Mapping[str, str]) -> M
         case Fetch():
             detail = f"{key}, keep {'a shared copy' if sent.keep else 'no copy'}"
         case _:
-            detail = key or fields(sent, "request")
+            detail = key or format_fields(sent, "request")
     routine = isinstance(sent, Hello | Renew) or (isinstance(sent, RenewAck) and not sent.pending)
     return Message(source, target, type(sent).__name__, detail, routine)
 

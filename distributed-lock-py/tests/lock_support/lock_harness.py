@@ -357,10 +357,10 @@ class LockHarness(Harness[LockNode]):
             target = self.probable_leader()
             promise = world.promise(timeout_ms=world.rng.choice([150, 700, 4_000]))
             answer = Answer(promise)
-            world.tell(target, lambda node, answer=answer: node.ask(command, answer))
+            world.submit(target, lambda node, answer=answer: node.ask(command, answer))
             reply = await promise
             if reply is TIMED_OUT:
-                world.tell(target, lambda node, answer=answer: node.hang_up(answer))
+                world.submit(target, lambda node, answer=answer: node.hang_up(answer))
                 world.coverage.hit("retries")
             elif isinstance(reply, Exception):
                 world.coverage.hit("turned away")
@@ -430,7 +430,7 @@ class VanishingHarness(LockHarness):
             answer.node = node
             node.ask(Acquire(me, (ask,), 60_000, 0), answer)
 
-        world.tell(self.probable_leader(), come)
+        world.submit(self.probable_leader(), come)
         self.gone.add(me)
 
     async def give_up(self, answer: SilentAnswer, me: str, reply: Reply) -> None:

@@ -234,7 +234,7 @@ class World:
                     net.reset()
                 case 3:
                     net.silent.add(node.address)
-                    self.loop.call_later(rng.uniform(0.1, 3), net.speak, node.address)
+                    self.loop.call_later(rng.uniform(0.1, 3), net.unsilence, node.address)
                 case 4:
                     net.break_chance = rng.choice((0, 0, 0.05))
                 case 5:

@@ -105,7 +105,7 @@ class RegisterHarness(Harness[RaftNode]):
             operation = history.invoke(me, kind, key, None if kind == "read" else argument)
             reply = world.promise(timeout_ms=700)
             if kind == "read":
-                world.tell(
+                world.submit(
                     target,
                     lambda node, key=key, reply=reply: node.read(
                         lambda: node.machine.values.get(key), reply.resolve
@@ -113,7 +113,7 @@ class RegisterHarness(Harness[RaftNode]):
                 )
             else:
                 payload = _encode((kind, key, argument))
-                world.tell(
+                world.submit(
                     target,
                     lambda node, payload=payload, reply=reply: node.propose(payload, reply.resolve),
                 )
@@ -154,7 +154,7 @@ class RegisterHarness(Harness[RaftNode]):
                 continue
             other = number(rng.choice(world.names))
             action = rng.choice(["transfer", "add", "add", "remove"])
-            world.tell(leader, lambda node, a=action, o=other: self.operate(node, a, o))
+            world.submit(leader, lambda node, a=action, o=other: self.operate(node, a, o))
 
     def operate(self, node: RaftNode, action: str, other: int) -> None:
         core = node.core

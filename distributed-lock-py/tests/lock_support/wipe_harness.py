@@ -148,7 +148,7 @@ class WipeHarness(RegisterHarness):
                 continue
             leader = self.probable_leader()
             if leader is not None:
-                world.tell(leader, self.replace)
+                world.submit(leader, self.replace)
 
     async def lose_a_disk(self) -> None:
         world = self.world

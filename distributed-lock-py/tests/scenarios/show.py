@@ -90,7 +90,7 @@ class RecordedPlayer(runner.Player):
         super().play(step)
         verb, *arguments = step
         if verb == "say":
-            self.recording.say(arguments[0], self.cluster.rows())
+            self.recording.add_caption(arguments[0], self.cluster.rows())
         elif verb in EVENTS:
             self.cluster.frame(EVENTS[verb].format(*arguments))
         for read, read_id in self.read_ids.items():

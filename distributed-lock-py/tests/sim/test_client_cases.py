@@ -352,7 +352,7 @@ def test_a_holder_that_hears_nothing_knows_when_its_time_is_over() -> None:
                 await hold(service, client)
             assert 1.9 < service.loop.time() - before_s < 2.01
             for node in service.nodes.values():
-                service.loop.net.speak(node.address)
+                service.loop.net.unsilence(node.address)
 
     async def hold(service: Service, client: LockClient) -> None:
         async with client.lock("a", ttl_ms=2_000) as held:

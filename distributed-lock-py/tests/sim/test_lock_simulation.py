@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from lock_support.lock_harness import LOCK, VANISHING
-from testkit.sim import many, seeds
+from testkit.sim import run_many, seeds
 
 pytestmark = pytest.mark.sim
 
 
 def test_locks_exclude_and_tokens_grow_under_every_fault() -> None:
     count = seeds(50)
-    coverage = many(LOCK, count)
+    coverage = run_many(LOCK, count)
     for happening, per_seed in (
         ("grants", 15),
         ("elections", 1),
@@ -33,6 +33,6 @@ def test_locks_exclude_and_tokens_grow_under_every_fault() -> None:
 
 def test_a_grant_that_never_reached_its_client_is_free_again() -> None:
     count = seeds(8)
-    coverage = many(VANISHING, count)
+    coverage = run_many(VANISHING, count)
     coverage.require("never heard: Acquired", len(count))
     coverage.require("reaped grants", len(count))

@@ -6,14 +6,14 @@ from __future__ import annotations
 import pytest
 
 from lock_support.register_harness import FIVE, MEMBERSHIP, RAFT
-from testkit.sim import many, seeds
+from testkit.sim import run_many, seeds
 
 pytestmark = pytest.mark.sim
 
 
 def test_three_nodes_keep_their_promises_under_every_fault() -> None:
     count = seeds(40)
-    coverage = many(RAFT, count)
+    coverage = run_many(RAFT, count)
     for happening, per_seed in (
         ("operations", 40),
         ("reads", 15),
@@ -32,7 +32,7 @@ def test_three_nodes_keep_their_promises_under_every_fault() -> None:
 
 def test_members_come_and_go_and_leaders_hand_over() -> None:
     count = seeds(25)
-    coverage = many(MEMBERSHIP, count)
+    coverage = run_many(MEMBERSHIP, count)
     for happening, per_seed in (
         ("operations", 30),
         ("add: taken", 1),
@@ -46,6 +46,6 @@ def test_members_come_and_go_and_leaders_hand_over() -> None:
 
 def test_five_nodes_keep_their_promises_under_every_fault() -> None:
     count = seeds(10)
-    coverage = many(FIVE, count)
+    coverage = run_many(FIVE, count)
     coverage.require("operations", 60 * len(count))
     coverage.require("elections", len(count))

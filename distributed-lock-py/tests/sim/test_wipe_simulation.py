@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from lock_support.wipe_harness import EMPTIED, WIPE
-from testkit.sim import many, seeds
+from testkit.sim import run_many, seeds
 
 pytestmark = pytest.mark.sim
 
 
 def test_a_node_without_its_disk_counts_for_nothing_until_it_was_added_again() -> None:
     count = seeds(20)
-    coverage = many(WIPE, count)
+    coverage = run_many(WIPE, count)
     coverage.require("wiped disks", len(count))
     coverage.require("disks replaced", len(count))
     coverage.require("strangers refused", 10 * len(count))
@@ -22,6 +22,6 @@ def test_a_node_without_its_disk_counts_for_nothing_until_it_was_added_again() -
 
 def test_a_majority_of_emptied_disks_is_no_new_cluster() -> None:
     count = seeds(25)
-    coverage = many(EMPTIED, count)
+    coverage = run_many(EMPTIED, count)
     coverage.require("disks that the survivor misses: 2", len(count) // 2)
     coverage.require("disks that the survivor misses: 0", 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from lock_manager.core.raft import AppendEntries, AppendReply, RaftCore, RequestVote, VoteReply
-from testkit.visualize import Box, Message, Row, fields
+from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
     "A log shows the term of each entry, as in the paper; an entry is settled once its node knows"
@@ -56,5 +56,7 @@ def message(source: str, target: str, sent: Any) -> Message:
         case AppendReply():
             detail = f"matches up to {sent.match_index}" if sent.success else "refused"
         case _:
-            detail = fields(sent, "sender", "to", "term", "data", "configuration", "stamp_ms")
+            detail = format_fields(
+                sent, "sender", "to", "term", "data", "configuration", "stamp_ms"
+            )
     return Message(source, target, kind, f"term {sent.term}: {detail}".removesuffix(": "))

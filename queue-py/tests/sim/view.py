@@ -13,7 +13,7 @@ from message_queue.core.messages import (
     PeerMessage,
 )
 from message_queue.core.replication import Replicator
-from testkit.visualize import Box, Message, Row, fields
+from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
     "A partition's leader (its owner) serves only while a majority renews its lease. An epoch is"
@@ -28,7 +28,7 @@ def role(core: Replicator, partition: int, now_ms: int) -> Box:
     if core.may_serve(partition, now_ms):
         return Box("leader", 3)
     if replica.leadership is not None:
-        return Box("leader, not serving", 6, firm=False)
+        return Box("leader, not serving", 6, solid=False)
     if replica.election is not None:
         return Box("candidate", 2)
     return Box("follower" if replica.state.status.name == "VOTER" else "not a voter")
@@ -48,7 +48,9 @@ def knows(node: Any) -> Row:
 
 
 def _detail(sent: PeerMessage) -> str:
-    detail = fields(sent, "summary", "entries", "copies", "leases", "nonce", "beat", "status")
+    detail = format_fields(
+        sent, "summary", "entries", "copies", "leases", "nonce", "beat", "status"
+    )
     if isinstance(sent, Append):
         detail += "".join(f", {type(each).__name__} {each.seq}" for each in sent.entries[:4])
     if getattr(sent, "granted", None) is False:

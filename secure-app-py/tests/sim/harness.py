@@ -75,7 +75,7 @@ class WipedPrimaryHarness(PairHarness):
             if node is not None and node.state.desired.role is Role.PRIMARY:
                 break
             reply = world.promise(timeout_ms=5_000)
-            world.tell("B", lambda node, r=reply: node.promote(True, r))
+            world.submit("B", lambda node, r=reply: node.promote(True, r))
             answer = await reply
             world.coverage.hit("operator_asked")
             if answer is not TIMED_OUT and not answer.ok and "never had" in answer.reason:

@@ -161,7 +161,7 @@ class Run:
         net.break_chance, self.pair.rough = 0.0, 0.06
         net.refusing.clear()
         for address in sorted(net.silent):
-            net.speak(address)
+            net.unsilence(address)
         for process in (*self.pair.nodes, *self.processes):
             process.resume()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from testkit.visualize import Box, Message, Row, fields
+from testkit.visualize import Box, Message, Row, format_fields
 
 LEGEND = (
     "Records are numbered: the last one appended, the last on disk, the last that readers see."
@@ -28,7 +28,7 @@ def knows(node: Any) -> Row:
 
 def message(source: str, target: str, sent: Any) -> Message:
     sent = getattr(sent, "message", sent)  # a part of a stream
-    detail = fields(sent, "connection", "records", "rows", "cluster_id")
+    detail = format_fields(sent, "connection", "records", "rows", "cluster_id")
     if records := getattr(sent, "records", ()):
         detail = f"{records[0].seq} to {records[-1].seq} {detail}"
     return Message(source, target, type(sent).__name__, detail)

@@ -116,7 +116,7 @@ class PairHarness(Harness[SimNode]):
                 return
             payload = f"{me}-{i}".encode()
             reply = world.promise(timeout_ms=4_000)
-            world.tell(target, lambda node, p=payload, r=reply: node.submit(p, r))
+            world.submit(target, lambda node, p=payload, r=reply: node.submit(p, r))
             answer = await reply
             kind = "lost" if answer is TIMED_OUT else answer[0]
             world.coverage.hit(f"write_{kind}")
@@ -136,7 +136,7 @@ class PairHarness(Harness[SimNode]):
             if force and node is not None and node.state.desired.role is Role.REPLICA:
                 self.forced = True
             reply = world.promise(timeout_ms=5_000)
-            world.tell(target, lambda node, f=force, r=reply: node.promote(f, r))
+            world.submit(target, lambda node, f=force, r=reply: node.promote(f, r))
             answer = await reply
             if answer is not TIMED_OUT:
                 world.coverage.hit("promoted" if answer.ok else "promotion_refused")
