@@ -92,7 +92,7 @@ def _described(route: Route) -> table.Route:
         route.summary,
         body=route.body,
         query=route.query,
-        gives=(route.answer,) if route.answer else (),
+        response_types=(route.answer,) if route.answer else (),
         answers=answers,
         answer_headers={s: {"X-Request-Id": True, **headers.get(s, {})} for s in answers},
         media_type=route.media_types[0],
