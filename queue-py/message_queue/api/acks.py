@@ -16,17 +16,17 @@ import msgspec
 from message_queue.api import frames
 from message_queue.api.frames import AckItem
 from message_queue.api.service import Service
-from message_queue.core.ids import message_id, parse_delivery, parse_id, parse_ids
+from message_queue.core.ids import message_id, parse_batch_receipt, parse_id, parse_ids
 from message_queue.core.operations import (
     MAX_BATCH,
     MAX_RUNS,
     ONE_ACKED,
-    Answer,
+    Response,
     Run,
     Settle,
     SettleRuns,
-    refusal,
-    results_decoder,
+    ack_statuses_decoder,
+    error_response,
     settled_runs_decoder,
 )
 from message_queue.core.placement.ring import PARTITIONS
@@ -36,10 +36,10 @@ from message_queue.vendor.nodekit.http.errors import ApiError
 log = logging.getLogger(__name__)
 
 STATUS_NAMES: Mapping[int, str] = {200: "acknowledged", 404: "not found", 409: "overtaken"}
-SINGLE_ACK_RESPONSES: Mapping[int, Answer] = {
-    200: Answer(200, b'{"status":"acknowledged"}'),
-    404: refusal(404, "Message not found"),
-    409: refusal(409, "Receipt overtaken by another delivery"),
+SINGLE_ACK_RESPONSES: Mapping[int, Response] = {
+    200: Response(200, b'{"status":"acknowledged"}'),
+    404: error_response(404, "Message not found"),
+    409: error_response(409, "Receipt overtaken by another delivery"),
 }
 
 
@@ -50,12 +50,12 @@ class PendingAck(msgspec.Struct, eq=False):
     receipts: Sequence[str | None]
     is_batch: bool
     """Whether the client sent a list of IDs and expects a list of results."""
-    done: Callable[[Answer], None]
+    done: Callable[[Response], None]
     """Called exactly once with the response, possibly before `settle` returns."""
     statuses: dict[int, int] = {}
     """The status of each ID, by its index in `ids`."""
     request_id: str = "on a stream"
-    failure: Answer | None = None
+    failure: Response | None = None
     """The first error response from a leader, which fails the whole request."""
 
     def set_status(self, index: int, status: int) -> None:
@@ -113,7 +113,7 @@ def settle(
             del lsns[:MAX_BATCH], receipts[:MAX_BATCH], slots[:MAX_BATCH]
 
 
-def _on_single_result(ack: PendingAck, metrics: Metrics, reply: Answer) -> None:
+def _on_single_result(ack: PendingAck, metrics: Metrics, reply: Response) -> None:
     if reply is ONE_ACKED:
         metrics.acked += 1
         ack.set_status(0, 200)
@@ -121,17 +121,17 @@ def _on_single_result(ack: PendingAck, metrics: Metrics, reply: Answer) -> None:
         _on_results([(ack, 0)], metrics, reply)
 
 
-def _on_results(slots: list[tuple[PendingAck, int]], metrics: Metrics, reply: Answer) -> None:
+def _on_results(slots: list[tuple[PendingAck, int]], metrics: Metrics, reply: Response) -> None:
     """Distribute a leader's results to the requests.
 
     This must not raise, because the leader calls it while it completes a whole batch.
     """
     if reply.status == 200:
         try:
-            statuses = results_decoder.decode(reply.body).statuses
+            statuses = ack_statuses_decoder.decode(reply.body).statuses
         except msgspec.MsgspecError:
             log.exception("unexpected error in an ack (request %s)", slots[0][0].request_id)
-            reply = refusal(500, "Internal error", definite=False)
+            reply = error_response(500, "Internal error", definite=False)
     if reply.status != 200:
         for ack, index in slots:
             ack.failure = reply if ack.failure is None else ack.failure
@@ -142,7 +142,7 @@ def _on_results(slots: list[tuple[PendingAck, int]], metrics: Metrics, reply: An
         ack.set_status(index, statuses[position])
 
 
-def pending_ack_from_item(item: AckItem, done: Callable[[Answer], None]) -> PendingAck:
+def pending_ack_from_item(item: AckItem, done: Callable[[Response], None]) -> PendingAck:
     """Convert a stream ack that lists message IDs. Raise `ApiError` (400) if it is invalid."""
     if item.message_ids is None:
         if item.message_id is None:
@@ -174,7 +174,7 @@ def parse_delivery_ack(item: AckItem) -> SettleRuns:
         if getattr(item, field) is not None:
             detail = "Cannot be combined with delivery"
             raise ApiError(400, "Invalid field", field=field, detail=detail)
-    parsed = parse_delivery(item.delivery or "")
+    parsed = parse_batch_receipt(item.delivery or "")
     if parsed is None:
         raise ApiError(404, "Delivery not found")
     partition, runs = parsed
@@ -186,7 +186,7 @@ def parse_delivery_ack(item: AckItem) -> SettleRuns:
     )
 
 
-def delivery_ack_response(partition: int, reply: Answer) -> tuple[int, Answer]:
+def delivery_ack_response(partition: int, reply: Response) -> tuple[int, Response]:
     """Return the number of messages that a delivery ack settled, and the client's response."""
     if reply.status != 200:
         return 0, reply

@@ -23,7 +23,7 @@ from message_queue.api.schemas import (
     decode_json,
     may_be_deep,
 )
-from message_queue.core.operations import MAX_BATCH, Answer, Name
+from message_queue.core.operations import MAX_BATCH, Name, Response
 from message_queue.vendor.nodekit.http.errors import ApiError
 
 MAX_ITEMS: Final = 1000
@@ -229,7 +229,7 @@ def _extract_cid(text: bytes) -> Cid | None:
         return None
 
 
-def encode_response(cid: Cid | None, response: Answer) -> bytes:
+def encode_response(cid: Cid | None, response: Response) -> bytes:
     """Encode the response to the item with the given `cid`."""
     encoded_cid = _json.encode(cid)
     if response.retry_after_s:
@@ -246,17 +246,17 @@ def encode_response(cid: Cid | None, response: Answer) -> bytes:
     )
 
 
-def error_response(error: ApiError) -> Answer:
+def error_response(error: ApiError) -> Response:
     """Convert an `ApiError` into a response."""
-    return Answer(error.status, _json.encode({"error": error.error, **error.details}))
+    return Response(error.status, _json.encode({"error": error.error, **error.details}))
 
 
-def ok_response(body: object) -> Answer:
+def ok_response(body: object) -> Response:
     """Return a 200 response with `body` encoded as JSON."""
-    return Answer(200, _json.encode(body))
+    return Response(200, _json.encode(body))
 
 
-def encode_delivery(subscription: Cid, response: Answer) -> bytes:
+def encode_delivery(subscription: Cid, response: Response) -> bytes:
     """Encode a delivery for a subscription from a consume's `{"messages":[…]}` response."""
     encoded_cid = _json.encode(subscription)
     if response.receipt:
@@ -264,7 +264,7 @@ def encode_delivery(subscription: Cid, response: Answer) -> bytes:
     return b'{"subscription":%b,%b' % (encoded_cid, response.body[1:])
 
 
-def encode_subscription_error(subscription: Cid, response: Answer) -> bytes:
+def encode_subscription_error(subscription: Cid, response: Response) -> bytes:
     """Encode a temporary error that keeps a subscription from receiving messages."""
     return b'{"subscription":%b,"status":%d,"body":%b}' % (
         _json.encode(subscription),

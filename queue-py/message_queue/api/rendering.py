@@ -12,8 +12,8 @@ from functools import lru_cache
 
 import msgspec
 
-from message_queue.core.delivery.message import Entry
-from message_queue.core.ids import delivery_text, id_bytes, ids_of
+from message_queue.core.delivery.message import MessageEntry
+from message_queue.core.ids import format_batch_receipt, id_bytes, ids_of
 from message_queue.core.operations import MAX_RUNS
 from message_queue.node.step_scheduler import iter_chunks
 
@@ -51,14 +51,14 @@ class Slice(msgspec.Struct, frozen=True, gc=False):
     group: str | None = None
 
 
-def slice_of(entry: Entry, body: bytes) -> Slice:
+def slice_of(entry: MessageEntry, body: bytes) -> Slice:
     """Return a slice that holds a single message."""
     return Slice(
         entry.lsn,
         entry.queue,
         entry.epoch,
         entry.attempt,
-        entry.seen,
+        entry.counted_attempts,
         entry.wall_ms,
         entry.headers,
         entry.origin,
@@ -141,7 +141,7 @@ def delivery_receipt(partition: int, slices: Sequence[Slice]) -> str:
         next_lsn = message_slice.first + len(message_slice.bodies)
     if len(runs) == 1 and runs[0][1] == 1:
         return ""
-    return delivery_text(partition, runs)
+    return format_batch_receipt(partition, runs)
 
 
 def _render_tail(message_slice: Slice, receipt: bool) -> bytes:

@@ -65,7 +65,7 @@ from message_queue.api.schemas import (
 from message_queue.api.service import Delivered, Service
 from message_queue.api.stream import Streams
 from message_queue.config import Config
-from message_queue.core.operations import Answer, Consume, Operation, Peek, Purge
+from message_queue.core.operations import Consume, Operation, Peek, Purge, Response
 from message_queue.metrics import Metrics
 from message_queue.vendor.nodekit.config.addresses import parse_address
 from message_queue.vendor.nodekit.http import health
@@ -157,7 +157,7 @@ class Handlers:
         forward = read_forward(request)
         statuses: dict[int, int] = {}
 
-        def done(response: Answer) -> None:
+        def done(response: Response) -> None:
             if body.next is not None and set(statuses.values()) == {200}:
                 # Defer the consume, because the leader is still completing its batch.
                 fetch = partial(self._fetch, parse_consume(body.next), forward)
@@ -255,7 +255,7 @@ def _parse_consume(target: str) -> tuple[Consume, bool]:
     return parse_consume(query), query.forward
 
 
-def _respond_safely(request: Request, response: Answer) -> None:
+def _respond_safely(request: Request, response: Response) -> None:
     """Send a leader's response without raising, because the leader is in the middle of a batch."""
     run_handler(partial(respond, response), request)
 
@@ -263,7 +263,7 @@ def _respond_safely(request: Request, response: Answer) -> None:
 def _deliver(delivered: Delivered, request: Request) -> None:
     """Send a delivery, and undo its leases if the client has already disconnected."""
     request.on_disconnect = delivered.undo
-    respond(delivered.answer, request)
+    respond(delivered.response, request)
 
 
 _SETTLE_STATUSES = {

@@ -13,20 +13,20 @@ import msgspec
 from msgspec import UNSET, Meta
 from msgspec.structs import replace
 
-from message_queue.core.ids import MessageName, parse_id
+from message_queue.core.ids import ParsedId, parse_id
 from message_queue.core.operations import (
     MAX_BATCH,
     MAX_DELAY_MS,
     MAX_LIFETIME_MS,
     MAX_VISIBILITY_MS,
     MAX_WAIT_MS,
-    Answer,
     Consume,
     Extend,
     Nack,
     Name,
     NewMessage,
     Produce,
+    Response,
 )
 from message_queue.vendor.nodekit.formats import encoding
 from message_queue.vendor.nodekit.http import json_body, request
@@ -291,7 +291,7 @@ _TRACEPARENT = re.compile(
 _TRACESTATE = re.compile(r"[ -~]{1,512}")
 
 
-def to_api_error(response: Answer) -> ApiError:
+def to_api_error(response: Response) -> ApiError:
     """Convert a leader's error response (status 400 or above) into an `ApiError`."""
     details: dict[str, Any] = msgspec.json.decode(response.body, type=dict[str, Any])
     error = details.pop("error", "Internal error")
@@ -299,7 +299,7 @@ def to_api_error(response: Answer) -> ApiError:
     return ApiError(response.status, error, headers=headers, **details)
 
 
-def respond(response: Answer, http_request: Request) -> None:
+def respond(response: Response, http_request: Request) -> None:
     """Send a leader's response to the client, or raise it as an `ApiError` if it is an error."""
     if response.status >= 400:
         raise to_api_error(response)
@@ -423,7 +423,7 @@ def _encode_headers(headers: Headers, index: int) -> bytes:
     return text
 
 
-def require_message_id(text: str) -> MessageName:
+def require_message_id(text: str) -> ParsedId:
     """Parse a message ID. Raise `ApiError` (404) if no node can have issued it."""
     name = parse_id(text)
     if name is None:

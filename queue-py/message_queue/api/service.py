@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from message_queue.core.delivery.message import Settings
-from message_queue.core.operations import Answer, Consume, Direct, Operation
+from message_queue.core.operations import Consume, DirectOperation, Operation, Response
 from message_queue.core.operations import Delivered as Delivered
 from message_queue.vendor.nodekit.http.health import MonitoredNode
 
@@ -14,7 +14,7 @@ from message_queue.vendor.nodekit.http.health import MonitoredNode
 class Service(MonitoredNode, Protocol):
     """The operations that a node offers to request handlers."""
 
-    async def execute(self, operation: Operation, forward: bool = True) -> Answer:
+    async def execute(self, operation: Operation, forward: bool = True) -> Response:
         """Run an operation on its leader and return the response.
 
         The status is 503 if there is no leader. It is 421 if another node is the leader and
@@ -22,7 +22,7 @@ class Service(MonitoredNode, Protocol):
         """
 
     def begin(
-        self, operation: Direct, done: Callable[[Answer], None], forward: bool = True
+        self, operation: DirectOperation, done: Callable[[Response], None], forward: bool = True
     ) -> None:
         """Start an operation like `execute`, but with a callback instead of a task.
 
@@ -36,16 +36,16 @@ class Service(MonitoredNode, Protocol):
     def consume_now(self, operation: Consume) -> Delivered | None:
         """Lease messages without waiting. If this returns None, nothing changed: call `consume`."""
 
-    async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Answer:
+    async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Response:
         """Change a queue's settings, unless the change would create a dead-letter cycle."""
 
-    async def redrive(self, queue: str, limit: int | None, forward: bool = True) -> Answer:
+    async def redrive(self, queue: str, limit: int | None, forward: bool = True) -> Response:
         """Move a queue's dead letters back, or empty it if it is itself a dead-letter queue."""
 
     def local_settings(self, queue: str) -> Settings | None:
         """Return a queue's settings if it exists and this node leads it."""
 
-    async def describe_queue(self, queue: str) -> Answer:
+    async def describe_queue(self, queue: str) -> Response:
         """Return a queue's statistics, including its number of dead letters."""
 
     async def queues(self, after: str = "", limit: int | None = None) -> dict[str, Any]:
@@ -54,7 +54,7 @@ class Service(MonitoredNode, Protocol):
     def local_queue_stats(self) -> Iterator[dict[str, Any]]:
         """Yield the statistics of each queue that this node leads."""
 
-    async def change_ring(self, join: bool, addr: str) -> Answer:
+    async def change_ring(self, join: bool, addr: str) -> Response:
         """Add the node at `addr` to the ring, or remove it."""
 
     def ring(self, queue: str | None) -> dict[str, object]:

@@ -51,12 +51,12 @@ from message_queue.api.service import Delivered, Service
 from message_queue.api.websocket import TEXT, WebSocket
 from message_queue.core.operations import (
     MAX_WAIT_MS,
-    Answer,
     Consume,
-    Direct,
+    DirectOperation,
     Extend,
     Nack,
     Produce,
+    Response,
 )
 from message_queue.metrics import Metrics
 from message_queue.node.step_scheduler import StepScheduler
@@ -83,7 +83,7 @@ This applies only while the client holds at least half its window.
 """
 _EMPTY_POLL_BACKOFF_S = (0.05, 0.2)
 _ERROR_BACKOFF_S = (0.1, 0.5)
-_OK = Answer(200, b'{"status":"ok"}')
+_OK = Response(200, b'{"status":"ok"}')
 
 
 class Streams:
@@ -292,22 +292,22 @@ class _Stream:
         elif isinstance(item, UnsubscribeItem):
             self._get_subscription(item.subscription).task.cancel()
             del self._subscriptions[item.subscription]
-            self._respond(item.cid, Answer(200, b'{"status":"unsubscribed"}'))
+            self._respond(item.cid, Response(200, b'{"status":"unsubscribed"}'))
         else:
             assert_never(item)
 
     def _begin(
         self,
         cid: Cid | None,
-        operation: Direct,
-        done: Callable[[Cid | None, Answer], None] | None = None,
+        operation: DirectOperation,
+        done: Callable[[Cid | None, Response], None] | None = None,
     ) -> None:
         if self._acks_in_flight:
             self._streams.settle()  # Acks that this client sent earlier must not be overtaken.
         self._in_flight += 1
         self._service.begin(operation, partial(done or self._complete, cid))
 
-    def _complete(self, cid: Cid | None, response: Answer) -> None:
+    def _complete(self, cid: Cid | None, response: Response) -> None:
         self._in_flight -= 1
         self._respond(cid, response)
         if self._stopping:
@@ -320,12 +320,12 @@ class _Stream:
     def _fail(self, cid: Cid | None, error: ApiError) -> None:
         self._respond(cid, frames.error_response(error))
 
-    def _on_delivery_acked(self, partition: int, cid: Cid | None, response: Answer) -> None:
+    def _on_delivery_acked(self, partition: int, cid: Cid | None, response: Response) -> None:
         acknowledged, client_response = delivery_ack_response(partition, response)
         self._metrics.acked += acknowledged
         self._complete(cid, client_response)
 
-    def _on_acked(self, cid: Cid | None, response: Answer) -> None:
+    def _on_acked(self, cid: Cid | None, response: Response) -> None:
         self._acks_in_flight -= 1
         self._complete(cid, response)
         if self._deferred:
@@ -340,7 +340,7 @@ class _Stream:
             raise ApiError(429, "Too many subscriptions", limit=MAX_SUBSCRIPTIONS)
         queue = check_name(item.queue, "queue")
         body = b'{"status":"subscribed"}'
-        self._respond(item.cid, Answer(200, body))
+        self._respond(item.cid, Response(200, body))
         self._subscriptions[item.cid] = Subscriber(
             item.cid, queue, item, self._feed, self._on_feeder_done
         )
@@ -359,7 +359,7 @@ class _Stream:
         if self._drained is None:
             delivered = self._service.consume_now(subscription.next_consume())
             if delivered is not None:
-                response = delivered.answer
+                response = delivered.response
                 subscription.credit -= response.messages
                 self._enqueue(frames.encode_delivery(subscription.cid, response), delivered)
         if subscription.credit:
@@ -391,7 +391,7 @@ class _Stream:
             await subscription.wait_for_credit()
             started_s = self._loop.time()
             delivered = await self._service.consume(subscription.next_consume())
-            response = delivered.answer
+            response = delivered.response
             if response.status == 200:
                 subscription.credit -= response.messages
                 self._enqueue(frames.encode_delivery(subscription.cid, response), delivered)
@@ -406,7 +406,7 @@ class _Stream:
 
     # --- Output -----------------------------------------------------------------------------------
 
-    def _respond(self, cid: Cid | None, response: Answer) -> None:
+    def _respond(self, cid: Cid | None, response: Response) -> None:
         if response.status >= 400:
             self._metrics.errors += 1
         if cid is not None or response.status >= 400:

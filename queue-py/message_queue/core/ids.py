@@ -24,7 +24,7 @@ _ID: Final = re.compile(
 """Each message has exactly one valid ID: lowercase, without leading zeros."""
 
 
-class MessageName(NamedTuple):
+class ParsedId(NamedTuple):
     """The partition and LSN that a message ID encodes."""
 
     partition: int
@@ -45,44 +45,44 @@ def unpack_lsn(lsn: int) -> tuple[int, int]:
 
 
 @lru_cache(maxsize=1024)
-def _head(partition: int, epoch: int) -> tuple[bytes, int]:
+def _prefix(partition: int, epoch: int) -> tuple[bytes, int]:
     """Return the prefix that all IDs of a partition and epoch share, and its CRC."""
-    head = b"%x-%x-" % (partition, epoch)
-    return head, crc32(head)
+    prefix = b"%x-%x-" % (partition, epoch)
+    return prefix, crc32(prefix)
 
 
-_PAIRS: Final = [b"%02x" % low for low in range(256)]
-_CHECKS: Final = int.from_bytes(
-    b"".join([((crc32(pair) ^ crc32(b"00")) & 0xFFFF).to_bytes(2) for pair in _PAIRS])
+_HEX_PAIRS: Final = [b"%02x" % low for low in range(256)]
+_CHECKSUM_DELTAS: Final = int.from_bytes(
+    b"".join([((crc32(pair) ^ crc32(b"00")) & 0xFFFF).to_bytes(2) for pair in _HEX_PAIRS])
 )
 """The XOR difference between the checksums of 256 consecutive IDs and the first one's.
 
 It is the same for every block of 256, because a CRC is linear.
 """
-_TAILS: Final = [b"", *[pair + b"-.... " for pair in _PAIRS]]
-RUN_AT_LEAST: Final = 8
+_SUFFIXES: Final = [b"", *[pair + b"-.... " for pair in _HEX_PAIRS]]
+MIN_TABLE_IDS: Final = 8
 """The minimum number of consecutive IDs for which a table of 256 IDs is built."""
-_STEM: Final = -len("ff-ffff")
+_STEM_END: Final = -len("ff-ffff")
 """The IDs in one table are identical up to this index."""
-_MOST_TABLES: Final = 16
+_MAX_TABLES: Final = 16
 
 
 @lru_cache(maxsize=64)
-def _ids_in(partition: int, epoch: int, number: int) -> list[bytes]:
+def _id_table(partition: int, epoch: int, block: int) -> list[bytes]:
     """Build the IDs of the 256 sequence numbers that start at `block` * 256.
 
     These IDs differ only in the last two digits of the sequence number and in the checksum.
     """
-    if not number:
+    if not block:
         return [id_bytes(partition, pack_lsn(epoch, seq)) for seq in range(256)]
-    head, seed = _head(partition, epoch)
-    stem = b"%x" % number
-    check = (crc32(stem + b"00", seed) & 0xFFFF).to_bytes(2)
-    digits = (int.from_bytes(check * 256) ^ _CHECKS).to_bytes(512).hex().encode()
-    text = bytearray((head + stem).join(_TAILS))
+    prefix, seed = _prefix(partition, epoch)
+    stem = b"%x" % block
+    checksum = (crc32(stem + b"00", seed) & 0xFFFF).to_bytes(2)
+    digits = (int.from_bytes(checksum * 256) ^ _CHECKSUM_DELTAS).to_bytes(512).hex().encode()
+    text = bytearray((prefix + stem).join(_SUFFIXES))
     width = len(text) // 256
-    for at in range(4):
-        text[width - 5 + at :: width] = digits[at::4]
+    for digit in range(4):
+        text[width - 5 + digit :: width] = digits[digit::4]
     return bytes(text).split()
 
 
@@ -90,12 +90,12 @@ def ids_of(partition: int, first: int, count: int) -> list[bytes]:
     """Return the IDs of `count` consecutive LSNs of one epoch, as bytes."""
     if count == 1:
         return [id_bytes(partition, first)]
-    if count < RUN_AT_LEAST:
+    if count < MIN_TABLE_IDS:
         return [id_bytes(partition, lsn) for lsn in range(first, first + count)]
     epoch, seq = unpack_lsn(first)
     ids: list[bytes] = []
     while count > 0:
-        part = _ids_in(partition, epoch, seq >> 8)[seq & 255 : (seq & 255) + count]
+        part = _id_table(partition, epoch, seq >> 8)[seq & 255 : (seq & 255) + count]
         ids += part
         seq += len(part)
         count -= len(part)
@@ -103,34 +103,34 @@ def ids_of(partition: int, first: int, count: int) -> list[bytes]:
 
 
 @lru_cache(maxsize=64)
-def _names_in(partition: int, epoch: int, number: int) -> dict[str, MessageName]:
+def _parse_table(partition: int, epoch: int, block: int) -> dict[str, ParsedId]:
     """Map each ID in `_id_table` to its parsed form."""
-    first = pack_lsn(epoch, number << 8)
-    ids = _ids_in(partition, epoch, number)
+    first = pack_lsn(epoch, block << 8)
+    ids = _id_table(partition, epoch, block)
     return {
-        name.decode(): MessageName(partition, first + low)
+        name.decode(): ParsedId(partition, first + low)
         for low, name in enumerate(ids)
-        if number or low  # Sequence numbers start at 1.
+        if block or low  # Sequence numbers start at 1.
     }
 
 
-def parse_ids(texts: Sequence[str]) -> list[MessageName | None]:
+def parse_ids(texts: Sequence[str]) -> list[ParsedId | None]:
     """Parse many IDs, using a lookup table for those that are close together."""
-    if len(texts) < RUN_AT_LEAST:
+    if len(texts) < MIN_TABLE_IDS:
         return list(map(parse_id, texts))
-    names: list[MessageName | None] = []
-    known: dict[str, MessageName] = {}
+    names: list[ParsedId | None] = []
+    table: dict[str, ParsedId] = {}
     # Building a table costs as much as parsing a hundred IDs. Build one only for a block that many
     # of the IDs belong to, and limit the number of tables per call.
-    worth = max(RUN_AT_LEAST, len(texts) // _MOST_TABLES)
-    neighbours = Counter([text[:_STEM] for text in texts])
+    min_neighbors = max(MIN_TABLE_IDS, len(texts) // _MAX_TABLES)
+    neighbors = Counter([text[:_STEM_END] for text in texts])
     for text in texts:
-        name = known.get(text)
+        name = table.get(text)
         if name is None:
             name = parse_id(text)
-            if name is not None and neighbours[text[:_STEM]] >= worth:
+            if name is not None and neighbors[text[:_STEM_END]] >= min_neighbors:
                 epoch, seq = unpack_lsn(name.lsn)
-                known = _names_in(name.partition, epoch, seq >> 8)
+                table = _parse_table(name.partition, epoch, seq >> 8)
         names.append(name)
     return names
 
@@ -142,24 +142,24 @@ def message_id(partition: int, lsn: int) -> str:
 
 def id_bytes(partition: int, lsn: int) -> bytes:
     """Return `message_id` as ASCII bytes, ready to be inserted into JSON."""
-    head, seed = _head(partition, lsn >> SEQ_BITS)
+    prefix, seed = _prefix(partition, lsn >> SEQ_BITS)
     seq = b"%x" % (lsn & _SEQ_MASK)
-    return b"%b%b-%04x" % (head, seq, crc32(seq, seed) & 0xFFFF)
+    return b"%b%b-%04x" % (prefix, seq, crc32(seq, seed) & 0xFFFF)
 
 
-def parse_id(text: str) -> MessageName | None:
+def parse_id(text: str) -> ParsedId | None:
     """Parse a message ID. Return None if it is malformed or its checksum is wrong."""
-    found = _ID.fullmatch(text)
-    if found is None:
+    match = _ID.fullmatch(text)
+    if match is None:
         return None
-    partition, digits, seq, check = found.groups()
+    partition, digits, seq, checksum = match.groups()
     epoch = int(digits, 16)
-    if epoch > MAX_EPOCH or int(check, 16) != crc32(text[:-5].encode()) & 0xFFFF:
+    if epoch > MAX_EPOCH or int(checksum, 16) != crc32(text[:-5].encode()) & 0xFFFF:
         return None
-    return MessageName(int(partition, 16), epoch << SEQ_BITS | int(seq, 16))
+    return ParsedId(int(partition, 16), epoch << SEQ_BITS | int(seq, 16))
 
 
-def delivery_text(partition: int, runs: Iterable[tuple[int, int, int, int]]) -> str:
+def format_batch_receipt(partition: int, runs: Iterable[tuple[int, int, int, int]]) -> str:
     """Encode the receipt for a delivery of several messages.
 
     Args:
@@ -167,16 +167,16 @@ def delivery_text(partition: int, runs: Iterable[tuple[int, int, int, int]]) -> 
         runs: One (first LSN, count, leader epoch, attempt) tuple for each run of consecutive
             messages.
     """
-    return ".".join([_run_text(partition, *run) for run in runs])
+    return ".".join([_format_run(partition, *run) for run in runs])
 
 
-def _run_text(partition: int, first: int, count: int, leader_epoch: int, attempt: int) -> str:
+def _format_run(partition: int, first: int, count: int, leader_epoch: int, attempt: int) -> str:
     epoch, seq = unpack_lsn(first)
     text = b"%x-%x-%x-%x-%x-%x" % (partition, epoch, seq, count, leader_epoch, attempt)
     return f"{text.decode()}-{crc32(text) & 0xFFFF:04x}"
 
 
-def parse_delivery(text: str) -> tuple[int, list[tuple[int, int, int, int]]] | None:
+def parse_batch_receipt(text: str) -> tuple[int, list[tuple[int, int, int, int]]] | None:
     """Parse the output of `format_batch_receipt` into (partition, runs), or None if invalid."""
     runs: list[tuple[int, int, int, int]] = []
     partitions: set[int] = set()
@@ -193,7 +193,7 @@ def parse_delivery(text: str) -> tuple[int, list[tuple[int, int, int, int]]] | N
         if not (seq > 0 and count > 0 and seq + count - 1 <= _SEQ_MASK and attempt > 0):
             return None
         # Accept only the canonical spelling. This also verifies the checksum.
-        if part != _run_text(partition, pack_lsn(epoch, seq), count, leader_epoch, attempt):
+        if part != _format_run(partition, pack_lsn(epoch, seq), count, leader_epoch, attempt):
             return None
         partitions.add(partition)
         runs.append((pack_lsn(epoch, seq), count, leader_epoch, attempt))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from message_queue.core.messages import Ack, LogEntry, Put, ReplicaStatus, one_by_one
+from message_queue.core.messages import Ack, LogEntry, Put, ReplicaStatus, expand_runs
 from message_queue.core.replication import PartitionState, Replicator
 from message_queue.core.sequence_sets import Intervals, SequenceSet
 
@@ -37,7 +37,7 @@ def check_node(node: Replicator) -> None:
         if leadership is not None:
             epoch, last = leadership.epoch, leadership.last
             assert leadership.committed <= last, f"{where}: committed what was never appended"
-            assert leadership.own <= last, f"{where}: synced records that were never appended"
+            assert leadership.own_match <= last, f"{where}: synced records that were never appended"
             assert state.sealed == epoch, f"{where}: leads an epoch that it has not sealed"
             assert state.current_epoch == epoch, f"{where}: leads an outdated epoch"
 
@@ -64,19 +64,19 @@ class CommitHistory:
         self._entries: dict[tuple[int, int, int], LogEntry] = {}
         self._puts: dict[int, SequenceSet] = {}
         self._acked: dict[int, Intervals] = {}
-        self._asked: dict[int, Intervals] = {}
+        self._proposed_acks: dict[int, Intervals] = {}
         self._committed: dict[int, Intervals] = {}
 
     def proposed(self, partition: int, epoch: int, entries: Iterable[LogEntry]) -> None:
         """Record entries that a leader appended, and assert that no LSN is assigned twice."""
-        for entry in one_by_one(entries):
+        for entry in expand_runs(entries):
             key = (partition, epoch, entry.seq)
             assert key not in self._entries, f"LSN {key} was assigned twice"
             self._entries[key] = entry
             if isinstance(entry, Ack):
-                asked = self._asked.setdefault(partition, Intervals())
+                proposed_acks = self._proposed_acks.setdefault(partition, Intervals())
                 for span in entry.targets:
-                    asked.add(*span)
+                    proposed_acks.add(*span)
 
     def committed(
         self,
@@ -94,14 +94,14 @@ class CommitHistory:
         majority at the time. Each replica set in `groups` must have the records on a majority.
         """
         span = (epoch, first, upto)
-        have = {
+        durable_nodes = {
             node
             for node, states in durable.items()
             if any(state.records.context.within(span) == (span,) for state in states)
         }
         for group in groups:
-            assert sum(node in have for node in group) > len(group) // 2, (
-                f"partition {partition}: {span} committed, durable on {have} of {group} only"
+            assert sum(node in durable_nodes for node in group) > len(group) // 2, (
+                f"partition {partition}: {span} committed, durable on {durable_nodes} of {group} only"
             )
         self._committed.setdefault(partition, Intervals()).add(*span)
         for seq in range(first, upto + 1):
@@ -114,7 +114,7 @@ class CommitHistory:
                 case _:
                     pass
 
-    def gained(self, partition: int, state: PartitionState) -> None:
+    def check_new_leader(self, partition: int, state: PartitionState) -> None:
         """Assert that a new leader has every committed record and holds no acked message."""
         for span in self._committed.get(partition, Intervals()).spans():
             assert state.records.context.within(span) == (span,), (
@@ -122,11 +122,11 @@ class CommitHistory:
             )
         acked = self._acked.get(partition, Intervals())
         for span in state.held.spans():
-            back = acked.within(span)
-            assert not back, f"partition {partition}: {back} reappeared after being acked"
-        asked = self._asked.get(partition, Intervals())
-        for span in self._puts.get(partition, SequenceSet()).minus(state.held).spans():
-            known = asked.within(span)
+            restored = acked.within(span)
+            assert not restored, f"partition {partition}: {restored} reappeared after being acked"
+        proposed_acks = self._proposed_acks.get(partition, Intervals())
+        for span in self._puts.get(partition, SequenceSet()).difference(state.held).spans():
+            known = proposed_acks.within(span)
             gone = sum(last - first + 1 for _, first, last in known)
             assert gone == span[2] - span[1] + 1, (
                 f"partition {partition}: {span} is lost without an ack"
@@ -136,5 +136,5 @@ class CommitHistory:
         """Assert that a serving leader holds no message that was acked."""
         acked = self._acked.get(partition, Intervals())
         for span in state.held.spans():
-            back = acked.within(span)
-            assert not back, f"partition {partition}: {back} is held again after its ack"
+            restored = acked.within(span)
+            assert not restored, f"partition {partition}: {restored} is held again after its ack"

@@ -37,7 +37,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from message_queue.core.sequence_sets import (
-    CHUNK,
+    CHUNK_SIZE,
     Chunks,
     Count,
     Intervals,
@@ -195,7 +195,7 @@ class Summary(Struct, frozen=True, array_like=True):
     replicas: tuple[Position, ...] = ()
     # The previous replicas during a joint quorum, which needs a majority of both sets. Otherwise
     # empty.
-    before: tuple[Position, ...] = ()
+    old_replicas: tuple[Position, ...] = ()
 
 
 # Peer messages
@@ -209,13 +209,13 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=1):
     """
 
     beat: Count  # The sender's round number, which the reply echoes.
-    heard: Count  # The receiver's incarnation as known to the sender, or 0.
+    peer_incarnation: Count  # The receiver's incarnation as known to the sender, or 0.
     cluster_ms: Count  # The sender's cluster time.
     leads: tuple[tuple[PartitionId, Count], ...]  # (partition, epoch) of elections won.
-    stands: tuple[tuple[PartitionId, Count], ...]  # The same, for open elections.
+    candidacies: tuple[tuple[PartitionId, Count], ...]  # The same, for open elections.
     ring: Count = 0  # The version of the sender's ring.
     moving: tuple[PartitionId, ...] = ()  # Led partitions that are not yet in place.
-    full_ms: Count = 0  # See `ClusterClock.uncapped_ms`.
+    uncapped_ms: Count = 0  # See `ClusterClock.uncapped_ms`.
 
 
 @final
@@ -223,11 +223,11 @@ class HeartbeatReply(Struct, frozen=True, array_like=True, tag=2):
     """A reply that renews all leases in the heartbeat for `lease_ms`, except those in `refused`."""
 
     beat: Count
-    heard: Count
+    peer_incarnation: Count
     cluster_ms: Count
     refused: tuple[tuple[PartitionId, Count, Count], ...]  # (partition, requested, current epoch)
     ring: Count = 0
-    full_ms: Count = 0
+    uncapped_ms: Count = 0
 
 
 class PreVote(Struct, frozen=True, array_like=True, tag=3):
@@ -250,7 +250,7 @@ class PreVoteReply(Struct, frozen=True, array_like=True, tag=4):
     status: ReplicaStatus
     sealed: Count = 0  # This and the next two fields are as in `Summary`.
     replicas: tuple[Position, ...] = ()
-    before: tuple[Position, ...] = ()
+    old_replicas: tuple[Position, ...] = ()
 
 
 class RequestVote(Struct, frozen=True, array_like=True, tag=5):
@@ -543,18 +543,18 @@ record_decoder: Final[msgspec.msgpack.Decoder[LogRecord]] = msgspec.msgpack.Deco
 
 
 SIZE_BYTES: Final = 4
-_SIZES: Final = "I"
+_SIZE_TYPECODE: Final = "I"
 
 
 def put_entry(seq: int, meta: bytes, bodies: Sequence[bytes]) -> Put | Puts:
     """Build the entry that stores `bodies` under consecutive sequence numbers from `seq`."""
     if len(bodies) == 1:
         return Put(seq, meta, bodies[0])
-    sizes = array(_SIZES, map(len, bodies))
-    return Puts(seq, meta, _swapped(sizes).tobytes(), b"".join(bodies))
+    sizes = array(_SIZE_TYPECODE, map(len, bodies))
+    return Puts(seq, meta, _swap_if_big_endian(sizes).tobytes(), b"".join(bodies))
 
 
-def count(entry: LogEntry) -> int:
+def seq_count(entry: LogEntry) -> int:
     """Return how many sequence numbers an entry occupies."""
     return len(entry.sizes) // SIZE_BYTES if type(entry) is Puts else 1
 
@@ -568,9 +568,9 @@ def last_seq(entry: LogEntry) -> int:
 
 def sizes_of(puts: Puts) -> array[int]:
     """Return the size of each body in a run."""
-    sizes = array(_SIZES)
+    sizes = array(_SIZE_TYPECODE)
     sizes.frombytes(puts.sizes)
-    return _swapped(sizes)
+    return _swap_if_big_endian(sizes)
 
 
 def bodies_of(puts: Puts) -> list[bytes]:
@@ -579,7 +579,7 @@ def bodies_of(puts: Puts) -> list[bytes]:
     return [bodies[end - size : end] for end, size in zip(accumulate(sizes), sizes, strict=True)]
 
 
-def one_by_one(entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
+def expand_runs(entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
     """Yield the entries, with each run expanded into individual puts."""
     for entry in entries:
         if type(entry) is Puts:
@@ -599,7 +599,7 @@ def well_formed_run(puts: Puts) -> bool:
     )
 
 
-def _swapped(sizes: array[int]) -> array[int]:
+def _swap_if_big_endian(sizes: array[int]) -> array[int]:
     """Convert between native byte order and the little-endian order of the log and the wire."""
     if sys.byteorder == "big":
         sizes.byteswap()
@@ -609,33 +609,33 @@ def _swapped(sizes: array[int]) -> array[int]:
 # Validation of peer messages
 
 
-def plausible_summary(summary: Summary, below: int) -> bool:
+def is_valid_summary(summary: Summary, max_epoch: int) -> bool:
     """Check that a summary is well formed, ends by `max_epoch` and holds only covered LSNs."""
     if not well_formed(summary.context) or not well_formed_chunks(summary.held):
         return False
-    if summary.context and summary.context[-1][0] > below:
+    if summary.context and summary.context[-1][0] > max_epoch:
         return False
     context = Intervals(summary.context)
     for epoch, number, raw in summary.held:
-        base = number * CHUNK
-        bare = int.from_bytes(raw, "little")
-        for _, first, last in context.within((epoch, base, base + CHUNK - 1)):
-            bare &= ~mask(first - base, last - base)
-        if bare:
+        base = number * CHUNK_SIZE
+        uncovered = int.from_bytes(raw, "little")
+        for _, first, last in context.within((epoch, base, base + CHUNK_SIZE - 1)):
+            uncovered &= ~mask(first - base, last - base)
+        if uncovered:
             return False
-    if not _plausible_replicas(summary.replicas, summary.before):
+    if not _is_valid_replica_set(summary.replicas, summary.old_replicas):
         return False
-    return all(setting.epoch <= below for setting in summary.settings)
+    return all(setting.epoch <= max_epoch for setting in summary.settings)
 
 
-def _plausible_replicas(replicas: tuple[int, ...], before: tuple[int, ...]) -> bool:
+def _is_valid_replica_set(replicas: tuple[int, ...], old_replicas: tuple[int, ...]) -> bool:
     """Check that both sets are small and distinct, and that a joint quorum has new replicas."""
-    if before and not replicas:
+    if old_replicas and not replicas:
         return False
-    return all(len(s) <= MAX_MEMBERS and len(set(s)) == len(s) for s in (replicas, before))
+    return all(len(s) <= MAX_MEMBERS and len(set(s)) == len(s) for s in (replicas, old_replicas))
 
 
-def plausible_ring(ring: Membership) -> bool:
+def is_valid_ring(ring: Membership) -> bool:
     """Check that the transitions in `placement.membership` could have produced this ring."""
     positions = [position for position, _ in ring.members]
     leaving = ring.leaving
@@ -650,7 +650,7 @@ def plausible_ring(ring: Membership) -> bool:
     )
 
 
-def _plausible_append(message: Append) -> bool:
+def _is_valid_append(message: Append) -> bool:
     entries = message.entries
     if not entries:
         return False
@@ -670,39 +670,41 @@ def _plausible_append(message: Append) -> bool:
     return True
 
 
-def plausible(sender: int, message: PeerMessage) -> bool:
+def is_valid_message(sender: int, message: PeerMessage) -> bool:
     """Check a message from the authenticated node `sender`. Invalid messages must be ignored."""
     if type(message) is AppendReply:  # Test the most frequent types first.
         return True
     if type(message) is Append:
         epoch = message.epoch
-        return epoch > 0 and leader_of(epoch) == sender and _plausible_append(message)
+        return epoch > 0 and leader_of(epoch) == sender and _is_valid_append(message)
     match message:
-        case Heartbeat(_, _, _, leads, stands):
-            return all(leader_of(epoch) == sender and epoch > 0 for _, epoch in (*leads, *stands))
+        case Heartbeat(_, _, _, leads, candidacies):
+            return all(
+                leader_of(epoch) == sender and epoch > 0 for _, epoch in (*leads, *candidacies)
+            )
         case HeartbeatReply() | PreVote() | Refusal() | ReleaseRequest():
             return True
-        case PreVoteReply(_, _, _, _, _, sealed, replicas, before):
-            return _plausible_replicas(replicas, before) and (sealed > 0 or not replicas)
+        case PreVoteReply(_, _, _, _, _, sealed, replicas, old_replicas):
+            return _is_valid_replica_set(replicas, old_replicas) and (sealed > 0 or not replicas)
         case RecoveryRequest() | RecoveryReply():
             return True
         case RequestVote(_, epoch):
             return epoch > 0 and leader_of(epoch) == sender
         case Vote(_, epoch, _, summary):
-            return plausible_summary(summary, epoch)
+            return is_valid_summary(summary, epoch)
         case Pull(_, _, wanted):
             return well_formed(wanted)
         case Copies(_, _, copies, missing):
             return well_formed(missing) and all(c.seq > 0 and c.epoch > 0 for c in copies)
         case Seal(_, epoch, _, summary):
-            return epoch > 0 and leader_of(epoch) == sender and plausible_summary(summary, epoch)
+            return epoch > 0 and leader_of(epoch) == sender and is_valid_summary(summary, epoch)
         case TransferLeadership(_, epoch, _, _, target):
-            return leader_of(epoch) == sender and _plausible_replicas(target, ())
+            return leader_of(epoch) == sender and _is_valid_replica_set(target, ())
         case ConsumerLeases(_, epoch):
             return leader_of(epoch) == sender
         case Release(_, epoch, _, replicas):
             return leader_of(epoch) == sender and bool(replicas) and sender in replicas
         case RingUpdate(ring):
-            return plausible_ring(ring)
+            return is_valid_ring(ring)
         case _:
             assert_never(message)

@@ -19,7 +19,7 @@ from message_queue.core.sequence_sets import Count
 
 MAX_BATCH: Final = 1000
 MAX_RUNS: Final = 64
-MAX_ANSWER_BYTES: Final = 4 << 20
+MAX_RESPONSE_BYTES: Final = 4 << 20
 """The approximate limit on the message bodies in one response.
 
 A consumer that requests more receives fewer messages, but always at least one.
@@ -69,7 +69,7 @@ class Consume(Struct, frozen=True, array_like=True, tag=2):
     """An operation that leases up to `limit` messages, waiting up to `wait_ms` for the first."""
 
     queue: Name
-    most: Annotated[int, Meta(ge=1, le=MAX_BATCH)] = 1
+    limit: Annotated[int, Meta(ge=1, le=MAX_BATCH)] = 1
     batch: bool = False
     """Whether the client passed `max` and therefore expects `messages`."""
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 0
@@ -120,7 +120,7 @@ class Extend(Struct, frozen=True, array_like=True, tag=5):
     """
 
 
-class Show(Struct, frozen=True, array_like=True, tag=6):
+class ShowQueue(Struct, frozen=True, array_like=True, tag=6):
     """An operation that returns the statistics and settings of one queue."""
 
     queue: Name
@@ -130,7 +130,7 @@ class Peek(Struct, frozen=True, array_like=True, tag=7):
     """An operation that returns messages without leasing them."""
 
     queue: Name
-    most: Annotated[int, Meta(ge=1, le=MAX_BATCH)] = 1
+    limit: Annotated[int, Meta(ge=1, le=MAX_BATCH)] = 1
     state: Literal["ready", "in_flight", "delayed"] = "ready"
 
 
@@ -156,7 +156,7 @@ class Redrive(Struct, frozen=True, array_like=True, tag=10):
 
     queue: Name
     source: Name | None = None
-    most: Annotated[int, Meta(ge=1)] | None = None
+    limit: Annotated[int, Meta(ge=1)] | None = None
     """None means all dead letters that are currently in the queue."""
 
 
@@ -192,7 +192,7 @@ class SettleRuns(Struct, frozen=True, array_like=True, tag=13):
     runs: Annotated[tuple[Run, ...], Meta(min_length=1, max_length=MAX_RUNS)]
 
 
-Direct = Produce | Settle | SettleRuns | Nack | Extend
+DirectOperation = Produce | Settle | SettleRuns | Nack | Extend
 """Operations that never wait for a message to arrive, so they need no cancellation."""
 
 Operation = (
@@ -202,7 +202,7 @@ Operation = (
     | SettleRuns
     | Nack
     | Extend
-    | Show
+    | ShowQueue
     | Peek
     | Configure
     | Purge
@@ -212,7 +212,7 @@ Operation = (
 )
 
 
-def target_of(op: Operation) -> int:
+def target_partition(op: Operation) -> int:
     """Return the partition that handles an operation, or `RING_PARTITION` if no queue is involved."""
     if type(op) is Produce or type(op) is Consume:
         return partition_of(op.queue)
@@ -221,7 +221,7 @@ def target_of(op: Operation) -> int:
     return RING_PARTITION if isinstance(op, (ListQueues, ChangeRing)) else partition_of(op.queue)
 
 
-class Answer(Struct, frozen=True, array_like=True):
+class Response(Struct, frozen=True, array_like=True):
     """The response to an operation.
 
     `body` is the JSON for the client. For `Settle` and `SettleRuns` it is msgpack instead.
@@ -237,7 +237,7 @@ class Answer(Struct, frozen=True, array_like=True):
     """For a delivery of several messages, a receipt that acks all of them (see `SettleRuns`)."""
 
 
-OnReply = Callable[[Answer | None], None]
+ResponseCallback = Callable[[Response | None], None]
 """Called once with the leader's response.
 
 None means that the node is no longer the leader and did nothing.
@@ -249,11 +249,11 @@ Cancel = Callable[[], None]
 class Delivered(Struct, frozen=True):
     """The response to a `Consume`. Call `undo` to release the messages if it cannot be sent."""
 
-    answer: Answer
+    response: Response
     undo: Cancel = lambda: None
 
 
-class Results(Struct, frozen=True, array_like=True):
+class AckStatuses(Struct, frozen=True, array_like=True):
     """The status of each LSN in a `Settle`: 200, 404 or 409."""
 
     statuses: tuple[int, ...]
@@ -269,16 +269,16 @@ class SettledRuns(Struct, frozen=True, array_like=True):
     """The LSNs that were never issued."""
 
 
-ONE_ACKED: Final = Answer(200, msgspec.msgpack.encode(Results((200,))))
+ONE_ACKED: Final = Response(200, msgspec.msgpack.encode(AckStatuses((200,))))
 """The prebuilt response for the common case of one successful ack."""
-results_decoder: Final = msgspec.msgpack.Decoder(Results)
+ack_statuses_decoder: Final = msgspec.msgpack.Decoder(AckStatuses)
 settled_runs_decoder: Final = msgspec.msgpack.Decoder(SettledRuns)
 _json = msgspec.json.Encoder()
 
 
-def refusal(status: int, error: str, retry_after_s: int = 0, **details: object) -> Answer:
+def error_response(status: int, error: str, retry_after_s: int = 0, **details: object) -> Response:
     """Build an error response whose JSON body contains `error` and `details`."""
-    return Answer(status, _json.encode({"error": error, **details}), retry_after_s)
+    return Response(status, _json.encode({"error": error, **details}), retry_after_s)
 
 
 # Forwarding between nodes
@@ -289,7 +289,7 @@ IN_ORDER: Final = 1
 
 If the leader rejected one of those, it rejects this one too.
 """
-ANEW: Final = 2
+RESUME_ORDER: Final = 2
 """The sender has seen the rejections and is resending from the first rejected operation, so the
 leader accepts its ordered operations again.
 """
@@ -301,19 +301,19 @@ class Forward(Struct, frozen=True, array_like=True, tag=101):
 
     number: Count
     operation: Operation
-    order: Annotated[int, Meta(ge=0, le=ANEW)] = 0
+    order: Annotated[int, Meta(ge=0, le=RESUME_ORDER)] = 0
 
 
 @final
-class Forwarded(Struct, frozen=True, array_like=True, tag=102):
+class ForwardResponse(Struct, frozen=True, array_like=True, tag=102):
     """The response to a `Forward`. None means that the node is not the leader and did nothing."""
 
     number: Count
-    answer: Answer | None
+    response: Response | None
 
 
 @final
-class ForwardEnded(Struct, frozen=True, array_like=True, tag=103):
+class ForwardCancel(Struct, frozen=True, array_like=True, tag=103):
     """A notice that the client of a `Forward` disconnected.
 
     The leader ends the client's wait and releases any messages leased to it.
@@ -322,14 +322,14 @@ class ForwardEnded(Struct, frozen=True, array_like=True, tag=103):
     number: Count
 
 
-NodeMessage = Forward | Forwarded | ForwardEnded
+NodeMessage = Forward | ForwardResponse | ForwardCancel
 
 
-def unknown_outcome(error: str) -> Answer:
+def unknown_outcome(error: str) -> Response:
     """Build a 503 for an operation that may have taken effect, so a retry could apply it twice."""
-    return refusal(503, error, retry_after_s=1, definite=False)
+    return error_response(503, error, retry_after_s=1, definite=False)
 
 
-def certain_refusal(error: str, detail: str = "") -> Answer:
+def definite_failure(error: str, detail: str = "") -> Response:
     """Build a 503 for an operation that certainly had no effect."""
-    return refusal(503, error, 1, definite=True, **({"detail": detail} if detail else {}))
+    return error_response(503, error, 1, definite=True, **({"detail": detail} if detail else {}))

@@ -31,14 +31,14 @@ Each chunk is (epoch, n, bits), where bit i stands for seq n * 1024 + i. Chunks 
 and then by n. A million consecutive sequence numbers take at most 130 KB.
 """
 
-CHUNK = 1024
-FULL = (1 << CHUNK) - 1
+CHUNK_SIZE = 1024
+FULL_CHUNK = (1 << CHUNK_SIZE) - 1
 _first = itemgetter(0)
 
 
 def mask(low: int, high: int) -> int:
     """Return a mask of the bits `low` to `high` inclusive, clipped to one chunk."""
-    upto = (2 << high) - 1 if high < CHUNK else FULL
+    upto = (2 << high) - 1 if high < CHUNK_SIZE else FULL_CHUNK
     return upto >> low << low if low > 0 else upto
 
 
@@ -139,19 +139,19 @@ class SequenceSet:
         chunks = self._epochs.get(epoch)
         if chunks is None:
             return ()
-        gone: list[Span] = []
-        for number in self._numbers(chunks, first, last):
+        removed: list[Span] = []
+        for number in self._chunk_numbers(chunks, first, last):
             bits = chunks.get(number, 0)
             base = number << 10
             hit = bits & mask(first - base, last - base)
             if hit:
-                gone.extend(runs_in(epoch, base, hit))
+                removed.extend(runs_in(epoch, base, hit))
                 self._count -= hit.bit_count()
                 self._store(epoch, chunks, number, bits ^ hit)
-        return joined(gone)
+        return join_spans(removed)
 
     @staticmethod
-    def _numbers(chunks: dict[int, int], first: int, last: int) -> Iterable[int]:
+    def _chunk_numbers(chunks: dict[int, int], first: int, last: int) -> Iterable[int]:
         """Return the numbers of the chunks that `first` to `last` may overlap.
 
         A malicious span can be extremely wide, so never iterate over more chunks than exist.
@@ -167,12 +167,12 @@ class SequenceSet:
         chunks = self._epochs.get(epoch)
         if chunks is None:
             return ()
-        out: list[Span] = []
-        for number in self._numbers(chunks, first, last):
+        result: list[Span] = []
+        for number in self._chunk_numbers(chunks, first, last):
             base = number << 10
             hit = chunks.get(number, 0) & mask(first - base, last - base)
-            out.extend(runs_in(epoch, base, hit))
-        return joined(out)
+            result.extend(runs_in(epoch, base, hit))
+        return join_spans(result)
 
     def outside(self, spans: Spans) -> Spans:
         """Return the parts of `spans` that are not in the set."""
@@ -180,36 +180,36 @@ class SequenceSet:
 
     def runs(self) -> Iterator[Span]:
         """Yield the maximal spans of consecutive LSNs in ascending order."""
-        held: Span | None = None
+        pending: Span | None = None
         for epoch in sorted(self._epochs):
             chunks = self._epochs[epoch]
             for number in sorted(chunks):
                 for run in runs_in(epoch, number << 10, chunks[number]):
-                    if held is not None and held[0] == epoch and held[2] + 1 == run[1]:
-                        held = (epoch, held[1], run[2])
+                    if pending is not None and pending[0] == epoch and pending[2] + 1 == run[1]:
+                        pending = (epoch, pending[1], run[2])
                         continue
-                    if held is not None:
-                        yield held
-                    held = run
-        if held is not None:
-            yield held
+                    if pending is not None:
+                        yield pending
+                    pending = run
+        if pending is not None:
+            yield pending
 
     def spans(self) -> Spans:
         """Return the set in the `Spans` wire format."""
         return tuple(self.runs())
 
-    def first(self, most: int) -> list[tuple[int, int]]:
+    def first(self, limit: int) -> list[tuple[int, int]]:
         """Return up to `limit` of the smallest LSNs. O(chunks + limit)."""
         found: list[tuple[int, int]] = []
         for epoch in sorted(self._epochs):
             chunks = self._epochs[epoch]
             for number in sorted(chunks):
-                found += islice(_lsns_in(epoch, number << 10, chunks[number]), most - len(found))
-                if len(found) >= most:
+                found += islice(_lsns_in(epoch, number << 10, chunks[number]), limit - len(found))
+                if len(found) >= limit:
                     return found
         return found
 
-    def after(self, epoch: int, seq: int, most: int) -> list[Span]:
+    def after(self, epoch: int, seq: int, limit: int) -> list[Span]:
         """Return up to `limit` of the LSNs that follow (epoch, seq), as sorted spans. O(chunks)."""
         found: list[Span] = []
         for e in sorted(at for at in self._epochs if at >= epoch):
@@ -219,34 +219,34 @@ class SequenceSet:
                 base = number << 10
                 bits = chunks[number] & ~((1 << max(0, low - base)) - 1)
                 for _, first, last in runs_in(e, base, bits):
-                    last = min(last, first + most - 1)
+                    last = min(last, first + limit - 1)
                     found.append((e, first, last))
-                    most -= last - first + 1
-                    if not most:
+                    limit -= last - first + 1
+                    if not limit:
                         return found
         return found
 
-    def take_first(self, most: int, below: tuple[int, int] | None = None) -> list[Span]:
+    def take_first(self, limit: int, below: tuple[int, int] | None = None) -> list[Span]:
         """Remove up to `limit` of the smallest LSNs and return them as sorted spans.
 
         If `below` is given, only smaller LSNs are removed.
         """
         taken: list[Span] = []
-        while most and self._epochs:
+        while limit and self._epochs:
             epoch = min(self._epochs)
             chunks = self._epochs[epoch]
             number = min(chunks)
             bits = chunks[number]
             _, first, last = next(runs_in(epoch, number << 10, bits))
-            last = min(last, first + most - 1)
+            last = min(last, first + limit - 1)
             if below is not None:
                 if (epoch, first) >= below:
                     break
                 if epoch == below[0]:
                     last = min(last, below[1] - 1)
-            gone = mask(first & 1023, last & 1023)
-            self._store(epoch, chunks, number, bits ^ gone)
-            most -= last - first + 1
+            removed = mask(first & 1023, last & 1023)
+            self._store(epoch, chunks, number, bits ^ removed)
+            limit -= last - first + 1
             self._count -= last - first + 1
             taken.append((epoch, first, last))
         return taken
@@ -264,7 +264,7 @@ class SequenceSet:
         epoch, seq = unpack_lsn(lsn)
         return self._epochs.get(epoch, {}).get(seq >> 10, 0)
 
-    def numbered(self) -> Iterator[tuple[int, int, int]]:
+    def iter_chunks(self) -> Iterator[tuple[int, int, int]]:
         """Yield (epoch, number, bits) for every chunk in ascending order."""
         for epoch in sorted(self._epochs):
             for number, bits in sorted(self._epochs[epoch].items()):
@@ -279,7 +279,7 @@ class SequenceSet:
         )
 
     @classmethod
-    def of(cls, chunks: Iterable[Chunk]) -> SequenceSet:
+    def from_chunks(cls, chunks: Iterable[Chunk]) -> SequenceSet:
         """Build a set from the `Chunks` wire format."""
         lsns = cls()
         for epoch, number, raw in chunks:
@@ -296,38 +296,38 @@ class SequenceSet:
 
     def copy(self) -> SequenceSet:
         """Return an independent copy."""
-        twin = SequenceSet()
-        twin._epochs = {epoch: dict(chunks) for epoch, chunks in self._epochs.items()}
-        twin._count = self._count
-        return twin
+        duplicate = SequenceSet()
+        duplicate._epochs = {epoch: dict(chunks) for epoch, chunks in self._epochs.items()}
+        duplicate._count = self._count
+        return duplicate
 
     def update(self, other: SequenceSet) -> None:
         """Add all LSNs of another set."""
         for epoch, chunks in other._epochs.items():
-            mine = self._epochs.setdefault(epoch, {})
+            own_chunks = self._epochs.setdefault(epoch, {})
             for number, bits in chunks.items():
-                old = mine.get(number, 0)
+                old = own_chunks.get(number, 0)
                 self._count += (bits & ~old).bit_count()
-                mine[number] = old | bits
+                own_chunks[number] = old | bits
 
-    def minus(self, other: SequenceSet) -> SequenceSet:
+    def difference(self, other: SequenceSet) -> SequenceSet:
         """Return a new set with the LSNs that are not in `other`."""
-        out = SequenceSet()
+        result = SequenceSet()
         for epoch, chunks in self._epochs.items():
-            theirs = other._epochs.get(epoch, {})
-            kept = {
+            other_chunks = other._epochs.get(epoch, {})
+            remaining = {
                 number: left
                 for number, bits in chunks.items()
-                if (left := bits & ~theirs.get(number, 0))
+                if (left := bits & ~other_chunks.get(number, 0))
             }
-            if kept:
-                out._epochs[epoch] = kept
-                out._count += sum(bits.bit_count() for bits in kept.values())
-        return out
+            if remaining:
+                result._epochs[epoch] = remaining
+                result._count += sum(bits.bit_count() for bits in remaining.values())
+        return result
 
-    def common(self, other: SequenceSet) -> SequenceSet:
+    def intersection(self, other: SequenceSet) -> SequenceSet:
         """Return a new set with the LSNs that are also in `other`."""
-        return self.minus(self.minus(other))
+        return self.difference(self.difference(other))
 
 
 class Intervals:
@@ -385,17 +385,17 @@ class Intervals:
         runs = self._epochs.get(epoch)
         if runs is None:
             return
-        left: list[list[int]] = []
+        remaining: list[list[int]] = []
         for low, high in runs:
             if high < first or low > last:
-                left.append([low, high])
+                remaining.append([low, high])
                 continue
             if low < first:
-                left.append([low, first - 1])
+                remaining.append([low, first - 1])
             if high > last:
-                left.append([last + 1, high])
-        if left:
-            self._epochs[epoch] = left
+                remaining.append([last + 1, high])
+        if remaining:
+            self._epochs[epoch] = remaining
         else:
             del self._epochs[epoch]
 
@@ -405,14 +405,14 @@ class Intervals:
         runs = self._epochs.get(epoch)
         if not runs:
             return ()
-        out: list[Span] = []
+        result: list[Span] = []
         at = max(bisect_right(runs, first, key=_first) - 1, 0)
         while at < len(runs) and runs[at][0] <= last:
             low, high = runs[at]
             if high >= first:
-                out.append((epoch, max(low, first), min(high, last)))
+                result.append((epoch, max(low, first), min(high, last)))
             at += 1
-        return tuple(out)
+        return tuple(result)
 
     def without(self, span: Span) -> Spans:
         """Return the parts of a span that are not in the set."""
@@ -463,26 +463,26 @@ def runs_in(epoch: int, base: int, bits: int) -> Iterator[Span]:
         bits = (rest >> length) << (low + length)
 
 
-def joined(spans: Iterable[Span]) -> Spans:
+def join_spans(spans: Iterable[Span]) -> Spans:
     """Merge adjacent spans in a sorted sequence."""
-    out: list[Span] = []
+    result: list[Span] = []
     for epoch, first, last in spans:
-        if out and out[-1][0] == epoch and out[-1][2] + 1 == first:
-            out[-1] = (epoch, out[-1][1], last)
+        if result and result[-1][0] == epoch and result[-1][2] + 1 == first:
+            result[-1] = (epoch, result[-1][1], last)
         else:
-            out.append((epoch, first, last))
-    return tuple(out)
+            result.append((epoch, first, last))
+    return tuple(result)
 
 
 def gaps(span: Span, inside: Spans) -> Iterator[Span]:
     """Yield the parts of `span` that the sorted subspans `inside` do not cover."""
-    epoch, at, last = span
+    epoch, start, last = span
     for _, low, high in inside:
-        if low > at:
-            yield epoch, at, low - 1
-        at = high + 1
-    if at <= last:
-        yield epoch, at, last
+        if low > start:
+            yield epoch, start, low - 1
+        start = high + 1
+    if start <= last:
+        yield epoch, start, last
 
 
 def well_formed(spans: Spans) -> bool:
@@ -490,18 +490,23 @@ def well_formed(spans: Spans) -> bool:
     later.
     """
     epoch, last = 0, 0
-    for e, f, t in spans:
-        if f < 1 or t < f or e < epoch or (e == epoch and f <= last):
+    for span_epoch, span_first, span_last in spans:
+        if (
+            span_first < 1
+            or span_last < span_first
+            or span_epoch < epoch
+            or (span_epoch == epoch and span_first <= last)
+        ):
             return False
-        epoch, last = e, t
+        epoch, last = span_epoch, span_last
     return True
 
 
 def well_formed_chunks(chunks: Chunks) -> bool:
     """Check that chunks are sorted, unique and nonempty, and that none contains seq 0."""
-    before = (0, -1)
+    previous = (0, -1)
     for epoch, number, raw in chunks:
-        if (epoch, number) <= before or not raw[-1] or (number == 0 and raw[0] & 1):
+        if (epoch, number) <= previous or not raw[-1] or (number == 0 and raw[0] & 1):
             return False
-        before = (epoch, number)
+        previous = (epoch, number)
     return True

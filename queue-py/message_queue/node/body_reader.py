@@ -11,12 +11,17 @@ from typing import Any
 import msgspec
 
 from message_queue.api.rendering import Slice, slice_of
-from message_queue.core.delivery.in_flight import InFlightBatch, Taken
+from message_queue.core.delivery.in_flight import InFlightBatch, Leased
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.delivery.message import Entry, MessageMeta, complete, decode_meta
+from message_queue.core.delivery.message import (
+    MessageEntry,
+    MessageMeta,
+    complete_entry,
+    decode_meta,
+)
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.messages import Copy
-from message_queue.core.replication import Read
+from message_queue.core.replication import ReadRequest
 from message_queue.core.sequence_sets import Spans
 from message_queue.node.memory_budget import MemoryBudget
 from message_queue.storage.store import Store
@@ -53,7 +58,7 @@ class BodyReader:
         self._store = store
         self._report_damage = report_damage
 
-    def slices_from_memory(self, taken: Sequence[Taken]) -> list[Slice] | None:
+    def slices_from_memory(self, taken: Sequence[Leased]) -> list[Slice] | None:
         """Return leased messages as slices for rendering, or None if a body is only on disk."""
         slices: list[Slice] = []
         for item in taken:
@@ -83,7 +88,7 @@ class BodyReader:
         self.bodies_in_memory = True
         return slices
 
-    async def slices(self, taken: Sequence[Taken]) -> list[Slice] | None:
+    async def slices(self, taken: Sequence[Leased]) -> list[Slice] | None:
         """Return leased messages as slices for rendering, reading bodies from disk if necessary.
 
         Return None if a body cannot be read. If its record is corrupt, the damage has then been
@@ -97,11 +102,11 @@ class BodyReader:
             return None
         slices = []
         for item in taken:
-            if type(item) is Entry:
+            if type(item) is MessageEntry:
                 body = item.body
                 if body is None:
                     meta, body = puts[item.lsn]
-                    complete(item, meta)
+                    complete_entry(item, meta)
                 slices.append(slice_of(item, body))
             elif item.bodies is None:
                 slices += _batch_slices(item, puts)
@@ -110,12 +115,12 @@ class BodyReader:
         self.bodies_in_memory = False
         return slices
 
-    async def bodies(self, entries: Sequence[Entry]) -> list[bytes] | None:
+    async def bodies(self, entries: Sequence[MessageEntry]) -> list[bytes] | None:
         """Return the bodies of `entries`, or None if one of them cannot be read."""
         slices = await self.slices(entries)
         return [item.bodies[0] for item in slices] if slices is not None else None
 
-    async def _read_missing_bodies(self, taken: Sequence[Taken]) -> StoredPuts | None:
+    async def _read_missing_bodies(self, taken: Sequence[Leased]) -> StoredPuts | None:
         lsns: list[int] = []
         for item in taken:
             if type(item) is InFlightBatch:
@@ -126,13 +131,13 @@ class BodyReader:
         # Also read the messages that will be delivered next, because a larger read costs little
         # more than a small one.
         queues = self.machine.queues
-        ahead = {entry.lsn: entry for entry in queues.ahead(taken[0].queue)}
+        ahead = {entry.lsn: entry for entry in queues.entries_to_read_ahead(taken[0].queue)}
         needed = set(lsns)
         puts = await self.read(needed.union(ahead))
         for lsn in ahead.keys() & puts.keys():
             meta, body = puts[lsn]
-            complete(ahead[lsn], meta)
-            queues.attach(ahead[lsn], body)
+            complete_entry(ahead[lsn], meta)
+            queues.attach_body(ahead[lsn], body)
         return puts if needed.issubset(puts) else None
 
     async def read(self, packed_lsns: Collection[int]) -> StoredPuts:
@@ -185,7 +190,7 @@ class ReadAhead:
         queues = self._reader.machine.queues
         if not self._idle.is_set() or not self._memory.keep_bodies or queues.index_view is None:
             return
-        head = queues.head(queue)
+        head = queues.backlog_head(queue)
         if head is None:
             return
         priority, lsn, mean_bytes = head
@@ -197,8 +202,10 @@ class ReadAhead:
             return
         lsns: list[int] = []
         size = 0
-        for first, last in queues.behind(queue, priority, upto, min(FETCH_BATCH_SIZE, window // 2)):
-            if queues.waiting_batches.holding(first) is None:
+        for first, last in queues.backlog_spans_after(
+            queue, priority, upto, min(FETCH_BATCH_SIZE, window // 2)
+        ):
+            if queues.waiting_batches.find(first) is None:
                 sizes = accumulate(queues.index_view.sizes(first, last - first + 1), initial=size)
                 # Apply the byte limit to the actual sizes, because they can be far above the mean.
                 # The first message is always included.
@@ -237,7 +244,7 @@ class ReadAhead:
                 or not lsn & _CHUNK_OFFSET_MASK
             ):
                 if bodies:
-                    queues.fill(queue, first, _decode_message_meta(raw_meta), bodies)
+                    queues.cache_bodies(queue, first, _decode_message_meta(raw_meta), bodies)
                 first, raw_meta, bodies = lsn, meta, []
             bodies.append(body)
         self._reader.bodies_in_memory = True
@@ -282,7 +289,7 @@ def _decode_message_meta(raw: bytes) -> MessageMeta:
 PAGE_READ_BATCH_SIZE = 64
 
 
-async def read_page(store: Store, request: Read) -> tuple[tuple[Copy, ...], Spans]:
+async def read_page(store: Store, request: ReadRequest) -> tuple[tuple[Copy, ...], Spans]:
     """Read the first page of the puts that a peer has requested.
 
     Returns:

@@ -24,9 +24,9 @@ import msgspec
 
 from message_queue.config import Config
 from message_queue.core.messages import Membership, Position
-from message_queue.core.operations import Answer
-from message_queue.core.placement.membership import departed, founding
-from message_queue.core.replication import plausible_ring
+from message_queue.core.operations import Response
+from message_queue.core.placement.membership import has_departed, initial_ring
+from message_queue.core.replication import is_valid_ring
 from message_queue.storage.data_dir import Identity
 from message_queue.transport.peers import SECRET_HEADER
 from message_queue.vendor.nodekit.config.settings import ConfigError
@@ -92,7 +92,7 @@ def initial_assignment(config: Config) -> RingAssignment | None:
     stored = stored_identity(config.data_dir, Identity)
     ring = read_ring(config.data_dir) if stored is not None else None
     if stored is not None and ring is not None:
-        if departed(ring, stored.position):
+        if has_departed(ring, stored.position):
             raise ConfigError(
                 f"{config.data_dir}: this node has left the cluster; start with an empty "
                 "--dataDir and --join"
@@ -100,7 +100,7 @@ def initial_assignment(config: Config) -> RingAssignment | None:
         return RingAssignment(stored.position, stored.cluster, ring)
     if config.join:
         return None
-    ring = founding(
+    ring = initial_ring(
         tuple(str(peer) for peer in config.peers),
         config.virtual_nodes,
         config.replication_factor,
@@ -127,7 +127,7 @@ def read_ring(data_dir: Path) -> Membership | None:
         return None
     except (msgspec.MsgspecError, OSError) as e:
         raise ConfigError(f"cannot read {path}: {e}") from e
-    if not plausible_ring(ring):
+    if not is_valid_ring(ring):
         raise ConfigError(f"{path} does not contain a valid ring")
     return ring
 
@@ -199,7 +199,7 @@ async def send_join_request(
             assignment = _assignment_decoder.decode(content)
             return (
                 assignment
-                if plausible_ring(assignment.ring)
+                if is_valid_ring(assignment.ring)
                 else "the response contains an invalid ring"
             )
     except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError) as e:
@@ -210,7 +210,7 @@ async def send_join_request(
 
 
 def route(
-    secret: bytes | None, admit: Callable[[JoinRequest], Awaitable[RingAssignment | Answer]]
+    secret: bytes | None, admit: Callable[[JoinRequest], Awaitable[RingAssignment | Response]]
 ) -> Route:
     """Return the route for `POST /peer/join`.
 

@@ -27,9 +27,16 @@ from typing import Any, Protocol
 import msgspec
 
 from message_queue.core.delivery.machine import PartitionMachine
-from message_queue.core.delivery.message import Entry, State, Verdict
+from message_queue.core.delivery.message import MessageEntry, State, Verdict
 from message_queue.core.ids import message_id
-from message_queue.core.operations import Answer, NewMessage, Operation, Produce, Redrive, refusal
+from message_queue.core.operations import (
+    NewMessage,
+    Operation,
+    Produce,
+    Redrive,
+    Response,
+    error_response,
+)
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import BodyReader
 
@@ -114,7 +121,7 @@ class MovingNode(Protocol):
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background."""
 
-    async def execute(self, operation: Operation) -> Answer:
+    async def execute(self, operation: Operation) -> Response:
         """Run an operation on the leader of its partition."""
 
 
@@ -127,7 +134,7 @@ class DeadLetterMover:
     def __init__(self, leader: MovingLeader, node: MovingNode) -> None:
         self._leader = leader
         self._node = node
-        self._exhausted: dict[str, deque[Entry]] = {}
+        self._exhausted: dict[str, deque[MessageEntry]] = {}
         """Messages waiting to be moved, by queue.
 
         Each queue has a task that runs until its list is empty.
@@ -137,7 +144,7 @@ class DeadLetterMover:
 
     # --- Moving to the dead-letter queue ----------------------------------------------------------
 
-    def move_exhausted(self, entries: Iterable[Entry]) -> None:
+    def move_exhausted(self, entries: Iterable[MessageEntry]) -> None:
         """Schedule messages that have reached `max_deliveries` for their dead-letter queue.
 
         The messages must already be in the `SETTLING` state.
@@ -149,7 +156,7 @@ class DeadLetterMover:
                 self._node.spawn(self._move_all(entry.queue, waiting))
             waiting.append(entry)
 
-    async def _move_all(self, queue: str, waiting: deque[Entry]) -> None:
+    async def _move_all(self, queue: str, waiting: deque[MessageEntry]) -> None:
         while waiting and not self._leader.ended:
             batch = _next_batch(waiting, queue)
             for _ in batch:
@@ -157,7 +164,7 @@ class DeadLetterMover:
             await self._move_batch(queue, batch)
         del self._exhausted[queue]
 
-    async def _move_batch(self, queue: str, batch: Sequence[Entry]) -> None:
+    async def _move_batch(self, queue: str, batch: Sequence[MessageEntry]) -> None:
         """Move one batch to the dead-letter queue, retrying on failure.
 
         Retries stop when the queue no longer has a dead-letter queue, or when the leadership ends.
@@ -189,10 +196,10 @@ class DeadLetterMover:
             await asyncio.sleep(retry_s)
             retry_s = next_pause_s(retry_s, status)
         if not leader.ended:
-            leader.machine.keep_note(0, key, b"")
+            leader.machine.store_note(0, key, b"")
             leader.process_output()
 
-    async def _store_letters(self, target: str, entries: Sequence[Entry]) -> int:
+    async def _store_letters(self, target: str, entries: Sequence[MessageEntry]) -> int:
         """Produce `entries` to `target`. Return the status, or 0 if their bodies cannot be read."""
         leader = self._leader
         bodies = await leader.reader.bodies(entries)
@@ -226,7 +233,7 @@ class DeadLetterMover:
 
     # --- Redriving --------------------------------------------------------------------------------
 
-    async def redrive(self, op: Redrive) -> Answer:
+    async def redrive(self, op: Redrive) -> Response:
         """Move dead letters back to their source queues.
 
         If the move does not finish quickly, respond with the status `redriving`. The move then
@@ -234,13 +241,13 @@ class DeadLetterMover:
         """
         leader = self._leader
         if op.queue in self.redriving:
-            return refusal(409, "A redrive is under way", queue=op.queue)
+            return error_response(409, "A redrive is under way", queue=op.queue)
         self.redriving.add(op.queue)
-        task = RedriveTask(op.source, leader.machine.last_lsn, op.most)
+        task = RedriveTask(op.source, leader.machine.last_lsn, op.limit)
         note_stored = await leader.store_note(REDRIVE_NOTE + op.queue, _msgpack.encode(task))
         if not note_stored:
             self.redriving.discard(op.queue)
-            return refusal(503, "No quorum", 1, definite=False)
+            return error_response(503, "No quorum", 1, definite=False)
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         progress = _RedriveProgress()
         self._node.spawn(self._redrive(op.queue, task, progress, done))
@@ -253,7 +260,7 @@ class DeadLetterMover:
             "messages": progress.moved,
             "remaining": remaining,
         }
-        return Answer(200, _json.encode(body))
+        return Response(200, _json.encode(body))
 
     def resume(self, notes: Mapping[str, bytes]) -> None:
         """Resume the moves that the previous leader recorded in `notes` but did not finish."""
@@ -321,7 +328,7 @@ class DeadLetterMover:
         bodies = await leader.reader.bodies(batch)
         if bodies is None:
             return False
-        by_source: dict[str, list[tuple[Entry, NewMessage]]] = {}
+        by_source: dict[str, list[tuple[MessageEntry, NewMessage]]] = {}
         for entry, body in zip(batch, bodies, strict=True):
             origin = _decode_origin(entry)
             if origin is None or task.source not in (None, origin.source):
@@ -344,7 +351,10 @@ class DeadLetterMover:
         return any(stored) or not stored
 
     async def _send_back(
-        self, source: str, letters: Sequence[tuple[Entry, NewMessage]], progress: _RedriveProgress
+        self,
+        source: str,
+        letters: Sequence[tuple[MessageEntry, NewMessage]],
+        progress: _RedriveProgress,
     ) -> bool:
         """Move `letters` to `source`. Return False if the source did not store them."""
         leader = self._leader
@@ -395,9 +405,9 @@ def next_pause_s(pause_s: float, status: int) -> float:
     return _RETRY_RANGE_S[0] if status == 503 else min(pause_s * 2, _RETRY_RANGE_S[1])
 
 
-def _next_batch(entries: Iterable[Entry], queue: str) -> list[Entry]:
+def _next_batch(entries: Iterable[MessageEntry], queue: str) -> list[MessageEntry]:
     """Return the leading entries that belong to `queue`, up to the batch limits."""
-    batch: list[Entry] = []
+    batch: list[MessageEntry] = []
     size = 0
     for entry in entries:
         size += entry.body_bytes
@@ -409,7 +419,7 @@ def _next_batch(entries: Iterable[Entry], queue: str) -> list[Entry]:
     return batch
 
 
-def _decode_origin(entry: Entry) -> Origin | None:
+def _decode_origin(entry: MessageEntry) -> Origin | None:
     """Return the origin of a dead letter, or None if a client produced the message directly."""
     if entry.origin is None:
         return None

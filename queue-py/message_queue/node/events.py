@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from message_queue.core.replication import Note
+from message_queue.core.replication import CoreEvent
 from message_queue.metrics import Metrics
 from message_queue.vendor.nodekit.http.events import EventHub
 
@@ -27,7 +27,7 @@ class EventReporter:
         self._events = events
         self._reported: set[tuple[str, int]] = set()
 
-    def report(self, note: Note) -> None:
+    def report(self, note: CoreEvent) -> None:
         """Log a notification, count it, and publish it on `/events`."""
         key = (note.name, note.partition)
         level = (

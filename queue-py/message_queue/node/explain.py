@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from msgspec.structs import replace
 
-from message_queue.core.replication import Committed, Note, ReplicationConfig
+from message_queue.core.replication import Committed, CoreEvent, ReplicationConfig
 from message_queue.vendor.nodekit.observability.explain import Explainer
 
 CLASSROOM_TIMINGS = {
@@ -123,7 +123,7 @@ class ReplicationExplainer:
                     f"{timeout_s} s"
                 )
 
-    def explain_election_step(self, note: Note) -> None:
+    def explain_election_step(self, note: CoreEvent) -> None:
         """Explain `note` if it is a step of a leader change."""
         template = _STEP_TEMPLATES.get(note.name)
         if (

@@ -19,26 +19,26 @@ from message_queue.clock import monotonic_ms
 from message_queue.config import Config
 from message_queue.core.messages import MAX_NODES, Member, Membership
 from message_queue.core.operations import (
-    Answer,
     ChangeRing,
     Operation,
-    certain_refusal,
-    refusal,
+    Response,
+    definite_failure,
+    error_response,
     unknown_outcome,
 )
 from message_queue.core.placement.membership import (
-    Declined,
-    changing,
-    departed,
-    named,
+    ChangeRejected,
+    has_departed,
+    is_changing,
     nodes,
+    with_announced,
 )
 from message_queue.core.replication import (
-    Changed,
+    ChangeAccepted,
+    CoreEvent,
     Effects,
     Join,
     Leave,
-    Note,
     NotLeader,
     Replicator,
 )
@@ -91,7 +91,7 @@ class MemberNode(Protocol):
     async def wait_for_change(self, timeout_s: float) -> None:
         """Wait until a leader or the ring changes, or until the timeout expires."""
 
-    async def execute(self, operation: Operation) -> Answer:
+    async def execute(self, operation: Operation) -> Response:
         """Run an operation on the leader of its partition."""
 
 
@@ -143,7 +143,7 @@ class ClusterMembership:
     def record_announcement(self, position: int, addr: str, node_id: str) -> None:
         """Record the address and ID that a peer has announced, and save them if they are new."""
         self._announced[position] = Member(addr, node_id)
-        if named(self.ring, self._announced) != self._saved_ring:
+        if with_announced(self.ring, self._announced) != self._saved_ring:
             self._node.spawn(self._save_ring())
 
     # --- Address changes and ring updates ---------------------------------------------------------
@@ -188,14 +188,14 @@ class ClusterMembership:
             url = f"{node.config.scheme}://{addr}"
             node.links.move(position, url, self._preferred_url(position, url))
 
-    def _handle_address_update(self, request: JoinRequest) -> RingAssignment | Answer:
+    def _handle_address_update(self, request: JoinRequest) -> RingAssignment | Response:
         """Record a member's new address, and return the ring with the addresses of the others."""
         member = nodes(self.ring).get(request.position)
         known_id = self._node.ids.get(request.position) or (member.id if member is not None else "")
         if member is None or known_id not in ("", request.id):
-            return refusal(409, "That position belongs to another node")
+            return error_response(409, "That position belongs to another node")
         self._try_address(request.position, request.addr)
-        ring = named(
+        ring = with_announced(
             self.ring, self._announced | {request.position: Member(request.addr, request.id)}
         )
         return RingAssignment(request.position, self._assignment.cluster, ring)
@@ -215,12 +215,12 @@ class ClusterMembership:
                 node.ids.setdefault(position, member.id)
                 url = f"{node.config.scheme}://{member.addr}"
                 node.links.add(position, self._preferred_url(position, url))
-        if departed(ring, node.config.position):
+        if has_departed(ring, node.config.position):
             self.leave("the ring change has finished")
         node.notify_change()
 
     def _disconnect_if_departed(self, position: int) -> None:
-        if departed(self.ring, position):
+        if has_departed(self.ring, position):
             self._node.links.remove(position)
 
     async def _save_ring(self) -> None:
@@ -234,7 +234,7 @@ class ClusterMembership:
             return
         self._saving = True
         try:
-            while (ring := named(self.ring, self._announced)) != self._saved_ring:
+            while (ring := with_announced(self.ring, self._announced)) != self._saved_ring:
                 await asyncio.to_thread(save_ring, self._data_dir, ring)
                 self._saved_ring = ring
         except OSError as e:
@@ -244,7 +244,7 @@ class ClusterMembership:
 
     def has_left(self, position: int) -> bool:
         """Return whether the node at `position` has permanently left the cluster."""
-        return departed(self.ring, position)
+        return has_departed(self.ring, position)
 
     def may_be_new(self, position: int) -> bool:
         """Return whether a ring newer than this node's could have assigned `position`."""
@@ -268,7 +268,7 @@ class ClusterMembership:
         for position in nodes(self._assignment.ring) | nodes(self.ring):
             self._node.links.remove(position)
 
-    def report_progress(self, note: Note) -> None:
+    def report_progress(self, note: CoreEvent) -> None:
         """Log and publish `note` if it reports the progress of a ring change."""
         state = _CHANGE_STATES.get(note.name)
         if state is None:
@@ -283,7 +283,7 @@ class ClusterMembership:
     def progress(self) -> dict[str, object] | None:
         """Describe the ring change in progress for `/ring` and `/events`, or return None."""
         ring = self.ring
-        if not changing(ring):
+        if not is_changing(ring):
             return None
         moved, total = self._node.replicator.progress
         if ring.leaving is not None:
@@ -321,7 +321,7 @@ class ClusterMembership:
             )
         return descriptions
 
-    async def change(self, op: ChangeRing) -> Answer | None:
+    async def change(self, op: ChangeRing) -> Response | None:
         """Start a join or a leave. Return None if this node does not lead the ring's partition."""
         request = Join(op.addr, op.id) if op.join else Leave(op.addr)
         node = self._node
@@ -329,10 +329,10 @@ class ClusterMembership:
         match result:
             case NotLeader():
                 return None
-            case Declined(status, error):
+            case ChangeRejected(status, error):
                 details = {"change": self.progress()} if status == 409 else {}
-                return refusal(status, error, 1 if status == 503 else 0, **details)
-            case Changed(version, effects):
+                return error_response(status, error, 1 if status == 503 else 0, **details)
+            case ChangeAccepted(version, effects):
                 node.apply(effects)
                 if not await self._wait_for_version(version):
                     return unknown_outcome("No quorum")
@@ -341,7 +341,7 @@ class ClusterMembership:
                 assert_never(result)
 
     async def wait_for_ring(
-        self, response: Answer, timeout_s: float = _PROPAGATION_TIMEOUT_S
+        self, response: Response, timeout_s: float = _PROPAGATION_TIMEOUT_S
     ) -> bool:
         """Wait until this node has the ring version named in the response to a ring change.
 
@@ -360,7 +360,7 @@ class ClusterMembership:
             await self._node.wait_for_change(_POLL_INTERVAL_S)
         return True
 
-    def _accepted_response(self, op: ChangeRing) -> Answer:
+    def _accepted_response(self, op: ChangeRing) -> Response:
         ring = self.ring
         status, code, position = "left", 200, None
         for member_position, member in nodes(ring).items():
@@ -373,14 +373,14 @@ class ClusterMembership:
                 else:
                     status = "member"
         body = {"status": status, "addr": op.addr, "position": position, "version": ring.version}
-        return Answer(code, _json.encode(body))
+        return Response(code, _json.encode(body))
 
-    async def admit(self, request: JoinRequest) -> RingAssignment | Answer:
+    async def admit(self, request: JoinRequest) -> RingAssignment | Response:
         """Handle `POST /peer/join`: admit a new node, or record a member's new address."""
         try:
             addr = str(parse_address(request.addr))
         except ValueError as e:
-            return refusal(400, str(e), field="addr")
+            return error_response(400, str(e), field="addr")
         if request.position >= 0:
             return self._handle_address_update(request)
         for position, member in self.ring.members:
@@ -392,11 +392,11 @@ class ClusterMembership:
         if response.status not in (200, 202):
             return response
         if not await self.wait_for_ring(response, COMMIT_TIMEOUT_S):
-            return certain_refusal("The ring has not arrived here yet")
+            return definite_failure("The ring has not arrived here yet")
         for position, member in self.ring.members:
             if member.addr == addr:
                 return RingAssignment(position, self._assignment.cluster, self.ring)
-        return certain_refusal("It has left again")
+        return definite_failure("It has left again")
 
 
 _CHANGE_STATES = {

@@ -26,20 +26,20 @@ from typing import Any
 from message_queue.api.rendering import json_list
 from message_queue.clock import monotonic_ms, wall_ms
 from message_queue.config import Config
-from message_queue.core.delivery.machine import NOTE_KEY, SETTINGS_KEY, PartitionMachine
+from message_queue.core.delivery.machine import NOTE_PREFIX, SETTINGS_PREFIX, PartitionMachine
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.messages import RING_PARTITION, PeerMessage
 from message_queue.core.operations import (
-    Answer,
     Cancel,
     ChangeRing,
     Forward,
-    Forwarded,
-    ForwardEnded,
+    ForwardCancel,
+    ForwardResponse,
     ListQueues,
     NodeMessage,
-    OnReply,
     Operation,
+    Response,
+    ResponseCallback,
 )
 from message_queue.core.placement.membership import nodes
 from message_queue.core.placement.ring import PARTITIONS
@@ -47,14 +47,14 @@ from message_queue.core.replication import (
     NEVER_MS,
     Accepted,
     Effects,
-    Gained,
-    Lost,
-    Read,
+    LeadershipAcquired,
+    LeadershipLost,
+    ReadRequest,
     ReplicationConfig,
     Replicator,
     stopped_ms,
 )
-from message_queue.core.sequence_sets import Spans, joined, runs_in
+from message_queue.core.sequence_sets import Spans, join_spans, runs_in
 from message_queue.metrics import Metrics
 from message_queue.node.body_reader import read_page
 from message_queue.node.bootstrap import RingAssignment
@@ -197,7 +197,9 @@ class QueueNode:
             incarnation=node.incarnation,
             membership=assignment.ring,
             pauses=True,
-            founding_ms=MAJORITY_BOOTSTRAP_DELAY_MS if config.found_with_majority else NEVER_MS,
+            majority_bootstrap_ms=MAJORITY_BOOTSTRAP_DELAY_MS
+            if config.found_with_majority
+            else NEVER_MS,
             fresh=not node.store.states,
             seed=node.incarnation,
             wall_ms=wall_ms(),
@@ -273,7 +275,7 @@ class QueueNode:
             return None
         return self.leaders.get(partition)
 
-    def begin(self, partition: int, op: Operation, done: OnReply) -> Cancel | None:
+    def begin(self, partition: int, op: Operation, done: ResponseCallback) -> Cancel | None:
         """Start an operation locally. Call `done` with None if this node is not the leader."""
         leader = self.serving_leader(partition)
         if leader is not None:
@@ -291,9 +293,9 @@ class QueueNode:
         for leader in list(self.leaders.values()):
             yield from map(leader.queue_stats, leader.queue_names())
 
-    async def list_queues(self) -> Answer:
+    async def list_queues(self) -> Response:
         """Return a response with the statistics of each queue that this node leads."""
-        return Answer(200, await json_list(self.local_queue_stats()))
+        return Response(200, await json_list(self.local_queue_stats()))
 
     def rejection_reason(self) -> str | None:
         """Return the reason why this node rejects all operations, or None if it accepts them."""
@@ -320,11 +322,11 @@ class QueueNode:
             self.store.persist(effects.batch, effects.persist)
         for read in effects.reads:
             self.spawn(self._read_for_peer(read))
-        if effects.lost or effects.gained or effects.ring is not None:
+        if effects.lost or effects.acquired or effects.ring is not None:
             self._speed_up_ticks()
             for lost in effects.lost:
                 self._on_leadership_lost(lost)
-            for gained in effects.gained:
+            for gained in effects.acquired:
                 if gained.partition != RING_PARTITION:  # The ring's partition holds no queues.
                     self.spawn(self._on_leadership_acquired(gained))
         for committed in effects.committed:
@@ -339,7 +341,7 @@ class QueueNode:
             self._pause_for_handover(partition)
         if effects.ring is not None:
             self.membership.on_ring_committed(effects.ring)
-        for note in effects.notes:
+        for note in effects.events:
             self._reporter.report(note)
             self.explainer.explain_election_step(note)
             self.membership.report_progress(note)
@@ -347,14 +349,14 @@ class QueueNode:
     def _on_durable(self, batch: int) -> None:
         self.scheduler.step(self.apply, self.replicator.durable(batch, monotonic_ms()))
 
-    def _on_leadership_lost(self, lost: Lost) -> None:
+    def _on_leadership_lost(self, lost: LeadershipLost) -> None:
         leader = self.leaders.get(lost.partition)
         if leader is not None and leader.machine.epoch == lost.epoch:
             del self.leaders[lost.partition]
             leader.end(lost.clean)
         self.notify_change()
 
-    async def _on_leadership_acquired(self, gained: Gained) -> None:
+    async def _on_leadership_acquired(self, gained: LeadershipAcquired) -> None:
         """Rebuild the delivery machine of a partition that this node now leads, and start serving.
 
         Some committed records may still be queued for the local disk, in which case this waits for
@@ -370,13 +372,13 @@ class QueueNode:
         settings = {
             key: setting.value
             for key, setting in state.records.settings.items()
-            if key.startswith(SETTINGS_KEY)
+            if key.startswith(SETTINGS_PREFIX)
         }
         unreadable = machine.restore_settings(settings, self.cluster_ms())
         # Restore in chunks. Blocking the event loop for long would let the new leader lease expire.
         missing: list[tuple[int, int, int]] = []
         flushed = False
-        for chunk in list(state.held.numbered()):
+        for chunk in list(state.held.iter_chunks()):
             await asyncio.sleep(0)
             part = index_view.part(*chunk)
             if part.missing and not flushed:
@@ -386,14 +388,14 @@ class QueueNode:
             if state.sealed != epoch or not self.leads(partition):
                 return
             missing += runs_in(*unpack_lsn(part.base), part.missing)
-            unreadable += machine.restore_part(part, self.cluster_ms())
+            unreadable += machine.restore_chunk(part, self.cluster_ms())
         if missing:
             log.error(
                 "partition %d: message bodies are missing from the local disk: %s",
                 partition,
                 missing[:9],
             )
-            self.report_damage(partition, joined(missing))
+            self.report_damage(partition, join_spans(missing))
             return
         if state.sealed != epoch or not self.leads(partition):
             return  # Leadership was lost. The check above does not run for an empty partition.
@@ -403,7 +405,7 @@ class QueueNode:
         leader = PartitionLeader(machine, self.store, self, self.metrics)
         self.leaders[partition] = leader
         self.schedule_ticks(leader)
-        notes = {k: s.value for k, s in state.records.settings.items() if k.startswith(NOTE_KEY)}
+        notes = {k: s.value for k, s in state.records.settings.items() if k.startswith(NOTE_PREFIX)}
         leader.mover.resume(notes)
         leader.process_output()
         self.notify_change()
@@ -412,7 +414,7 @@ class QueueNode:
         """Return whether this node believes that it leads the partition."""
         return self.replicator.leader(partition) == self.config.position
 
-    async def _read_for_peer(self, read: Read) -> None:
+    async def _read_for_peer(self, read: ReadRequest) -> None:
         try:
             copies, unreadable = await read_page(self.store, read)
         except OSError as e:
@@ -469,13 +471,13 @@ class QueueNode:
             return
         accepted = self.replicator.propose(leader.partition, drafts, monotonic_ms())
         if not isinstance(accepted, Accepted):
-            machine.refused(batched, now_ms)
+            machine.rejected(batched, now_ms)
             leader.process_output()
             return
         if accepted.epoch != machine.epoch:
             raise AssertionError("a leader outlived its epoch")
         machine.proposed(batched, accepted.first, now_ms)
-        leader.batches.append(machine.assigned)
+        leader.batches.append(machine.last_seq)
         self.apply(accepted.effects)
 
     def schedule_ticks(self, leader: PartitionLeader) -> None:
@@ -489,7 +491,7 @@ class QueueNode:
         self.events.publish("storage_damaged", partition=partition, records=len(lost))
         self.apply(self.replicator.damaged(partition, lost, monotonic_ms()))
 
-    async def execute(self, operation: Operation) -> Answer:
+    async def execute(self, operation: Operation) -> Response:
         """Run an operation on the leader of its partition, and return the response."""
         return await self.router.execute(operation)
 
@@ -515,9 +517,9 @@ class QueueNode:
         for message in batch:
             if type(message) is Forward:
                 self._forward_handler.serve(position, message)
-            elif type(message) is Forwarded:
-                self.router.forwards.on_response(position, message.number, message.answer)
-            elif type(message) is ForwardEnded:
+            elif type(message) is ForwardResponse:
+                self.router.forwards.on_response(position, message.number, message.response)
+            elif type(message) is ForwardCancel:
                 self._forward_handler.cancel(position, message.number)
             else:
                 core_messages.append(message)

@@ -13,13 +13,12 @@ import msgspec
 from msgspec.structs import replace
 
 from message_queue.api.rendering import Slice, delivery_receipt, render_message, render_messages
-from message_queue.core.delivery.dedupe import repeats
-from message_queue.core.delivery.in_flight import Spanned, Taken, receipts_of
+from message_queue.core.delivery.dedupe import is_all_duplicates
+from message_queue.core.delivery.in_flight import Leased, ReceiptSpans, receipts_of
 from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import MIN_PREFETCH_LEASE_MS, State
 from message_queue.core.operations import (
-    MAX_ANSWER_BYTES,
-    Answer,
+    MAX_RESPONSE_BYTES,
     Cancel,
     ChangeRing,
     Configure,
@@ -28,16 +27,17 @@ from message_queue.core.operations import (
     Extend,
     ListQueues,
     Nack,
-    OnReply,
     Operation,
     Peek,
     Produce,
     Purge,
     Redrive,
+    Response,
+    ResponseCallback,
     Settle,
     SettleRuns,
-    Show,
-    refusal,
+    ShowQueue,
+    error_response,
     unknown_outcome,
 )
 from message_queue.core.sequence_sets import Spans
@@ -68,17 +68,19 @@ PEEK_STATES = {
     "delayed": frozenset({State.DELAYED}),
 }
 _NEVER_MS = 1 << 62
-_NO_CONTENT = Answer(204)
-_UNREADABLE = refusal(503, "Message unreadable here", 1, definite=True)
+_NO_CONTENT = Response(204)
+_UNREADABLE = error_response(503, "Message unreadable here", 1, definite=True)
 _json = msgspec.json.Encoder()
 
 
-def _resolve(future: asyncio.Future[Answer | None], response: Answer | None) -> None:
+def _resolve(future: asyncio.Future[Response | None], response: Response | None) -> None:
     if not future.done():  # The future is canceled if the client has disconnected.
         future.set_result(response)
 
 
-async def reply_when_done(work: Callable[[], Awaitable[Answer | None]], done: OnReply) -> None:
+async def reply_when_done(
+    work: Callable[[], Awaitable[Response | None]], done: ResponseCallback
+) -> None:
     """Run `work` and pass its result to `done`.
 
     This serves operations that wait for something other than a commit. An exception becomes a 500
@@ -91,7 +93,7 @@ async def reply_when_done(work: Callable[[], Awaitable[Answer | None]], done: On
         raise
     except Exception:
         log.exception("an operation failed")
-        response = refusal(500, "Internal error", definite=False)
+        response = error_response(500, "Internal error", definite=False)
     done(response)
 
 
@@ -100,11 +102,11 @@ class PendingConsume(msgspec.Struct, eq=False):
 
     token: int
     op: Consume
-    done: OnReply | None
+    done: ResponseCallback | None
     """The response callback, or None after the response was sent or the client disconnected."""
     timer: asyncio.TimerHandle | None = None
     """The long-poll timeout. Set only while the request is waiting for a message."""
-    leased: Spanned = ()
+    leased: ReceiptSpans = ()
     """The leased messages with their original receipts, so that a cancellation cannot release a
     later delivery.
     """
@@ -162,14 +164,14 @@ class PartitionLeader:
 
         Ticks come several times per second, which is often enough for commit timeouts.
         """
-        self._awaiting_commit: dict[int, tuple[OnReply, float]] = {}
+        self._awaiting_commit: dict[int, tuple[ResponseCallback, float]] = {}
         """The callback and start time of each operation that waits for a commit, oldest first."""
         self._polls: dict[int, PendingConsume] = {}
         """Long polls that are waiting for a message, by token."""
 
     # --- Operations -------------------------------------------------------------------------------
 
-    def begin(self, op: Operation, done: OnReply) -> Cancel | None:
+    def begin(self, op: Operation, done: ResponseCallback) -> Cancel | None:
         """Start an operation, and call `done` exactly once with its response.
 
         `done` may be called before this method returns. An operation that writes is completed when
@@ -177,12 +179,12 @@ class PartitionLeader:
         it.
         """
         node, machine = self.node, self.machine
-        response: Answer | None
+        response: Response | None
         token = self._token = self._token + 1
         if type(op) is Produce:
             now_ms = node.cluster_ms()
             response = self._check_can_store()
-            if response is None or repeats(op, machine.window, now_ms):
+            if response is None or is_all_duplicates(op, machine.window, now_ms):
                 response = machine.produce(token, op, now_ms, node.wall_ms())
         elif type(op) is Settle or type(op) is SettleRuns:
             response = machine.settle(token, op)
@@ -197,7 +199,7 @@ class PartitionLeader:
         elif isinstance(op, Purge):
             machine.purge(token, op, node.cluster_ms())
             response = None
-        elif isinstance(op, Show):
+        elif isinstance(op, ShowQueue):
             done(self._show(op.queue))
             return None
         else:
@@ -210,12 +212,12 @@ class PartitionLeader:
             done(response)
         return None
 
-    async def _perform(self, op: Peek | Redrive | ListQueues | ChangeRing) -> Answer | None:
+    async def _perform(self, op: Peek | Redrive | ListQueues | ChangeRing) -> Response | None:
         if self.ended or isinstance(op, (ListQueues, ChangeRing)):
             return None
         return await (self._peek(op) if isinstance(op, Peek) else self.mover.redrive(op))
 
-    def _wait_for_commit(self, token: int, done: OnReply) -> None:
+    def _wait_for_commit(self, token: int, done: ResponseCallback) -> None:
         self._awaiting_commit[token] = (done, self._loop.time())
         if not self.flushing:
             self.node.flush_soon(self)
@@ -225,9 +227,9 @@ class PartitionLeader:
 
     async def store_note(self, key: str, value: bytes) -> bool:
         """Store a note for the next leader. Return False if it may not have been stored."""
-        future: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
         token = self._next_token()
-        self.machine.keep_note(token, key, value)
+        self.machine.store_note(token, key, value)
         self._wait_for_commit(token, partial(_resolve, future))
         response = await future
         return response is not None and response.status == 200
@@ -235,7 +237,7 @@ class PartitionLeader:
     # --- Consumers --------------------------------------------------------------------------------
 
     def _consume(self, poll: PendingConsume) -> Cancel:
-        if poll.op.most > 1 and not self.machine.queues.at_hand(poll.op.queue):
+        if poll.op.limit > 1 and not self.machine.queues.is_next_body_cached(poll.op.queue):
             self.node.spawn(self._take_when_read(poll))
         else:
             self._take(poll)
@@ -252,20 +254,20 @@ class PartitionLeader:
         """Lease the messages that are ready, or register the request as a long poll."""
         queues, op = self.machine.queues, poll.op
         taken = queues.take(
-            op.queue, op.most, op.visibility_ms, self.node.cluster_ms(), op.prefetch
+            op.queue, op.limit, op.visibility_ms, self.node.cluster_ms(), op.prefetch
         )
-        wait_ms = max(op.wait_ms, PURGE_WAIT_MS) if queues.clearing(op.queue) else op.wait_ms
+        wait_ms = max(op.wait_ms, PURGE_WAIT_MS) if queues.is_clearing(op.queue) else op.wait_ms
         if taken:
             self._deliver(poll, taken)
         elif wait_ms and len(self._polls) < MAX_LONG_POLLS:
             self._polls[poll.token] = poll
-            queues.wait(poll.token, op.queue, op.most, op.visibility_ms, op.prefetch)
+            queues.wait(poll.token, op.queue, op.limit, op.visibility_ms, op.prefetch)
             poll.timer = self._loop.call_later(wait_ms / 1000, self._reply, poll, _NO_CONTENT)
         else:
             self._reply(poll, _NO_CONTENT)
         self.process_output()
 
-    def _deliver(self, poll: PendingConsume, taken: list[Taken]) -> None:
+    def _deliver(self, poll: PendingConsume, taken: list[Leased]) -> None:
         self._stop_waiting(poll)
         poll.leased = receipts_of(taken)
         slices = self.reader.slices_from_memory(taken)
@@ -275,11 +277,11 @@ class PartitionLeader:
             read = partial(self._read, poll.op, taken)
             self.node.spawn(reply_when_done(read, partial(self._reply, poll)))
 
-    async def _read(self, op: Consume, taken: list[Taken]) -> Answer:
+    async def _read(self, op: Consume, taken: list[Leased]) -> Response:
         slices = await self.reader.slices(taken)
         return _UNREADABLE if slices is None else self._render_delivery(op, slices)
 
-    def _reply(self, poll: PendingConsume, response: Answer | None) -> None:
+    def _reply(self, poll: PendingConsume, response: Response | None) -> None:
         done, poll.done = poll.done, None
         if response is None or response.status != 200:
             self._cancel(poll)
@@ -305,10 +307,10 @@ class PartitionLeader:
         While the queue's bodies are being read from disk, this returns None without trying, because
         the lease would only have to be undone.
         """
-        if not (self.reader.bodies_in_memory and self.machine.queues.at_hand(op.queue)):
+        if not (self.reader.bodies_in_memory and self.machine.queues.is_next_body_cached(op.queue)):
             return None
         taken = self.machine.queues.take(
-            op.queue, op.most, op.visibility_ms, self.node.cluster_ms(), op.prefetch
+            op.queue, op.limit, op.visibility_ms, self.node.cluster_ms(), op.prefetch
         )
         if not taken:
             self.process_output()
@@ -321,7 +323,7 @@ class PartitionLeader:
         self.process_output()
         return Delivered(self._render_delivery(op, slices), partial(self._release, spans))
 
-    def _render_delivery(self, op: Consume, slices: list[Slice]) -> Answer:
+    def _render_delivery(self, op: Consume, slices: list[Slice]) -> Response:
         count, receipt = 0, ""
         for item in slices:
             count += len(item.bodies)
@@ -340,24 +342,24 @@ class PartitionLeader:
         if op.prefetch and op.visibility_ms is None:
             lease_ms = self.machine.queues.settings(op.queue).visibility_ms
             body = b'{"visibility_ms":%d,%b' % (max(lease_ms, MIN_PREFETCH_LEASE_MS), body[1:])
-        return Answer(200, body, 0, count, receipt)
+        return Response(200, body, 0, count, receipt)
 
-    def _release(self, spans: Spanned) -> None:
+    def _release(self, spans: ReceiptSpans) -> None:
         """Undo leases whose delivery never reached a client."""
         self.machine.queues.release_all(spans, self.node.cluster_ms())
         self.process_output()
 
-    def _check_can_store(self) -> Answer | None:
+    def _check_can_store(self) -> Response | None:
         """Return an error response if the node cannot accept new messages, or None if it can."""
         block_reason = self.store.log.trouble
         if block_reason is not None:
             if block_reason is Trouble.FULL:
-                return refusal(507, str(block_reason.value), 5, definite=True)
-            return refusal(503, str(block_reason.value), 1, definite=True)
+                return error_response(507, str(block_reason.value), 5, definite=True)
+            return error_response(503, str(block_reason.value), 1, definite=True)
         if self.node.memory.full:
-            return refusal(429, "Node's memory is full of messages", 5)
+            return error_response(429, "Node's memory is full of messages", 5)
         if self.store.log.queued_bytes + self.machine.storing_bytes > MAX_QUEUED_BYTES:
-            return refusal(429, "Node is busy storing", 1)
+            return error_response(429, "Node is busy storing", 1)
         return None
 
     def _next_token(self) -> int:
@@ -374,7 +376,7 @@ class PartitionLeader:
         """
         machine = self.machine
         self.metrics.changes += 1
-        if machine.queues.grants or machine.queues.endings:
+        if machine.queues.grants or machine.queues.removals:
             machine.collect()
         if machine.finished:
             finished, machine.finished = machine.finished, []
@@ -426,7 +428,9 @@ class PartitionLeader:
         while self.batches and self.batches[0] <= upto:
             self.batches.popleft()
         machine.committed(upto, now_ms)
-        for token in machine.half_done:  # Restart the timeout of a purge that is making progress.
+        for (
+            token
+        ) in machine.partial_purges:  # Restart the timeout of a purge that is making progress.
             if token in self._awaiting_commit:
                 self._awaiting_commit[token] = (
                     self._awaiting_commit.pop(token)[0],
@@ -446,7 +450,7 @@ class PartitionLeader:
         queues = self.machine.queues
         # Without the leader lease, another node may already be delivering, so timers must not cause
         # deliveries here.
-        if (queues.paused or self.machine.due(now_ms)) and self.node.may_serve(self.partition):
+        if (queues.paused or self.machine.is_due(now_ms)) and self.node.may_serve(self.partition):
             if queues.paused:
                 queues.resume(now_ms)
             self.machine.tick(now_ms)
@@ -461,7 +465,7 @@ class PartitionLeader:
         timeout_due_s = next(iter(self._awaiting_commit.values()))[1] + COMMIT_TIMEOUT_S - loop_s
         return timeout_due_s if machine_due_s is None else min(timeout_due_s, machine_due_s)
 
-    def _pop_overdue(self, loop_s: float) -> OnReply | None:
+    def _pop_overdue(self, loop_s: float) -> ResponseCallback | None:
         for token, (done, started_s) in self._awaiting_commit.items():
             if started_s + COMMIT_TIMEOUT_S > loop_s:
                 return None
@@ -472,18 +476,18 @@ class PartitionLeader:
     def end(self, clean: bool) -> None:
         """End the leadership, and complete all pending operations and long polls."""
         self.ended = True
-        self.machine.lost(clean)
+        self.machine.on_leadership_lost(clean)
         self.process_output()
         for poll in list(self._polls.values()):
             self._reply(poll, None)
 
     # --- Statistics -------------------------------------------------------------------------------
 
-    def _show(self, queue: str) -> Answer:
+    def _show(self, queue: str) -> Response:
         if not self.machine.queues.exists(queue):
             settings = self.machine.queues.settings(queue)
-            return refusal(404, "No such queue", queue=queue, settings=settings)
-        return Answer(200, _json.encode(self.queue_stats(queue)))
+            return error_response(404, "No such queue", queue=queue, settings=settings)
+        return Response(200, _json.encode(self.queue_stats(queue)))
 
     def queue_names(self) -> list[str]:
         """Return the names of the queues in this partition."""
@@ -507,9 +511,9 @@ class PartitionLeader:
             "settings": self.machine.queues.settings(queue),
         }
 
-    async def _peek(self, op: Peek) -> Answer:
-        queues, limit = self.machine.queues, op.most
-        entries: Sequence[Taken] = (
+    async def _peek(self, op: Peek) -> Response:
+        queues, limit = self.machine.queues, op.limit
+        entries: Sequence[Leased] = (
             queues.browse(op.queue, limit)
             if op.state == "ready"
             else queues.browse_held(op.queue, PEEK_STATES[op.state], limit)
@@ -517,7 +521,7 @@ class PartitionLeader:
         size = 0
         for index, item in enumerate(entries):
             size += item.body_bytes
-            if index and size > MAX_ANSWER_BYTES:
+            if index and size > MAX_RESPONSE_BYTES:
                 entries = entries[:index]
                 break
         slices = await self.reader.slices(entries)
@@ -526,7 +530,7 @@ class PartitionLeader:
         for position, message_slice in enumerate(slices):  # The last slice may exceed the limit.
             slices[position] = replace(message_slice, bodies=message_slice.bodies[:limit])
             limit -= len(message_slice.bodies)
-        return Answer(200, render_messages(self.partition, slices, receipt=False))
+        return Response(200, render_messages(self.partition, slices, receipt=False))
 
 
 # --- Batching -------------------------------------------------------------------------------------

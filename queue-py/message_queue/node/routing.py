@@ -34,25 +34,25 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from message_queue.core.operations import (
-    ANEW,
     IN_ORDER,
-    Answer,
+    RESUME_ORDER,
     Cancel,
     ChangeRing,
     Consume,
     Delivered,
-    Direct,
+    DirectOperation,
     Forward,
-    Forwarded,
-    ForwardEnded,
+    ForwardCancel,
+    ForwardResponse,
     NodeMessage,
-    OnReply,
     Operation,
     Produce,
     Purge,
-    certain_refusal,
-    refusal,
-    target_of,
+    Response,
+    ResponseCallback,
+    definite_failure,
+    error_response,
+    target_partition,
     unknown_outcome,
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
@@ -110,7 +110,7 @@ class RoutingNode(Protocol):
     def leader(self, partition: int) -> int | None:
         """Return the position of the partition's leader, if one is known."""
 
-    def begin(self, partition: int, op: Operation, done: OnReply) -> Cancel | None:
+    def begin(self, partition: int, op: Operation, done: ResponseCallback) -> Cancel | None:
         """Start an operation locally."""
 
     def send(self, position: int, message: NodeMessage) -> bool:
@@ -136,7 +136,7 @@ class PendingOperation(Struct, eq=False):
     number: int
     op: Operation
     partition: int
-    done: Callable[[Answer], None] | None
+    done: Callable[[Response], None] | None
     """The response callback, or None after the response was sent or the client disconnected."""
     forward: bool
     ordered: bool
@@ -153,7 +153,7 @@ class PendingOperation(Struct, eq=False):
     undo: Cancel | None = None
     timer: asyncio.TimerHandle | None = None
 
-    def reply(self, response: Answer | None) -> None:
+    def reply(self, response: Response | None) -> None:
         """Handle the result of an attempt. None means that it had no effect and must be retried."""
         if self.forwarded_to is not None:
             self.router.on_forward_finished(self, self.forwarded_to, rejected=response is None)
@@ -206,18 +206,18 @@ class Router:
         """For each queue, the leader that was last logged."""
 
     def begin(
-        self, operation: Direct, done: Callable[[Answer], None], forward: bool = True
+        self, operation: DirectOperation, done: Callable[[Response], None], forward: bool = True
     ) -> None:
         """Start an operation, and call `done` with its response. Operations keep their order."""
         self._submit(operation, done, forward, forward)
 
-    async def execute(self, operation: Operation, forward: bool = True) -> Answer:
+    async def execute(self, operation: Operation, forward: bool = True) -> Response:
         """Run an operation and return its response."""
-        return (await self.consume(operation, forward)).answer
+        return (await self.consume(operation, forward)).response
 
     async def consume(self, operation: Operation, forward: bool = True) -> Delivered:
         """Run an operation, and return its response with a function that undoes its leases."""
-        future: asyncio.Future[Answer] = self._loop.create_future()
+        future: asyncio.Future[Response] = self._loop.create_future()
         pending = self._submit(operation, partial(_resolve, future), forward, False)
         try:
             return Delivered(await future, pending.cancel)
@@ -225,9 +225,9 @@ class Router:
             pending.cancel()
             raise
 
-    async def execute_on(self, position: int, operation: Operation) -> Answer:
+    async def execute_on(self, position: int, operation: Operation) -> Response:
         """Run an operation on a specific peer, regardless of leadership and without retries."""
-        future: asyncio.Future[Answer] = self._loop.create_future()
+        future: asyncio.Future[Response] = self._loop.create_future()
         cancel = self.forwards.begin(position, operation, partial(_resolve, future))
         try:
             return await asyncio.wait_for(future, RESPONSE_TIMEOUT_S + self._extra_timeout_s)
@@ -238,9 +238,9 @@ class Router:
                 cancel()
 
     def _submit(
-        self, op: Operation, done: Callable[[Answer], None], forward: bool, ordered: bool
+        self, op: Operation, done: Callable[[Response], None], forward: bool, ordered: bool
     ) -> PendingOperation:
-        partition = target_of(op)
+        partition = target_partition(op)
         self._last_number += 1
         pending = PendingOperation(
             self, self._last_number, op, partition, done, forward, ordered, self._loop.time()
@@ -248,7 +248,7 @@ class Router:
         if type(op) is Consume:
             pending.wait_s = op.wait_ms / 1000
         if partition >= PARTITIONS and not isinstance(op, ChangeRing):
-            pending.reply(refusal(404, "Message not found"))
+            pending.reply(error_response(404, "Message not found"))
         elif self.retries and ordered and (partition, True) in self.retries:
             self.retry(pending)
         else:
@@ -271,7 +271,7 @@ class Router:
         elif pending.forward:
             self._forward(pending, position)
         elif position in node.addresses:
-            pending.reply(refusal(421, "Wrong node", owner=node.addresses[position]))
+            pending.reply(error_response(421, "Wrong node", owner=node.addresses[position]))
         else:
             self.retry(pending)
 
@@ -281,7 +281,7 @@ class Router:
             pending.forwarded_to = position
             self._ordered_in_flight.setdefault(pending.partition, [position, 0])[1] += 1
             target = position, pending.partition
-            order = ANEW if target in self._needs_restart else IN_ORDER
+            order = RESUME_ORDER if target in self._needs_restart else IN_ORDER
             self._needs_restart.discard(target)
         self._node.metrics.forwarded += 1
         self._set_deadline(pending)
@@ -332,7 +332,7 @@ class Router:
             or self._waiting_count >= MAX_WAITING
             or self._waiting_bytes + size > MAX_WAITING_BYTES
         ):
-            pending.reply(certain_refusal(reason or "No quorum"))
+            pending.reply(definite_failure(reason or "No quorum"))
             return
         now_s = self._loop.time()
         if (
@@ -372,7 +372,7 @@ class Router:
             no_leader = "No quorum" if pending.forward else "No owner elected"
             missing = [] if reason else self._node.unreachable_members()
             detail = f"No link to {', '.join(missing)}" if missing else ""
-            pending.reply(certain_refusal(reason or no_leader, detail))
+            pending.reply(definite_failure(reason or no_leader, detail))
 
     def _retry_all(self, waiting: list[PendingOperation]) -> None:
         """Retry the queued operations in order, and stop as soon as one is queued again."""
@@ -414,7 +414,7 @@ class Router:
         return [queue for queue in self._logged_leaders if partition_of(queue) == partition]
 
 
-def _resolve(future: asyncio.Future[Answer], response: Answer | None) -> None:
+def _resolve(future: asyncio.Future[Response], response: Response | None) -> None:
     if not future.done():  # The future is canceled if the client has disconnected.
         future.set_result(NO_RESPONSE if response is None else response)
 
@@ -432,11 +432,11 @@ class ForwardSender:
     def __init__(self, send: Send) -> None:
         self._send = send
         self._number = 0
-        self._waiting: dict[tuple[int, int], tuple[OnReply, bool]] = {}
+        self._waiting: dict[tuple[int, int], tuple[ResponseCallback, bool]] = {}
         """For each (node, forward number), the callback and whether the operation is a consume."""
 
     def begin(
-        self, position: int, operation: Operation, done: OnReply, order: int = 0
+        self, position: int, operation: Operation, done: ResponseCallback, order: int = 0
     ) -> Cancel | None:
         """Forward an operation to the node at `position`. See `Forward` for `order`.
 
@@ -456,9 +456,9 @@ class ForwardSender:
     def _cancel(self, position: int, number: int, is_consume: bool) -> None:
         self._waiting.pop((position, number), None)
         if is_consume:
-            self._send(position, ForwardEnded(number))
+            self._send(position, ForwardCancel(number))
 
-    def on_response(self, position: int, number: int, response: Answer | None) -> None:
+    def on_response(self, position: int, number: int, response: Response | None) -> None:
         """Handle the response to a forwarded operation. A response without a waiter is dropped."""
         waiting = self._waiting.pop((position, number), None)
         if waiting is not None:
@@ -479,7 +479,7 @@ class ForwardHandler:
     """The receiving side of forwarding, which runs operations for peers with `QueueNode.begin`."""
 
     def __init__(
-        self, send: Send, begin: Callable[[int, Operation, OnReply], Cancel | None]
+        self, send: Send, begin: Callable[[int, Operation, ResponseCallback], Cancel | None]
     ) -> None:
         self._send = send
         self._begin = begin
@@ -494,7 +494,7 @@ class ForwardHandler:
 
     def serve(self, position: int, forward: Forward) -> None:
         """Run an operation that a peer has forwarded, and send the response."""
-        op, partition = forward.operation, target_of(forward.operation)
+        op, partition = forward.operation, target_partition(forward.operation)
         if type(op) is Consume:
             key = position, forward.number
             self._polling.add(key)
@@ -502,7 +502,7 @@ class ForwardHandler:
             return
         target = position, partition
         done = partial(self._respond, target, forward.number, forward.order)
-        if forward.order == ANEW:
+        if forward.order == RESUME_ORDER:
             self._rejected.discard(target)
         if forward.order and target in self._rejected:
             done(None)
@@ -510,16 +510,16 @@ class ForwardHandler:
             self._begin(partition, op, done)
 
     def _respond(
-        self, target: tuple[int, int], number: int, order: int, response: Answer | None
+        self, target: tuple[int, int], number: int, order: int, response: Response | None
     ) -> None:
         if response is None and order:
             self._rejected.add(target)
-        self._send(target[0], Forwarded(number, response))
+        self._send(target[0], ForwardResponse(number, response))
 
-    def _deliver(self, key: tuple[int, int], response: Answer | None) -> None:
+    def _deliver(self, key: tuple[int, int], response: Response | None) -> None:
         self._polling.discard(key)
         self._undo_deadlines.append((self._loop.time() + UNDO_WINDOW_S, key))
-        if not self._send(key[0], Forwarded(key[1], response)):
+        if not self._send(key[0], ForwardResponse(key[1], response)):
             # Deferred, because `serve` may not have stored the cancel function yet.
             self._loop.call_soon(self.cancel, *key)
 

@@ -16,7 +16,6 @@ import msgspec
 
 from message_queue.core.delivery.message import Settings
 from message_queue.core.operations import (
-    Answer,
     ChangeRing,
     Configure,
     Consume,
@@ -24,8 +23,9 @@ from message_queue.core.operations import (
     ListQueues,
     Peek,
     Redrive,
-    Show,
-    refusal,
+    Response,
+    ShowQueue,
+    error_response,
 )
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.metrics import Metrics
@@ -62,25 +62,27 @@ class NodeService:
 
     # --- Requests that involve several partitions -------------------------------------------------
 
-    async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Answer:
+    async def configure(self, queue: str, changes: bytes, forward: bool = True) -> Response:
         """Change a queue's settings, unless the change would create a dead-letter cycle."""
         new_settings = msgspec.json.decode(changes, type=dict[str, Any])
         target = new_settings.get("dead_letter")
         path = [queue]
         while target is not None:
             if target in path or len(path) > MAX_DEAD_LETTER_CHAIN:
-                return refusal(400, "Dead letter cycle", field="dead_letter", path=[*path, target])
+                return error_response(
+                    400, "Dead letter cycle", field="dead_letter", path=[*path, target]
+                )
             path.append(target)
-            stats_response = await self.execute(Show(target))
+            stats_response = await self.execute(ShowQueue(target))
             if stats_response.status not in (200, 404):
                 return stats_response
             settings = msgspec.json.decode(stats_response.body, type=dict[str, Any])["settings"]
             target = settings["dead_letter"]
         return await self.execute(Configure(queue, changes), forward)
 
-    async def redrive(self, queue: str, limit: int | None, forward: bool = True) -> Answer:
+    async def redrive(self, queue: str, limit: int | None, forward: bool = True) -> Response:
         """Move a queue's dead letters back, or empty it if it is itself a dead-letter queue."""
-        stats_response = await self.execute(Show(queue))
+        stats_response = await self.execute(ShowQueue(queue))
         if stats_response.status not in (200, 404):
             return stats_response
         target = msgspec.json.decode(stats_response.body, type=dict[str, Any])["settings"][
@@ -105,15 +107,17 @@ class NodeService:
             return None
         return leader.machine.queues.settings(queue)
 
-    async def describe_queue(self, queue: str) -> Answer:
+    async def describe_queue(self, queue: str) -> Response:
         """Return a queue's statistics, placement and number of dead letters."""
-        stats_response = await self.execute(Show(queue))
+        stats_response = await self.execute(ShowQueue(queue))
         if stats_response.status != 200:
             return stats_response
         stats = msgspec.json.decode(stats_response.body, type=dict[str, Any])
         dead_letter_queue = stats["settings"]["dead_letter"]
         dead_response = (
-            await self.execute(Show(dead_letter_queue)) if dead_letter_queue is not None else None
+            await self.execute(ShowQueue(dead_letter_queue))
+            if dead_letter_queue is not None
+            else None
         )
         if dead_response is not None and dead_response.status not in (200, 404):
             return dead_response
@@ -122,7 +126,7 @@ class NodeService:
         )
         stats["dead"] = _depth(dead_stats)
         stats |= self._placement(stats["partition"])
-        return Answer(200, msgspec.json.encode(stats))
+        return Response(200, msgspec.json.encode(stats))
 
     async def queues(self, after: str = "", limit: int | None = None) -> dict[str, Any]:
         """Collect the queues from all nodes, and return one page of them, sorted by name."""
@@ -247,7 +251,7 @@ class NodeService:
             node.store.states[partition].current_epoch for partition in node.leaderless_since
         )
 
-    async def change_ring(self, join: bool, addr: str) -> Answer:
+    async def change_ring(self, join: bool, addr: str) -> Response:
         """Start a join or a leave, and wait briefly until this node's `/ring` shows it."""
         response = await self.execute(ChangeRing(join, addr))
         if response.status in (200, 202):

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from message_queue.core.operations import Answer
+from message_queue.core.operations import Response
 
 _PREFIX = "AWS.SimpleQueueService."
 # What the older protocol calls them, and what boto3 still gives as `Error.Code`.
@@ -68,7 +68,7 @@ def bad_receipt() -> SqsError:
     return SqsError("ReceiptHandleIsInvalid", "The input receipt handle is invalid.")
 
 
-def refused(answer: Answer) -> SqsError:
+def refused(answer: Response) -> SqsError:
     """What the queue's refusal (400 and above) is in SQS's words. SDKs try again by themselves
     after a 503, and slower when throttled."""
     said = msgspec.json.decode(answer.body, type=dict[str, object])

@@ -19,7 +19,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from message_queue.api.service import Service
-from message_queue.core.operations import Answer, Consume, NewMessage, Produce, Redrive, Settle
+from message_queue.core.operations import Consume, NewMessage, Produce, Redrive, Response, Settle
 from message_queue.sqs import attributes
 from message_queue.sqs.errors import SqsError, invalid, invalid_value, refused
 from message_queue.sqs.messages import arn, deliveries
@@ -194,9 +194,9 @@ class Moving:
         """To a queue of the caller's choice: stored there under one id each before it ends here, so
         that a move that is broken off loses none and doubles none."""
         taken = await self._service.consume(Consume(queue, most, batch=True))
-        if taken.answer.status != 200:
-            return 0, "" if taken.answer.status == 204 else refused(taken.answer).message
-        found = deliveries(taken.answer.body).messages
+        if taken.response.status != 200:
+            return 0, "" if taken.response.status == 204 else refused(taken.response).message
+        found = deliveries(taken.response.body).messages
         letters = tuple(
             NewMessage(
                 bytes(each.body),
@@ -207,7 +207,7 @@ class Moving:
             )
             for each in found
         )
-        stored: Answer = await self._service.execute(Produce(target, letters, batch=True))
+        stored: Response = await self._service.execute(Produce(target, letters, batch=True))
         if stored.status not in (200, 201):
             taken.undo()
             return 0, refused(stored).message

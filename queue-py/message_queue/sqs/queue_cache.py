@@ -11,7 +11,7 @@ import msgspec
 
 from message_queue.api.service import Service
 from message_queue.core.delivery.message import Settings
-from message_queue.core.operations import Answer, Show
+from message_queue.core.operations import Response, ShowQueue
 from message_queue.core.placement.ring import PARTITIONS, partition_of
 from message_queue.sqs.errors import no_such_queue, refused
 from message_queue.sqs.messages import Traits, traits_of
@@ -58,7 +58,7 @@ class Known:
         """As GET /queues/{q} gives them. Raises SqsError like `ask`."""
         if len(queue.encode()) > 256 or "\x00" in queue:
             raise no_such_queue()
-        answer: Answer = await self._service.execute(Show(queue))
+        answer: Response = await self._service.execute(ShowQueue(queue))
         if answer.status == 404:
             raise no_such_queue()
         if answer.status != 200:
@@ -71,7 +71,7 @@ class Known:
         found: Any = await self._service.queues()
         if not found["complete"]:
             # A node is away. That hides nothing once every partition has a leader that answers.
-            asks = [self._service.execute(Show(name)) for name in _one_name_a_partition()]
+            asks = [self._service.execute(ShowQueue(name)) for name in _one_name_a_partition()]
             for answer in await asyncio.gather(*asks):
                 if answer.status not in (200, 404):
                     raise refused(answer)

@@ -16,11 +16,11 @@ from message_queue.api.service import Delivered, Service
 from message_queue.core.ids import parse_id
 from message_queue.core.operations import (
     MAX_VISIBILITY_MS,
-    Answer,
     Consume,
     Extend,
+    Response,
     Settle,
-    results_decoder,
+    ack_statuses_decoder,
 )
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.sqs.batches import Done, Failed, Fates, check_entries, failed
@@ -94,9 +94,9 @@ class Receiving:
         self, asked: Asked, operation: Consume, wanted: ReceiveMessage, traits: Traits
     ) -> None:
         delivered = await self._service.consume(operation)
-        if _only_looks(operation, traits) and delivered.answer.status == 200:
+        if _only_looks(operation, traits) and delivered.response.status == 200:
             # Whoever only looks finds them again at once, not when the next lease is looked at.
-            found = deliveries(delivered.answer.body).messages
+            found = deliveries(delivered.response.body).messages
             # (If this is refused the lease still ends, a moment later.)
             ends = (Extend(*read_handle(handle_of(stored), stored.queue), 0) for stored in found)
             await asyncio.gather(*map(self._service.execute, ends))
@@ -142,7 +142,7 @@ class Receiving:
             if answer.status != 200:
                 done |= {entry_id: failed(entry_id, refused(answer)) for entry_id, _ in its}
                 continue
-            statuses = results_decoder.decode(answer.body).statuses
+            statuses = ack_statuses_decoder.decode(answer.body).statuses
             for (entry_id, _), status in zip(its, statuses, strict=True):
                 if status == 404:
                     done[entry_id] = failed(entry_id, bad_receipt())
@@ -224,11 +224,11 @@ def _only_looks(operation: Consume, traits: Traits) -> bool:
 def _deliver(asked: Asked, delivered: Delivered, wanted: ReceiveMessage, traits: Traits) -> None:
     """A client that has hung up before it is answered has leased nothing."""
     asked.call.on_disconnect = delivered.undo
-    asked.tell(partial(_messages, asked, wanted, traits), delivered.answer)
+    asked.tell(partial(_messages, asked, wanted, traits), delivered.response)
 
 
 def _messages(
-    asked: Asked, wanted: ReceiveMessage, traits: Traits, answer: Answer
+    asked: Asked, wanted: ReceiveMessage, traits: Traits, answer: Response
 ) -> Mapping[str, object]:
     if answer.status != 200:
         return {}
@@ -247,10 +247,10 @@ def _settle(queue: str, wanted: DeleteMessage) -> Settle:
     return Settle(partition, (lsn,), (receipt,))
 
 
-def _deleted(answer: Answer) -> Mapping[str, object]:
+def _deleted(answer: Response) -> Mapping[str, object]:
     """An old receipt deletes nothing that somebody else has been given since, and SQS says yes to
     it, too."""
-    if results_decoder.decode(answer.body).statuses[0] == 404:
+    if ack_statuses_decoder.decode(answer.body).statuses[0] == 404:
         raise bad_receipt()
     return {}
 

@@ -10,7 +10,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from message_queue.core.operations import Answer
+from message_queue.core.operations import Response
 from message_queue.sqs.errors import SqsError, missing, refused
 from message_queue.sqs.messages import ACCOUNT
 from message_queue.vendor.nodekit.http.request import Request
@@ -48,7 +48,7 @@ class Asked:
         body = {"__type": f"com.amazonaws.sqs#{error.shape}", "message": error.message}
         self.call.respond(_encode(body), error.status, headers, JSON)
 
-    def tell(self, result: Callable[[Answer], object], answer: Answer) -> None:
+    def tell(self, result: Callable[[Response], object], answer: Response) -> None:
         """Answer with what `result` makes of the queue's answer. Never raises: the queue is in the
         middle of telling its answers."""
         try:

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from message_queue.api.service import Service
-from message_queue.core.operations import Answer, Produce
+from message_queue.core.operations import Produce, Response
 from message_queue.sqs.batches import Failed, Fates, check_entries, failed
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import (
@@ -99,13 +99,13 @@ class Sending:
         asked.tell(partial(_all_stored, good, bad, traits.is_fifo), answer)
 
 
-def _stored(out: Outgoing, is_fifo: bool, answer: Answer) -> Sent:
+def _stored(out: Outgoing, is_fifo: bool, answer: Response) -> Sent:
     body = answer.body  # {"id":"…", as the owner writes it
     return _sent(out, body[_ID_AT : body.index(b'"', _ID_AT)].decode(), is_fifo)
 
 
 def _all_stored(
-    good: Sequence[tuple[str, Outgoing]], bad: Sequence[Failed], is_fifo: bool, answer: Answer
+    good: Sequence[tuple[str, Outgoing]], bad: Sequence[Failed], is_fifo: bool, answer: Response
 ) -> Fates:
     done = []
     for (entry_id, out), message_id in zip(good, _ids(answer.body).ids, strict=True):

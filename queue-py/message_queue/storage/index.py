@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from message_queue.core.delivery.backlog import IndexChunk, IndexEntry
-from message_queue.core.delivery.message import PRIORITY_BITS, Plain, digest
+from message_queue.core.delivery.message import PRIORITY_BITS, PlainMeta, digest
 from message_queue.core.ids import SEQ_BITS, pack_lsn
 from message_queue.core.sequence_sets import Spans
 
@@ -40,7 +40,7 @@ class Location(NamedTuple):
 
     locator: int
     body_bytes: int
-    plain: Plain | None
+    plain: PlainMeta | None
     """A message that waits for nothing: its queue, priority and time. None: see `meta`."""
     meta: bytes
     """Of anything else: its meta without headers and past."""
@@ -191,7 +191,7 @@ class Index:
             block = blocks[lsn >> BLOCK_BITS] = Block()
         row = lsn & _LOW
         summary = digest(meta)
-        if isinstance(summary, Plain):
+        if isinstance(summary, PlainMeta):
             kind = self.names.take(summary.queue) << PRIORITY_BITS | summary.priority
             enqueued_ms = summary.enqueued_ms
         else:
@@ -221,7 +221,7 @@ class Index:
                 block.sizes.insert(at, body_bytes)
                 block.kinds.insert(at, kind)
                 block.times.insert(at, enqueued_ms)
-        if not isinstance(summary, Plain):
+        if not isinstance(summary, PlainMeta):
             if block.extras is None:
                 block.extras = {}
             block.extras[row] = summary
@@ -240,7 +240,7 @@ class Index:
         """`put` for consecutive LSNs of one frame that share a meta. Costs little more than one
         when they are plain and later than all others."""
         summary = digest(meta) if len(sizes) > 1 else b""
-        if not isinstance(summary, Plain):
+        if not isinstance(summary, PlainMeta):
             for offset, size in enumerate(sizes):
                 self.put(partition, first + offset, locator, meta, size)
             return
@@ -402,7 +402,7 @@ class Index:
         kind = block.kinds[at]
         if not kind:
             return Location(locator, block.sizes[at], None, (block.extras or {})[block.rows[at]])
-        plain = Plain(self.names[kind >> PRIORITY_BITS], kind & _PRIORITY, block.times[at])
+        plain = PlainMeta(self.names[kind >> PRIORITY_BITS], kind & _PRIORITY, block.times[at])
         return Location(locator, block.sizes[at], plain, b"")
 
     def _clear(self, block: Block, at: int, row: int) -> None:

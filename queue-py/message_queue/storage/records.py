@@ -31,8 +31,8 @@ from message_queue.core.messages import (
     ReleaseRecord,
     SealRecord,
     WithdrawRecord,
-    count,
     record_decoder,
+    seq_count,
     sizes_of,
     well_formed_run,
 )
@@ -107,7 +107,7 @@ def replay_cost(record: LogRecord | Moved) -> int:
     if type(record) is AppendRecord:
         puts = 0
         for entry in record.entries:
-            puts += count(entry)
+            puts += seq_count(entry)
         return len(record.entries) + puts // RUN_PUTS
     return len(record.copies) if isinstance(record, (CopyRecord, Moved)) else 1
 

@@ -30,7 +30,7 @@ from message_queue.core.messages import (
 )
 from message_queue.core.placement.ring import PARTITIONS
 from message_queue.core.replication import PartitionState
-from message_queue.core.sequence_sets import SequenceSet, Span, Spans, joined, runs_in
+from message_queue.core.sequence_sets import SequenceSet, Span, Spans, join_spans, runs_in
 from message_queue.storage import segments, snapshot
 from message_queue.storage.index import BLOCK_BITS, Index
 from message_queue.storage.records import Moved, UnreadableRecord, decode, replay_cost
@@ -282,8 +282,8 @@ def missing_bodies(state: PartitionState, index: Index) -> Spans:
     """LSNs that the state needs and the index does not have."""
     blocks = index.blocks(state.partition)
     lost: list[Span] = []
-    for epoch, number, bits in state.bodies().numbered():
+    for epoch, number, bits in state.bodies().iter_chunks():
         block = blocks.get(pack_lsn(epoch, number << BLOCK_BITS) >> BLOCK_BITS)
         absent = bits & ~block.bits() if block is not None else bits
         lost += runs_in(epoch, number << BLOCK_BITS, absent)
-    return joined(lost)
+    return join_spans(lost)

@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from message_queue.core.delivery.backlog import IndexEntry
-from message_queue.core.delivery.in_flight import Spanned, receipts_of, singly
+from message_queue.core.delivery.in_flight import ReceiptSpans, flatten_entries, receipts_of
 from message_queue.core.delivery.invariants import check
-from message_queue.core.delivery.machine import joined
 from message_queue.core.delivery.message import (
-    Ended,
     MessageMeta,
     Receipt,
+    RemovalReason,
     Settings,
     State,
     Verdict,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.delivery.proposals import merge_lsn_spans
 from message_queue.core.ids import pack_lsn
 
 QUEUES = ["a", "b"]
@@ -64,7 +64,7 @@ class Naive:
 class Model:
     messages: list[Naive] = field(default_factory=list)
     max_deliveries: dict[str, int | None] = field(default_factory=lambda: dict.fromkeys(QUEUES, 5))
-    ended: list[tuple[int, Ended]] = field(default_factory=list)
+    ended: list[tuple[int, RemovalReason]] = field(default_factory=list)
 
     def blocked(self, m: Naive) -> bool:
         return m.group is not None and any(
@@ -79,13 +79,13 @@ class Model:
                 m.where, m.due = "ready", 0
             if m.where in ("ready", "delayed") and m.expires and m.expires <= now:
                 m.where = "settling"
-                self.ended.append((m.lsn, Ended.EXPIRED))
+                self.ended.append((m.lsn, RemovalReason.EXPIRED))
 
     def give_back(self, m: Naive, now: int, delay: int = 0) -> None:
         most = self.max_deliveries[m.queue]
         if most is not None and m.attempt >= most:
             m.where = "settling"
-            self.ended.append((m.lsn, Ended.EXHAUSTED))
+            self.ended.append((m.lsn, RemovalReason.EXHAUSTED))
         else:
             m.where, m.due = ("delayed", now + delay) if delay else ("ready", m.due)
             self.expire(m, now)
@@ -94,7 +94,7 @@ class Model:
         """Nothing is ready past its time, also not for the moment until the next tick."""
         if m.where == "ready" and m.expires and m.expires <= now:
             m.where = "settling"
-            self.ended.append((m.lsn, Ended.EXPIRED))
+            self.ended.append((m.lsn, RemovalReason.EXPIRED))
 
     def order(self, queue: str) -> list[Naive]:
         ready = [
@@ -135,7 +135,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         self.model = Model()
         self.next_lsn = 1
         self.receipts: list[tuple[int, Receipt]] = []
-        self.deliveries: list[Spanned] = []
+        self.deliveries: list[ReceiptSpans] = []
         self.lagging: dict[int, IndexEntry] = {}
         """Plain messages that the owner's own disk has yet to store."""
 
@@ -209,10 +209,10 @@ class DeliveryMachine(RuleBasedStateMachine):
             m.attempt, m.number = m.attempt + 1, m.number + 1
             expected.append(m.lsn)
         batches = self.sut.take(queue, most, visibility, self.now)
-        taken = singly(batches)
+        taken = flatten_entries(batches)
         assert [e.lsn for e in taken] == expected
         told = {m.lsn: m.attempt for m in self.model.messages}
-        assert all(e.seen == told[e.lsn] for e in taken)
+        assert all(e.counted_attempts == told[e.lsn] for e in taken)
         assert all(e.body in (None, b"%d" % (e.lsn % 10)) for e in taken)
         self.receipts += [(e.lsn, Receipt(e.epoch, e.attempt)) for e in taken]
         self.deliveries.append(receipts_of(batches))
@@ -225,15 +225,15 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule(queue=st.sampled_from(QUEUES), most=st.sampled_from([3, 40]), late=st.booleans())
     def read_ahead(self, queue: str, most: int, late: bool) -> None:
         """Bodies of what waits on disk come into memory, or come too late."""
-        head = self.sut.head(queue)
+        head = self.sut.backlog_head(queue)
         if head is None:
             return
         priority, lsn, _ = head
         line = [m.lsn for m in self.model.order(queue) if m.priority == priority and m.lsn >= lsn]
         found: list[int] = []
-        for first, last in self.sut.behind(queue, priority, lsn - 1, most):
+        for first, last in self.sut.backlog_spans_after(queue, priority, lsn - 1, most):
             found += range(first, last + 1)
-            if self.sut.waiting_batches.holding(first) is not None:
+            if self.sut.waiting_batches.find(first) is not None:
                 continue
             meta = MessageMeta(
                 queue, self.index_view.entries[first].enqueued_ms, 7, priority=priority
@@ -243,7 +243,7 @@ class DeliveryMachine(RuleBasedStateMachine):
             waits = all(
                 self.sut.waiting_batches.entry(n) is not None for n in range(first, last + 1)
             )
-            filled = self.sut.fill(
+            filled = self.sut.cache_bodies(
                 queue, first, meta, [b"%d" % (n % 10) for n in range(first, last + 1)]
             )
             assert waits
@@ -388,7 +388,9 @@ class DeliveryMachine(RuleBasedStateMachine):
     @rule()
     def all_ends_are_stored(self) -> None:
         ended = [m.lsn for m in self.model.messages if m.where == "settling"]
-        self.sut.gone_all(joined((lsn, lsn) for lsn in (*ended, self.next_lsn)), self.now)
+        self.sut.remove_all(
+            merge_lsn_spans((lsn, lsn) for lsn in (*ended, self.next_lsn)), self.now
+        )
         self.model.messages = [m for m in self.model.messages if m.where != "settling"]
         self.settle_endings()
 
@@ -397,7 +399,7 @@ class DeliveryMachine(RuleBasedStateMachine):
     def end_is_stored(self, data: st.DataObject) -> None:
         m = data.draw(st.sampled_from([m for m in self.model.messages if m.where == "settling"]))
         self.model.messages.remove(m)
-        self.sut.gone_all([(m.lsn, m.lsn)], self.now)
+        self.sut.remove_all([(m.lsn, m.lsn)], self.now)
         # A member behind the head may have expired while it waited; its turn shows it.
         self.settle_endings()
 
@@ -409,7 +411,7 @@ class DeliveryMachine(RuleBasedStateMachine):
         m.where, m.due, m.attempt = "ready", 0, m.attempt - 1
         if m.expires and m.expires <= self.now:
             m.where = "settling"
-            self.model.ended.append((m.lsn, Ended.EXPIRED))
+            self.model.ended.append((m.lsn, RemovalReason.EXPIRED))
         self.settle_endings()
 
     @rule(queue=st.sampled_from(QUEUES), most=st.sampled_from([None, 1, 2, 5]))
@@ -432,9 +434,9 @@ class DeliveryMachine(RuleBasedStateMachine):
             return
         assert all(self.sut.settle(lsn, None) is Verdict.SETTLING for lsn in backlog)
         if refused:
-            self.sut.unpurge(waiting, self.now)
+            self.sut.restore_purged(waiting, self.now)
         else:
-            self.sut.purged(waiting)
+            self.sut.commit_purged(waiting)
             self.model.messages = [m for m in self.model.messages if m.lsn not in backlog]
 
     @invariant()

@@ -11,7 +11,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from message_queue.core.delivery.backlog import Backlog, PurgedBacklog
-from message_queue.core.delivery.message import DedupeMark, MessageMeta, Plain, digest, encode_meta
+from message_queue.core.delivery.message import (
+    DedupeMark,
+    MessageMeta,
+    PlainMeta,
+    digest,
+    encode_meta,
+)
 from message_queue.core.ids import pack_lsn, unpack_lsn
 from message_queue.core.sequence_sets import SequenceSet
 from message_queue.storage.index import FRAME_BYTES, Index, PartitionIndexView
@@ -99,7 +105,7 @@ class IndexMachine(RuleBasedStateMachine):
             puts, total = live.get(segment_of(locator), (0, 0))
             live[segment_of(locator)] = puts + 1, total + size + FRAME_BYTES
         assert {s: (found.puts, found.bytes) for s, found in sut.live.items()} == live
-        used = {c.queue for _, m, _ in self.model.values() if isinstance(c := digest(m), Plain)}
+        used = {c.queue for _, m, _ in self.model.values() if isinstance(c := digest(m), PlainMeta)}
         assert len(sut.names) == len(used), "names outlive their use"
 
     @invariant()
@@ -111,7 +117,7 @@ class IndexMachine(RuleBasedStateMachine):
         index_view = PartitionIndexView(self.sut, 7)
         seen: dict[int, int] = {}
         missing = []
-        for chunk in held.numbered():
+        for chunk in held.iter_chunks():
             part = index_view.part(*chunk)
             for _, _, bits, total in part.plain:
                 lsns = [part.base + n for n in range(1024) if bits >> n & 1]
@@ -169,18 +175,18 @@ def test_a_backlog_is_a_list_sorted_by_priority_and_lsn(
             for base, level, bits in sut.chunks(1 << 99):
                 levels.setdefault(level, SequenceSet()).add_chunk(base, bits)
             purged = PurgedBacklog("q", tuple(levels.items()), sut.bytes)
-            sut.end(purged)
+            sut.begin_purge(purged)
             assert purged.messages == len(model)
             assert sut.count == 0
             assert sut.held == len(model)
             if refused:
-                sut.back(purged)
+                sut.cancel_purge(purged)
             else:
                 model.clear()
-                sut.gone(purged)
+                sut.finish_purge(purged)
         assert sut.count == sut.held == len(model)
         assert sut.bytes == 3 * len(model)
-        assert sut.ending_bytes == 0
+        assert sut.purging_bytes == 0
         assert sut.oldest() == min((d for _, d in model), default=None)
         for priority in range(10):
             mine = sorted(d for p, d in model if p == -priority)

@@ -12,11 +12,11 @@ from message_queue.core.messages import (
     LogEntry,
     Put,
     Puts,
-    count,
+    expand_runs,
+    is_valid_message,
     last_seq,
-    one_by_one,
-    plausible,
     put_entry,
+    seq_count,
     well_formed_run,
 )
 from message_queue.core.replication.state import RecordSet
@@ -54,10 +54,10 @@ def fold(entries: list[LogEntry]) -> RecordSet:
 def test_a_run_means_what_its_puts_mean_in_any_order_and_twice(data: st.DataObject) -> None:
     history = data.draw(histories())
     seen = data.draw(st.lists(st.sampled_from(history), max_size=20))
-    short, long = fold(seen), fold(list(one_by_one(seen)))
+    short, long = fold(seen), fold(list(expand_runs(seen)))
     assert short.held == long.held
     assert short.context == long.context
-    assert sum(map(count, history)) == len(list(one_by_one(history)))
+    assert sum(map(seq_count, history)) == len(list(expand_runs(history)))
 
 
 @settings(max_examples=100, deadline=None)
@@ -66,7 +66,7 @@ def test_every_body_of_a_record_is_found_by_its_lsn(history: list[LogEntry]) -> 
     record = decode(encode(AppendRecord(3, EPOCH, tuple(history))))
     bodies = Bodies(record)
     wanted = {
-        EPOCH << 40 | e.seq: (e.meta, e.body) for e in one_by_one(history) if isinstance(e, Put)
+        EPOCH << 40 | e.seq: (e.meta, e.body) for e in expand_runs(history) if isinstance(e, Put)
     }
     for lsn in range((EPOCH << 40) + history[0].seq - 1, (EPOCH << 40) + last_seq(history[-1]) + 2):
         try:
@@ -81,15 +81,15 @@ def test_sizes_that_do_not_add_up_are_refused_from_peers_and_files() -> None:
     assert isinstance(good, Puts)
     assert well_formed_run(good)
     owner = EPOCH  # epoch % 1024: the node that the epoch belongs to
-    assert plausible(owner, Append(1, EPOCH, (good, Ack(3, ((EPOCH, 1, 2),)))))
-    assert not plausible(owner, Append(1, EPOCH, (good, Ack(2, ((EPOCH, 1, 1),)))))
+    assert is_valid_message(owner, Append(1, EPOCH, (good, Ack(3, ((EPOCH, 1, 2),)))))
+    assert not is_valid_message(owner, Append(1, EPOCH, (good, Ack(2, ((EPOCH, 1, 1),)))))
     for bad in (
         Puts(1, b"", b"", b""),
         Puts(1, b"", b"\x02\0\0", b"ab"),
         Puts(1, b"", b"\x02\0\0\0", b"a"),
         Puts(1, b"", b"\xff\xff\xff\xff", b"a"),
     ):
-        assert not plausible(owner, Append(1, EPOCH, (bad,)))
+        assert not is_valid_message(owner, Append(1, EPOCH, (bad,)))
         try:
             decode(encode(AppendRecord(1, EPOCH, (bad,))))
         except UnreadableRecord:

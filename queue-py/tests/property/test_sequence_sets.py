@@ -6,11 +6,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from message_queue.core.messages import Ack, LogEntry, Put, Set
-from message_queue.core.replication.state import RecordSet, merged
+from message_queue.core.replication.state import RecordSet, merge_records
 from message_queue.core.sequence_sets import (
     Intervals,
     SequenceSet,
-    joined,
+    join_spans,
     well_formed,
     well_formed_chunks,
 )
@@ -39,14 +39,14 @@ def test_an_lsn_set_is_a_set_of_lsns(added: list, removed: list, other: list) ->
     assert len(lsns) == len(model)
     assert set(lsns.lsns()) == model
     assert well_formed(lsns.spans())
-    assert flat(lsns.minus(SequenceSet(other)).spans()) == model - flat(other)
+    assert flat(lsns.difference(SequenceSet(other)).spans()) == model - flat(other)
     for span in other:
         assert flat(lsns.within(span)) == model & flat([span])
         assert flat(lsns.outside((span,))) == flat([span]) - model
-    assert set(lsns.common(SequenceSet(other)).lsns()) == model & flat(other)
+    assert set(lsns.intersection(SequenceSet(other)).lsns()) == model & flat(other)
     assert well_formed_chunks(lsns.chunks())
-    assert SequenceSet.of(lsns.chunks()) == lsns
-    assert len(SequenceSet.of(lsns.chunks())) == len(lsns)
+    assert SequenceSet.from_chunks(lsns.chunks()) == lsns
+    assert len(SequenceSet.from_chunks(lsns.chunks())) == len(lsns)
     union = lsns.copy()
     union.update(SequenceSet(other))
     assert set(union.lsns()) == model | flat(other)
@@ -62,7 +62,7 @@ def test_intervals_are_a_set_of_lsns(added: list, removed: list) -> None:
         intervals.remove(*span)
         model -= flat([span])
     assert flat(intervals.spans()) == model
-    assert joined(intervals.spans()) == intervals.spans(), "neighbours that touch are one"
+    assert join_spans(intervals.spans()) == intervals.spans(), "neighbours that touch are one"
     for epoch in (65, 130):
         run = 0
         while (epoch, run + 1) in model:
@@ -115,7 +115,7 @@ def test_the_union_is_what_somebody_who_saw_everything_holds(data: st.DataObject
         part = data.draw(st.lists(st.sampled_from(history), max_size=40))
         seen |= {entry.seq for entry in part}
         parts.append(fold(part))
-    union = merged(parts)
+    union = merge_records(parts)
     whole = fold([entry for entry in history if entry.seq in seen])
     assert union.held == whole.held
     assert union.context == whole.context
@@ -133,4 +133,4 @@ def test_an_ack_that_overtakes_its_put_voids_it() -> None:
 def test_a_withdrawn_put_is_neither_held_nor_acked() -> None:
     lost, whole = fold([Put(1, b"", b""), Put(2, b"", b"")]), fold([Put(1, b"", b"")])
     lost.withdraw(((65, 1, 1),))
-    assert merged([lost, whole]).held.spans() == ((65, 1, 2),)
+    assert merge_records([lost, whole]).held.spans() == ((65, 1, 2),)

@@ -17,17 +17,17 @@ from message_queue.api.service import Service
 from message_queue.api.stream import Streams
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.operations import (
-    Answer,
+    AckStatuses,
     Consume,
     Delivered,
-    Direct,
+    DirectOperation,
     Nack,
     Operation,
     Produce,
-    Results,
+    Response,
     Settle,
-    certain_refusal,
-    refusal,
+    definite_failure,
+    error_response,
     unknown_outcome,
 )
 from message_queue.metrics import Metrics
@@ -37,7 +37,7 @@ from message_queue.vendor.nodekit.http.events import EventHub
 from message_queue.vendor.nodekit.http.server import Connection, HttpServer
 from queue_support.http_requests import NOWHERE, ODD, WAIT, name
 
-WRONG_NODE = refusal(421, "Wrong node", owner="127.0.0.1:8001")
+WRONG_NODE = error_response(421, "Wrong node", owner="127.0.0.1:8001")
 Address = tuple[str, int]
 Seen = tuple[bytes, dict[bytes, bytes], bytes]
 
@@ -49,7 +49,7 @@ class FakeNode:
     def __init__(self) -> None:
         self.asked: list[Operation] = []
         self.metrics = Metrics()
-        self.waiting: asyncio.Queue[Callable[[Answer], None]] = asyncio.Queue()
+        self.waiting: asyncio.Queue[Callable[[Response], None]] = asyncio.Queue()
         self.leased = 0
         """Deliveries that were not undone."""
         self.polls = 0
@@ -58,14 +58,14 @@ class FakeNode:
 
     # ── as the api knows it ─────────────────────────────────────────────────────────────────────
 
-    async def execute(self, operation: Operation, forward: bool = True) -> Answer:
-        return (await self._route(operation, forward)).answer
+    async def execute(self, operation: Operation, forward: bool = True) -> Response:
+        return (await self._route(operation, forward)).response
 
     async def consume(self, operation: Consume, forward: bool = True) -> Delivered:
         return await self._route(operation, forward)
 
     def begin(
-        self, operation: Direct, done: Callable[[Answer], None], forward: bool = True
+        self, operation: DirectOperation, done: Callable[[Response], None], forward: bool = True
     ) -> None:
         if not forward:
             done(WRONG_NODE)
@@ -85,13 +85,13 @@ class FakeNode:
         self.asked.append(operation)
         if isinstance(operation, Consume):
             return await self._consume(operation)
-        done: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self._answer(cast("Direct", operation), done.set_result)
+        done: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
+        self._answer(cast("DirectOperation", operation), done.set_result)
         return Delivered(await done)
 
     # ── what it answers ─────────────────────────────────────────────────────────────────────────
 
-    def _answer(self, operation: Direct, done: Callable[[Answer], None]) -> None:
+    def _answer(self, operation: DirectOperation, done: Callable[[Response], None]) -> None:
         queue = operation.queue if isinstance(operation, Produce) else ""
         if queue == "boom":
             raise RuntimeError("planted")
@@ -100,37 +100,37 @@ class FakeNode:
         ):
             self.waiting.put_nowait(done)
         elif queue == "at-once":
-            done(refusal(429, "Queue is full", 5, queue=queue, limit=3))
+            done(error_response(429, "Queue is full", 5, queue=queue, limit=3))
         else:
             asyncio.get_running_loop().call_soon(done, self._reply(operation))
 
-    def _reply(self, operation: Direct) -> Answer:
+    def _reply(self, operation: DirectOperation) -> Response:
         match operation:
             case Produce(queue="gone"):
                 return unknown_outcome("No answer from the owner")
             case Produce(queue="none"):
-                return certain_refusal("No quorum")
+                return definite_failure("No quorum")
             case Produce(queue="dup"):
-                return Answer(200, b'{"id":"a","queue":"dup","duplicate":true}')
+                return Response(200, b'{"id":"a","queue":"dup","duplicate":true}')
             case Produce(queue="bad"):
-                return Answer(507, b"no json")
+                return Response(507, b"no json")
             case Produce(queue, messages, batch):
                 ids = [name(1, n + 1) for n in range(len(messages))]
                 shown = {"ids": ids} if batch else {"id": ids[0], "queue": queue}
-                return Answer(201, msgspec.json.encode(shown | {"status": "created"}))
+                return Response(201, msgspec.json.encode(shown | {"status": "created"}))
             case Settle(partition=part):
                 if part == NOWHERE:
                     return unknown_outcome("No quorum")
                 statuses = tuple(self._status(one) for one in operation.lsns)
-                body = b"?" if part == ODD else msgspec.msgpack.encode(Results(statuses))
-                return Answer(200, body)
+                body = b"?" if part == ODD else msgspec.msgpack.encode(AckStatuses(statuses))
+                return Response(200, body)
             case Nack():
                 status = self._status(operation.lsn)
                 if status == 200:
-                    return Answer(200, b'{"status":"returned"}')
-                return refusal(status, "Message not found", id="x")
+                    return Response(200, b'{"status":"returned"}')
+                return error_response(status, "Message not found", id="x")
             case _:
-                return Answer(200, b'{"status":"extended"}')
+                return Response(200, b'{"status":"extended"}')
 
     @staticmethod
     def _status(packed: int) -> int:
@@ -143,16 +143,16 @@ class FakeNode:
         if queue == "boom":
             raise RuntimeError("planted")
         if queue == "gone":
-            return Delivered(certain_refusal("No quorum"))
+            return Delivered(definite_failure("No quorum"))
         if queue.startswith("wait"):
-            done: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+            done: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
             self.waiting.put_nowait(lambda answer: done.done() or done.set_result(answer))
             self.polls += 1
             try:
                 await done
             finally:
                 self.polls -= 1
-        return Delivered(Answer(204)) if queue == "empty" else self._delivered(operation)
+        return Delivered(Response(204)) if queue == "empty" else self._delivered(operation)
 
     def _delivered(self, operation: Consume) -> Delivered:
         self.leased += 1
@@ -161,7 +161,7 @@ class FakeNode:
             self.body,
         )
         body = b'{"messages":[%b]}' % one if operation.batch else one
-        return Delivered(Answer(200, body, messages=1), self._undo)
+        return Delivered(Response(200, body, messages=1), self._undo)
 
     def _undo(self) -> None:
         self.leased -= 1

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from message_queue.core.delivery.machine import NOTE_KEY, SETTINGS_KEY, PartitionMachine
+from message_queue.core.delivery.machine import NOTE_PREFIX, SETTINGS_PREFIX, PartitionMachine
 from message_queue.core.ids import parse_id, unpack_lsn
 from message_queue.core.messages import (
     Ack,
@@ -25,7 +25,6 @@ from message_queue.core.messages import (
     put_entry,
 )
 from message_queue.core.operations import (
-    Answer,
     Configure,
     Consume,
     Nack,
@@ -34,7 +33,8 @@ from message_queue.core.operations import (
     Produce,
     Purge,
     Redrive,
-    refusal,
+    Response,
+    error_response,
 )
 from message_queue.core.placement.ring import partition_of
 from message_queue.core.replication import (
@@ -62,7 +62,7 @@ class SoloNode:
         self.memory = MemoryBudget(1 << 27)
         self.now_ms = 1_000
         self.epoch = 65
-        self.refuse: Callable[[Operation], Answer | None] = lambda _: None
+        self.refuse: Callable[[Operation], Response | None] = lambda _: None
         self.tasks: set[asyncio.Task[None]] = set()
         self.batch = 0
         self.waiting: dict[int, tuple[PartitionLeader, int]] = {}
@@ -110,15 +110,15 @@ class SoloNode:
             partition, epoch, lambda lsn: context.has(*unpack_lsn(lsn)), index_view
         )
         settings = {k: s.value for k, s in state.records.settings.items()}
-        queues = {k: v for k, v in settings.items() if k.startswith(SETTINGS_KEY)}
+        queues = {k: v for k, v in settings.items() if k.startswith(SETTINGS_PREFIX)}
         assert not machine.restore_settings(queues, self.now_ms)
-        for chunk in state.held.numbered():
+        for chunk in state.held.iter_chunks():
             part = index_view.part(*chunk)
             assert not part.missing
-            assert not machine.restore_part(part, self.now_ms)
+            assert not machine.restore_chunk(part, self.now_ms)
         machine.restore_leases(b"", self.now_ms)
         leader = self.leaders[partition] = PartitionLeader(machine, self.store, self, Metrics())
-        leader.mover.resume({k: v for k, v in settings.items() if k.startswith(NOTE_KEY)})
+        leader.mover.resume({k: v for k, v in settings.items() if k.startswith(NOTE_PREFIX)})
         leader.process_output()
         return leader
 
@@ -151,13 +151,13 @@ class SoloNode:
         task = asyncio.create_task(work)
         self.tasks.add(task)
 
-    async def execute(self, operation: Operation) -> Answer:
+    async def execute(self, operation: Operation) -> Response:
         refused = self.refuse(operation)
         if refused is not None:
             return refused
         assert isinstance(operation, Produce | Redrive | Configure | Purge | Consume)
         answer = await perform(await self.leader(operation.queue), operation)
-        return answer if answer is not None else refusal(503, "moved")
+        return answer if answer is not None else error_response(503, "moved")
 
     def flush_soon(self, leader: PartitionLeader) -> None:
         if not leader.flushing:
@@ -189,8 +189,8 @@ class SoloNode:
                 leader.committed(upto, self.now_ms)
 
 
-async def perform(leader: PartitionLeader, operation: Operation) -> Answer | None:
-    answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
+async def perform(leader: PartitionLeader, operation: Operation) -> Response | None:
+    answered: asyncio.Future[Response | None] = asyncio.get_running_loop().create_future()
     leader.begin(operation, lambda answer: None if answered.done() else answered.set_result(answer))
     return await answered
 

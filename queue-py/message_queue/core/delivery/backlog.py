@@ -27,7 +27,7 @@ from message_queue.core.delivery.in_flight import InFlightBatch
 from message_queue.core.delivery.message import (
     PRIORITIES,
     READY,
-    Entry,
+    MessageEntry,
     MessageMeta,
 )
 from message_queue.core.ids import pack_lsn, unpack_lsn
@@ -35,14 +35,14 @@ from message_queue.core.sequence_sets import SequenceSet, mask
 
 SLOT_BYTES: Final = 48
 """The approximate memory overhead of a waiting message, in addition to its body."""
-WAITING_BYTES: Final = 320
+WAITING_BATCH_BYTES: Final = 320
 """The measured memory overhead of a `WaitingBatch`.
 
 Messages that were stored one at a time each have their own.
 """
 _BLOCK_BITS: Final = 10
-_BLOCK: Final = 1 << _BLOCK_BITS
-_LOW: Final = _BLOCK - 1
+_BLOCK_SIZE: Final = 1 << _BLOCK_BITS
+_OFFSET_MASK: Final = _BLOCK_SIZE - 1
 _first = attrgetter("first")
 
 
@@ -95,12 +95,12 @@ class ReadyList:
     __slots__ = ("_fresh", "_levels", "_returned")
 
     def __init__(self) -> None:
-        self._fresh: list[deque[Entry] | None] = [None] * PRIORITIES
-        self._returned: list[list[tuple[int, Entry]] | None] = [None] * PRIORITIES
+        self._fresh: list[deque[MessageEntry] | None] = [None] * PRIORITIES
+        self._returned: list[list[tuple[int, MessageEntry]] | None] = [None] * PRIORITIES
         self._levels = 0
         """Bit p is set when priority p may have messages."""
 
-    def push(self, entry: Entry) -> None:
+    def push(self, entry: MessageEntry) -> None:
         """Add a READY entry.
 
         The entry may still be listed because of lazy removal. The duplicate is harmless: delivering
@@ -120,7 +120,7 @@ class ReadyList:
             heappush(returned, (entry.lsn, entry))
         self._levels |= 1 << level
 
-    def peek(self) -> Entry | None:
+    def peek(self) -> MessageEntry | None:
         """Return the next entry without removing it."""
         while self._levels:
             level = self._levels.bit_length() - 1
@@ -137,13 +137,13 @@ class ReadyList:
             self._fresh[level] = self._returned[level] = None
         return None
 
-    def browse(self, most: int) -> list[Entry]:
+    def browse(self, limit: int) -> list[MessageEntry]:
         """Return up to `limit` entries in delivery order without removing them."""
-        found: dict[int, Entry] = {}
+        found: dict[int, MessageEntry] = {}
         for level in range(PRIORITIES - 1, -1, -1):
             fresh, returned = self._fresh[level] or (), _in_order(self._returned[level] or [])
             for _, entry in merge(((e.lsn, e) for e in fresh), returned):
-                if len(found) >= most:
+                if len(found) >= limit:
                     return list(found.values())
                 if entry.state is READY:
                     found[entry.lsn] = entry
@@ -164,12 +164,12 @@ class ReadyList:
             if fresh is not None and len(fresh) > 2 * live + 64:
                 self._fresh[level] = deque(e for e in fresh if e.state is READY)
             if returned is not None and len(returned) > 2 * live + 64:
-                kept = [item for item in returned if item[1].state is READY]
-                heapify(kept)
-                self._returned[level] = kept
+                remaining = [item for item in returned if item[1].state is READY]
+                heapify(remaining)
+                self._returned[level] = remaining
 
 
-def _in_order(heap: list[tuple[int, Entry]]) -> Iterator[tuple[int, Entry]]:
+def _in_order(heap: list[tuple[int, MessageEntry]]) -> Iterator[tuple[int, MessageEntry]]:
     """Yield the items of a heap in order, sorting only as many as are consumed."""
     rest = heap.copy()
     while rest:
@@ -206,7 +206,7 @@ class Backlog:
     `count` is the number of waiting messages and `bytes` is the total size of their bodies.
     """
 
-    __slots__ = ("_head", "_levels", "bytes", "count", "ending", "ending_bytes")
+    __slots__ = ("_head", "_levels", "bytes", "count", "purging", "purging_bytes")
 
     def __init__(self) -> None:
         self._levels: list[SequenceSet | None] = [None] * PRIORITIES
@@ -214,14 +214,14 @@ class Backlog:
         """The cached (priority, LSN) of the next message, or None if not computed."""
         self.count = 0
         self.bytes = 0
-        self.ending = 0
+        self.purging = 0
         """The number of purged messages whose removal has not committed yet."""
-        self.ending_bytes = 0
+        self.purging_bytes = 0
 
     @property
     def held(self) -> int:
         """The number of messages that are waiting or being purged."""
-        return self.count + self.ending
+        return self.count + self.purging
 
     def add_run(self, first: int, messages: int, priority: int, body_bytes: int) -> None:
         """Add new messages with consecutive LSNs, whose bodies total `body_bytes`.
@@ -230,9 +230,9 @@ class Backlog:
         """
         epoch, seq = unpack_lsn(first)
         level = self._level(priority)
-        before = len(level)
+        old_size = len(level)
         level.add_range(epoch, seq, seq + messages - 1)
-        self.count += len(level) - before
+        self.count += len(level) - old_size
         self.bytes += body_bytes
         if self._head is not None and (-priority, first) < (-self._head[0], self._head[1]):
             self._head = None
@@ -243,9 +243,9 @@ class Backlog:
         Bit i of `bits` stands for LSN `base` + i, and `base` is a multiple of the chunk size.
         """
         level = self._level(priority)
-        before = len(level)
+        old_size = len(level)
         level.add_chunk(base, bits)
-        self.count += len(level) - before
+        self.count += len(level) - old_size
         self.bytes += body_bytes
         self._head = None
 
@@ -255,7 +255,7 @@ class Backlog:
             level = self._levels[priority] = SequenceSet()
         return level
 
-    def take_first(self, priority: int, most: int, below: int | None) -> list[tuple[int, int]]:
+    def take_first(self, priority: int, limit: int, below: int | None) -> list[tuple[int, int]]:
         """Remove the first `limit` messages of a priority, stopping before the LSN `below`.
 
         Return them as (first, last) spans, none of which crosses a chunk boundary. The caller must
@@ -266,9 +266,9 @@ class Backlog:
             return []
         spans = [
             (pack_lsn(epoch, first), pack_lsn(epoch, last))
-            for epoch, first, last in level.take_first(most, unpack_lsn(below) if below else None)
+            for epoch, first, last in level.take_first(limit, unpack_lsn(below) if below else None)
         ]
-        self._left(priority, sum([last - first + 1 for first, last in spans]))
+        self._record_removal(priority, sum([last - first + 1 for first, last in spans]))
         return spans
 
     def take_span(self, priority: int, first: int, last: int) -> bool:
@@ -281,10 +281,10 @@ class Backlog:
         if level is None or not level.covers(epoch, low, unpack_lsn(last)[1]):
             return False
         level.remove_range(epoch, low, unpack_lsn(last)[1])
-        self._left(priority, last - first + 1)
+        self._record_removal(priority, last - first + 1)
         return True
 
-    def _left(self, priority: int, messages: int) -> None:
+    def _record_removal(self, priority: int, messages: int) -> None:
         self.count -= messages
         if not self._levels[priority]:
             self._levels[priority] = None
@@ -301,12 +301,12 @@ class Backlog:
         epoch, low = unpack_lsn(first)
         return level is not None and level.covers(epoch, low, unpack_lsn(last)[1])
 
-    def first(self, priority: int, most: int = 1) -> list[int]:
+    def first(self, priority: int, limit: int = 1) -> list[int]:
         """Return the first `limit` LSNs of a priority without removing them. O(chunks + limit)."""
         level = self._levels[priority]
-        return [pack_lsn(*lsn) for lsn in level.first(most)] if level is not None else []
+        return [pack_lsn(*lsn) for lsn in level.first(limit)] if level is not None else []
 
-    def after(self, priority: int, lsn: int, most: int) -> list[tuple[int, int]]:
+    def after(self, priority: int, lsn: int, limit: int) -> list[tuple[int, int]]:
         """Return up to `limit` messages of a priority that follow `lsn`, without removing them.
 
         They are returned as (first, last) spans, none of which crosses a chunk boundary.
@@ -314,7 +314,7 @@ class Backlog:
         level = self._levels[priority]
         if level is None:
             return []
-        spans = level.after(*unpack_lsn(lsn), most)
+        spans = level.after(*unpack_lsn(lsn), limit)
         return [(pack_lsn(epoch, first), pack_lsn(epoch, last)) for epoch, first, last in spans]
 
     def head(self) -> tuple[int, int] | None:
@@ -334,31 +334,33 @@ class Backlog:
     def chunks(self, upto: int) -> Iterator[tuple[int, int, int]]:
         """Yield (first LSN of the chunk, priority, bits) for the messages up to an LSN, in order."""
 
-        def of(priority: int, level: SequenceSet) -> Iterator[tuple[int, int, int]]:
-            for epoch, number, bits in level.numbered():
+        def level_chunks(priority: int, level: SequenceSet) -> Iterator[tuple[int, int, int]]:
+            for epoch, number, bits in level.iter_chunks():
                 base = pack_lsn(epoch, number << _BLOCK_BITS)
                 if base <= upto and (wanted := bits & mask(0, upto - base)):
                     yield base, priority, wanted
 
-        return merge(*[of(priority, level) for priority, level in enumerate(self._levels) if level])
+        return merge(
+            *[level_chunks(priority, level) for priority, level in enumerate(self._levels) if level]
+        )
 
-    def end(self, purged: PurgedBacklog) -> None:
+    def begin_purge(self, purged: PurgedBacklog) -> None:
         """Stop offering these messages while their removal is being stored."""
         for priority, lsns in purged.levels:
-            self._levels[priority] = self._level(priority).minus(lsns)
-            self._left(priority, len(lsns))
+            self._levels[priority] = self._level(priority).difference(lsns)
+            self._record_removal(priority, len(lsns))
         self.bytes -= purged.bytes
-        self.ending += purged.messages
-        self.ending_bytes += purged.bytes
+        self.purging += purged.messages
+        self.purging_bytes += purged.bytes
 
-    def gone(self, purged: PurgedBacklog) -> None:
+    def finish_purge(self, purged: PurgedBacklog) -> None:
         """Forget purged messages whose removal has committed."""
-        self.ending -= purged.messages
-        self.ending_bytes -= purged.bytes
+        self.purging -= purged.messages
+        self.purging_bytes -= purged.bytes
 
-    def back(self, purged: PurgedBacklog) -> None:
+    def cancel_purge(self, purged: PurgedBacklog) -> None:
         """Return messages to the backlog because their removal was rejected."""
-        self.gone(purged)
+        self.finish_purge(purged)
         for priority, lsns in purged.levels:
             self._level(priority).update(lsns)
             self.count += len(lsns)
@@ -385,7 +387,7 @@ class WaitingBatch(Struct, eq=False, gc=False):
     first: int
     meta: MessageMeta
     bodies: list[bytes | None]
-    left: int
+    remaining: int
 
 
 class WaitingBatches:
@@ -395,13 +397,13 @@ class WaitingBatches:
     `bytes` is their approximate memory use.
     """
 
-    __slots__ = ("_blocks", "_index_view", "_lent", "bytes")
+    __slots__ = ("_awaiting_disk", "_blocks", "_index_view", "bytes")
 
     def __init__(self, index_view: IndexView | None = None) -> None:
         self._index_view = index_view
         self._blocks: dict[int, list[WaitingBatch]] = {}
         """Sorted batches, keyed by their first LSN >> 10."""
-        self._lent: deque[tuple[int, int]] = deque()
+        self._awaiting_disk: deque[tuple[int, int]] = deque()
         """The (first, last) of runs, in LSN order, that exceed the memory budget but must stay
         until the local disk has them.
         """
@@ -409,7 +411,7 @@ class WaitingBatches:
 
     # Adding messages
 
-    def take_in(self, first: int, meta: MessageMeta, bodies: Sequence[bytes], keep: bool) -> bool:
+    def register(self, first: int, meta: MessageMeta, bodies: Sequence[bytes], keep: bool) -> bool:
         """Register newly committed plain messages, and cache their bodies if `keep` is set.
 
         Return False if they cannot wait in the backlog, because there is neither memory for the
@@ -418,29 +420,29 @@ class WaitingBatches:
         if keep:
             self.add(first, meta, bodies)
             return True
-        self._give_back()
+        self._evict_written()
         if self._index_view is None:
             return False
         last = first + len(bodies) - 1
         if self.on_disk(last) is None:
             # The followers committed the run before the local disk had it.
             self.add(first, meta, bodies)
-            self._lent.append((first, last))
+            self._awaiting_disk.append((first, last))
         return True
 
-    def _give_back(self) -> None:
+    def _evict_written(self) -> None:
         """Evict over-budget runs that have reached the local disk, in amortized O(1) per message.
 
         Checking a run's last LSN suffices, because a run is one log entry and is indexed as a
         whole.
         """
-        while self._lent:
-            first, last = self._lent[0]
-            if self.holding(last) is not None:
+        while self._awaiting_disk:
+            first, last = self._awaiting_disk[0]
+            if self.find(last) is not None:
                 if self.on_disk(last) is None:
                     return
                 self.drop(SequenceSet([(*unpack_lsn(first), unpack_lsn(last)[1])]))
-            self._lent.popleft()
+            self._awaiting_disk.popleft()
 
     def add(self, first: int, meta: MessageMeta, bodies: Sequence[bytes]) -> None:
         """Cache the bodies of waiting messages that are not cached yet.
@@ -448,10 +450,12 @@ class WaitingBatches:
         Finding the position takes O(1) if their LSNs follow all existing ones.
         """
         self.bytes += sum(map(len, bodies)) + SLOT_BYTES * len(bodies)
-        at = 0
-        while at < len(bodies):
-            lsn = first + at
-            part: list[bytes | None] = list(bodies[at : at + _BLOCK - (lsn & _LOW)])
+        offset = 0
+        while offset < len(bodies):
+            lsn = first + offset
+            part: list[bytes | None] = list(
+                bodies[offset : offset + _BLOCK_SIZE - (lsn & _OFFSET_MASK)]
+            )
             batch = WaitingBatch(lsn, meta, part, len(part))
             self.bytes += _shared_bytes(meta)
             block = self._blocks.get(lsn >> _BLOCK_BITS)
@@ -461,13 +465,13 @@ class WaitingBatches:
                 block.append(batch)
             else:
                 insort(block, batch, key=_first)
-            at += len(part)
+            offset += len(part)
 
     # Lookups
 
     def entry(self, lsn: int) -> IndexEntry | None:
         """Return information about a waiting message from the cache or the index."""
-        batch = self.holding(lsn)
+        batch = self.find(lsn)
         body = batch.bodies[lsn - batch.first] if batch is not None else None
         if batch is None or body is None:
             return self.on_disk(lsn)
@@ -478,46 +482,46 @@ class WaitingBatches:
         """Return the index entry of a message, or None if it is not on the local disk."""
         return self._index_view.index_entry(lsn) if self._index_view is not None else None
 
-    def holding(self, lsn: int) -> WaitingBatch | None:
+    def find(self, lsn: int) -> WaitingBatch | None:
         """Return the batch that holds a message's body, or None if the body is only on disk."""
         block = self._blocks.get(lsn >> _BLOCK_BITS)
         if block is None:
             return None
-        at = bisect_right(block, lsn, key=_first) - 1 if len(block) > 1 else 0
-        if at < 0:
+        index = bisect_right(block, lsn, key=_first) - 1 if len(block) > 1 else 0
+        if index < 0:
             return None
-        batch = block[at]
+        batch = block[index]
         offset = lsn - batch.first
         if 0 <= offset < len(batch.bodies) and batch.bodies[offset] is not None:
             return batch
         return None
 
-    def next_first(self, lsn: int) -> int:
+    def next_batch_start(self, lsn: int) -> int:
         """Return the first LSN of the next batch after `lsn`, or else the start of the next chunk."""
         block = self._blocks.get(lsn >> _BLOCK_BITS, ())
-        at = bisect_right(block, lsn, key=_first)
-        return block[at].first if at < len(block) else (lsn | _LOW) + 1
+        index = bisect_right(block, lsn, key=_first)
+        return block[index].first if index < len(block) else (lsn | _OFFSET_MASK) + 1
 
-    def end(self, lsn: int) -> int:
+    def range_end(self, lsn: int) -> int:
         """Return the LSN just past the batch that holds `lsn`, or past its uncached range."""
-        batch = self.holding(lsn)
-        return batch.first + len(batch.bodies) if batch is not None else self.next_first(lsn)
+        batch = self.find(lsn)
+        return batch.first + len(batch.bodies) if batch is not None else self.next_batch_start(lsn)
 
-    def in_chunk(self, lsn: int) -> int:
+    def batches_in_chunk(self, lsn: int) -> int:
         """Return the number of batches in the chunk of `lsn`."""
         return len(self._blocks.get(lsn >> _BLOCK_BITS, ()))
 
     def body_bytes(self, base: int, bits: int) -> int:
         """Return the total body size of the messages in a chunk that `bits` selects."""
-        wanted = f"{bits:b}"[::-1].encode().replace(b"0", b"\0")
+        selectors = f"{bits:b}"[::-1].encode().replace(b"0", b"\0")
         view = self._index_view
-        sizes = view.sizes(base, len(wanted)) if view is not None else [0] * len(wanted)
-        known = list(compress(sizes, wanted))
-        if all(known):
-            return sum(known)
+        sizes = view.sizes(base, len(selectors)) if view is not None else [0] * len(selectors)
+        indexed_sizes = list(compress(sizes, selectors))
+        if all(indexed_sizes):
+            return sum(indexed_sizes)
         # The followers committed some of these before the local disk had them.
-        found = map(self.entry, compress(range(base, base + _BLOCK), wanted))
-        return sum([its.body_bytes for its in found if its is not None])
+        entries = map(self.entry, compress(range(base, base + _BLOCK_SIZE), selectors))
+        return sum([info.body_bytes for info in entries if info is not None])
 
     def lsns(self) -> Iterator[int]:
         """Yield the LSN of every cached body."""
@@ -529,8 +533,8 @@ class WaitingBatches:
 
     # Removing messages
 
-    def draw(
-        self, queue: str, priority: int, first: int, last: int, room_bytes: int = maxsize
+    def take_batch(
+        self, queue: str, priority: int, first: int, last: int, max_bytes: int = maxsize
     ) -> InFlightBatch:
         """Build an in-flight batch from messages that have just left the backlog.
 
@@ -538,8 +542,8 @@ class WaitingBatches:
         `WaitingBatch`. Otherwise it takes as many uncached messages as fit into `max_bytes`, but at
         least one.
         """
-        waiting = self.holding(first)
-        count = min(last + 1, self.end(first)) - first
+        waiting = self.find(first)
+        count = min(last + 1, self.range_end(first)) - first
         if waiting is not None:
             bodies, meta = self._take_run(waiting, first, count), waiting.meta
             sizes = array("I", map(len, bodies))
@@ -554,35 +558,37 @@ class WaitingBatches:
                 meta=meta,
                 bodies=bodies,
             )
-        index_view, known = self._index_view, self.on_disk(first)
+        index_view, info = self._index_view, self.on_disk(first)
         # A message that was just found unreadable is missing from the index. The read of its body
         # will report that.
         sizes = (
             index_view.sizes(first, count) if index_view is not None else array("I", [0]) * count
         )
-        enqueued_ms = known.enqueued_ms if known is not None else 1 << 62
-        if sum(sizes) > room_bytes:
-            count = max(1, bisect_right(list(accumulate(sizes)), room_bytes))
+        enqueued_ms = info.enqueued_ms if info is not None else 1 << 62
+        if sum(sizes) > max_bytes:
+            count = max(1, bisect_right(list(accumulate(sizes)), max_bytes))
             sizes = sizes[:count]
         return InFlightBatch(first, count, queue, priority, enqueued_ms, sizes, sum(sizes))
 
-    def draw_each(self, queue: str, priority: int, first: int, last: int) -> list[Entry]:
+    def take_entries(self, queue: str, priority: int, first: int, last: int) -> list[MessageEntry]:
         """Build an entry for each message in a span that has just left the backlog."""
-        entries: list[Entry] = []
+        entries: list[MessageEntry] = []
         while (lsn := first + len(entries)) <= last:
-            waiting = self.holding(lsn)
+            waiting = self.find(lsn)
             if waiting is None:
                 # A message that was just found unreadable is missing from the index. The read of
                 # its body will report that.
-                known = self.on_disk(lsn) or IndexEntry(queue, priority, 0, 1 << 62)
+                info = self.on_disk(lsn) or IndexEntry(queue, priority, 0, 1 << 62)
                 entries.append(
-                    Entry(lsn, queue, None, known.body_bytes, known.enqueued_ms, priority=priority)
+                    MessageEntry(
+                        lsn, queue, None, info.body_bytes, info.enqueued_ms, priority=priority
+                    )
                 )
                 continue
-            meta, count = waiting.meta, min(last + 1, self.end(lsn)) - lsn
+            meta, count = waiting.meta, min(last + 1, self.range_end(lsn)) - lsn
             entries += [
-                Entry(
-                    at,
+                MessageEntry(
+                    message_lsn,
                     queue,
                     body,
                     len(body),
@@ -593,7 +599,7 @@ class WaitingBatches:
                     None,
                     priority,
                 )
-                for at, body in enumerate(self._take_run(waiting, lsn, count), lsn)
+                for message_lsn, body in enumerate(self._take_run(waiting, lsn, count), lsn)
             ]
         return entries
 
@@ -604,9 +610,9 @@ class WaitingBatches:
         if len(bodies) < count:
             raise AssertionError("a message was taken from the backlog twice")
         self.bytes -= sum(map(len, bodies)) + SLOT_BYTES * count
-        if batch.left > count:
+        if batch.remaining > count:
             batch.bodies[low : low + count] = [None] * count
-            batch.left -= count
+            batch.remaining -= count
         else:
             self._remove(batch)
         return bodies
@@ -622,29 +628,29 @@ class WaitingBatches:
 
     def drop(self, lsns: SequenceSet) -> None:
         """Discard the cached bodies of removed messages, ignoring LSNs that are not cached."""
-        for epoch, number, bits in lsns.numbered():
+        for epoch, number, bits in lsns.iter_chunks():
             base = pack_lsn(epoch, number << _BLOCK_BITS)
-            kept: list[WaitingBatch] = []
+            surviving: list[WaitingBatch] = []
             for batch in self._blocks.pop(base >> _BLOCK_BITS, ()):
                 bodies = batch.bodies
-                ended = bits >> (batch.first - base) & (1 << len(bodies)) - 1
-                if ended.bit_count() == len(bodies):
-                    self.bytes -= sum(map(len, filter(None, bodies))) + SLOT_BYTES * batch.left
-                    batch.left = 0
-                elif ended:
+                removed_bits = bits >> (batch.first - base) & (1 << len(bodies)) - 1
+                if removed_bits.bit_count() == len(bodies):
+                    self.bytes -= sum(map(len, filter(None, bodies))) + SLOT_BYTES * batch.remaining
+                    batch.remaining = 0
+                elif removed_bits:
                     for offset, body in enumerate(bodies):
-                        if body is not None and ended >> offset & 1:
+                        if body is not None and removed_bits >> offset & 1:
                             bodies[offset] = None
-                            batch.left -= 1
+                            batch.remaining -= 1
                             self.bytes -= len(body) + SLOT_BYTES
-                if batch.left:
-                    kept.append(batch)
+                if batch.remaining:
+                    surviving.append(batch)
                 else:
                     self.bytes -= _shared_bytes(batch.meta)
-            if kept:
-                self._blocks[base >> _BLOCK_BITS] = kept
+            if surviving:
+                self._blocks[base >> _BLOCK_BITS] = surviving
 
 
 def _shared_bytes(meta: MessageMeta) -> int:
     """Return the memory used by a batch itself and the meta that its messages share."""
-    return WAITING_BYTES + len(meta.headers or b"") + len(meta.origin or b"")
+    return WAITING_BATCH_BYTES + len(meta.headers or b"") + len(meta.origin or b"")

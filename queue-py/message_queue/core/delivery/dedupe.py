@@ -10,7 +10,7 @@ from message_queue.core.operations import (
     Produce,
 )
 
-Key = tuple[str, str, bool]
+DedupeKey = tuple[str, str, bool]
 """The queue, the dedupe ID, and whether the service created the ID to move a message."""
 
 
@@ -31,15 +31,15 @@ class DedupeWindow:
     """
 
     def __init__(self) -> None:
-        self._marks: dict[Key, Mark] = {}
-        self._order: deque[tuple[int, Key]] = deque()
+        self._marks: dict[DedupeKey, Mark] = {}
+        self._order: deque[tuple[int, DedupeKey]] = deque()
 
-    def find(self, key: Key, now_ms: int) -> Mark | None:
+    def find(self, key: DedupeKey, now_ms: int) -> Mark | None:
         """Return the mark of a dedupe ID, or None if there is none or it has expired."""
         mark = self._marks.get(key)
         return mark if mark is not None and mark.until_ms > now_ms else None
 
-    def add(self, key: Key, mark: Mark) -> None:
+    def add(self, key: DedupeKey, mark: Mark) -> None:
         """Record that a dedupe ID is in use."""
         self._marks[key] = mark
         self._order.append((mark.until_ms, key))
@@ -72,11 +72,11 @@ class DedupeWindow:
                 closed.append(mark.mark_lsn)
         return closed
 
-    def keys(self) -> list[Key]:
+    def keys(self) -> list[DedupeKey]:
         """Return the keys of all marks, oldest first."""
         return list(self._marks)
 
-    def purge(self, keys: list[Key], queue: str, upto: int) -> list[int]:
+    def purge(self, keys: list[DedupeKey], queue: str, upto: int) -> list[int]:
         """Forget those of `keys` that belong to messages of `queue` with an LSN up to `upto`.
 
         Return the LSNs of their marks.
@@ -94,7 +94,7 @@ class DedupeWindow:
 
 def count_new(op: Produce, window: DedupeWindow, now_ms: int) -> int:
     """Count the messages in a request that duplicate neither a stored message nor each other."""
-    used: set[Key] = set()
+    used: set[DedupeKey] = set()
     new = 0
     for message in op.messages:
         if message.dedupe_id is not None:
@@ -106,6 +106,6 @@ def count_new(op: Produce, window: DedupeWindow, now_ms: int) -> int:
     return new
 
 
-def repeats(op: Produce, window: DedupeWindow, now_ms: int) -> bool:
+def is_all_duplicates(op: Produce, window: DedupeWindow, now_ms: int) -> bool:
     """Return whether every message in a request is a duplicate, so that nothing would be stored."""
     return op.messages[0].dedupe_id is not None and not count_new(op, window, now_ms)

@@ -25,11 +25,11 @@ from msgspec import Meta, Struct
 from message_queue.core.delivery.message import (
     LEASED,
     SETTLING,
-    Entry,
+    MessageEntry,
     MessageMeta,
     Receipt,
     State,
-    entry_of,
+    build_entry,
 )
 
 MAX_LEASES = 20_000
@@ -90,9 +90,9 @@ class InFlightBatch(Struct, eq=False, gc=False):
         )
 
 
-Taken = Entry | InFlightBatch
+Leased = MessageEntry | InFlightBatch
 """One message or a batch of messages that is leased to a consumer."""
-Spanned = Sequence[tuple[int, int, Receipt]]
+ReceiptSpans = Sequence[tuple[int, int, Receipt]]
 """The (first LSN, last LSN, receipt) of each part of a delivery."""
 
 
@@ -100,43 +100,49 @@ class Grant(Struct, frozen=True):
     """The messages leased to a waiting consumer, which ends its wait."""
 
     token: int
-    entries: list[Taken]
+    entries: list[Leased]
 
 
-def receipts_of(taken: Sequence[Taken]) -> Spanned:
+def receipts_of(leased: Sequence[Leased]) -> ReceiptSpans:
     """Return the LSN span and the receipt of each leased item."""
     spans = []
-    for its in taken:
-        if type(its) is Entry:
-            spans.append((its.lsn, its.lsn, Receipt(its.epoch, its.attempt)))
+    for item in leased:
+        if type(item) is MessageEntry:
+            spans.append((item.lsn, item.lsn, Receipt(item.epoch, item.attempt)))
         else:
-            spans.append((its.first, its.last, Receipt(its.epoch, 1)))
+            spans.append((item.first, item.last, Receipt(item.epoch, 1)))
     return spans
 
 
-def singles(batch: InFlightBatch) -> list[Entry]:
+def batch_entries(batch: InFlightBatch) -> list[MessageEntry]:
     """Build an entry for each message of a batch, in the batch's current state."""
-    found: list[Entry] = []
+    entries: list[MessageEntry] = []
     for offset, size in enumerate(batch.sizes):
         lsn = batch.first + offset
         body = batch.bodies[offset] if batch.bodies is not None else None
         if batch.meta is not None:
-            entry = entry_of(lsn, batch.meta, body, size)
+            entry = build_entry(lsn, batch.meta, body, size)
         else:
-            entry = Entry(lsn, batch.queue, body, size, batch.enqueued_ms, priority=batch.priority)
+            entry = MessageEntry(
+                lsn, batch.queue, body, size, batch.enqueued_ms, priority=batch.priority
+            )
         entry.state = batch.state
         entry.attempt, entry.epoch, entry.prefetched = 1, batch.epoch, batch.prefetched
         entry.leased_ms, entry.due_ms = batch.leased_ms, batch.due_ms
-        found.append(entry)
-    return found
+        entries.append(entry)
+    return entries
 
 
-def singly(taken: Iterable[Taken]) -> list[Entry]:
+def flatten_entries(leased: Iterable[Leased]) -> list[MessageEntry]:
     """Flatten leased items into one entry per message."""
-    return [e for its in taken for e in (singles(its) if type(its) is InFlightBatch else (its,))]
+    return [
+        e
+        for item in leased
+        for e in (batch_entries(item) if type(item) is InFlightBatch else (item,))
+    ]
 
 
-class InFlight:
+class InFlightBatches:
     """The in-flight batches of one partition, which never overlap.
 
     `count` is the number of batches and `messages` the number of messages in them. `bodies` is the
@@ -176,7 +182,7 @@ class InFlight:
         else:
             del block[bisect_right(block, batch.first, key=_first) - 1]
 
-    def cut(self, batch: InFlightBatch, first: int, last: int) -> list[InFlightBatch]:
+    def split(self, batch: InFlightBatch, first: int, last: int) -> list[InFlightBatch]:
         """Split a batch into the span `first` to `last` and the parts before and after it.
 
         Return the new batches, starting with the requested span.
@@ -191,19 +197,19 @@ class InFlight:
             self.add(piece)
         return pieces
 
-    def holding(self, lsn: int) -> InFlightBatch | None:
+    def find(self, lsn: int) -> InFlightBatch | None:
         """Return the batch that contains a message, or None."""
         block = self._blocks.get(lsn >> _BLOCK_BITS)
         if block is None:
             return None
-        at = bisect_right(block, lsn, key=_first) - 1
-        if at < 0:
+        index = bisect_right(block, lsn, key=_first) - 1
+        if index < 0:
             return None
-        batch = block[at]
+        batch = block[index]
         return batch if lsn < batch.first + batch.count else None
 
     def __contains__(self, lsn: object) -> bool:
-        return isinstance(lsn, int) and self.holding(lsn) is not None
+        return isinstance(lsn, int) and self.find(lsn) is not None
 
     def __iter__(self) -> Iterator[InFlightBatch]:
         for block in self._blocks.values():
@@ -236,9 +242,9 @@ _decoder = msgspec.msgpack.Decoder(list[Lease])
 _encoder = msgspec.msgpack.Encoder()
 
 
-def encode_leases(delivered: Iterable[Entry], batches: Iterable[InFlightBatch]) -> bytes:
+def encode_leases(delivered: Iterable[MessageEntry], batches: Iterable[InFlightBatch]) -> bytes:
     """Encode the leases of entries and batches, for at most `MAX_LEASES` messages."""
-    told: list[tuple[int, ...]] = []
+    leases: list[tuple[int, ...]] = []
     messages = 0
     # Tuples have the same encoding as `Lease` and are faster to build on this frequent path.
     for batch in batches:
@@ -246,13 +252,13 @@ def encode_leases(delivered: Iterable[Entry], batches: Iterable[InFlightBatch]) 
         if messages > MAX_LEASES:
             break
         due_ms = 0 if batch.settling else batch.due_ms
-        told.append(
+        leases.append(
             (batch.first, batch.epoch, 1, due_ms, batch.leased_ms, 0, batch.count, batch.prefetched)
         )
     for e in islice(delivered, max(0, MAX_LEASES - messages)):
         due_ms = e.due_ms if e.state is LEASED else 0
-        told.append((e.lsn, e.epoch, e.attempt, due_ms, e.leased_ms, e.unseen, 1, e.prefetched))
-    return _encoder.encode(told)
+        leases.append((e.lsn, e.epoch, e.attempt, due_ms, e.leased_ms, e.unseen, 1, e.prefetched))
+    return _encoder.encode(leases)
 
 
 def decode_leases(raw: bytes) -> list[Lease]:
@@ -300,7 +306,7 @@ class Timers:
             return heappop(self._heap)[1]
         return None
 
-    def crowded(self, count: int) -> bool:
+    def needs_rebuild(self, count: int) -> bool:
         """Return whether most timers must be stale, so that `replace` is amortized O(1).
 
         Each of the `count` held items needs at most two timers. While a large number of items is
@@ -310,9 +316,9 @@ class Timers:
             self._peak = count
         return len(self._heap) > 4 * (count if count <= 1024 else self._peak) + 1024
 
-    def replace(self, moments: Iterable[tuple[int, int]]) -> None:
+    def replace(self, timers: Iterable[tuple[int, int]]) -> None:
         """Replace all timers with the given ones. O(timers)."""
-        self._heap = list(moments)
+        self._heap = list(timers)
         self._peak = 0
         heapify(self._heap)
 

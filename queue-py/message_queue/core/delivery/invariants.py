@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from message_queue.core.delivery.message import State
 from message_queue.core.delivery.partition_queues import PartitionQueues
-from message_queue.core.delivery.queue_state import Queue
+from message_queue.core.delivery.queue_state import QueueState
 from message_queue.core.delivery.queue_table import CHUNK_BITS
 from message_queue.core.ids import pack_lsn
 
@@ -44,7 +44,7 @@ def check(queues: PartitionQueues) -> None:
         in_batches |= lsns
     assert len(in_batches) == queues.in_flight.messages
     assert queues.in_flight.count == sum(1 for _ in queues.in_flight)
-    all_waiting = {pack_lsn(*lsn) for lsn in queues.ending.lsns()}
+    all_waiting = {pack_lsn(*lsn) for lsn in queues.purging.lsns()}
     for queue in queues.by_name.values():
         waiting = {lsn for _, lsn in queue.backlog.lsns()}
         assert not waiting & (set(queues.entries) | in_batches), (
@@ -59,7 +59,7 @@ def check(queues: PartitionQueues) -> None:
     assert set(queues.waiting_batches.lsns()) <= all_waiting, "a body outlives its message"
 
 
-def _check_queue(queues: PartitionQueues, queue: Queue, waiting: set[int]) -> None:
+def _check_queue(queues: PartitionQueues, queue: QueueState, waiting: set[int]) -> None:
     members = [entry for entry in queues.entries.values() if entry.queue == queue.name]
     batches = [batch for batch in queues.in_flight if batch.queue == queue.name]
     counted = [0] * len(State)
@@ -71,21 +71,25 @@ def _check_queue(queues: PartitionQueues, queue: Queue, waiting: set[int]) -> No
     sizes = [e.body_bytes for e in members] + [batch.body_bytes for batch in batches]
     assert queue.bytes == sum(sizes)
     assert len(waiting) == queue.backlog.count
-    found = [queues.waiting_batches.entry(lsn) for lsn in waiting]
-    sizes = [known.body_bytes for known in found if known is not None]
+    infos = [queues.waiting_batches.entry(lsn) for lsn in waiting]
+    sizes = [info.body_bytes for info in infos if info is not None]
     assert len(sizes) < len(waiting) or sum(sizes) == queue.backlog.bytes, "wrong backlog size"
     # No consumer waits while a message is available.
-    ready = queue.line.peek() is not None
-    served = ready or bool(waiting)
-    held_up = queues.paused or queues.clearing(queue.name)
-    assert held_up or not (served and queue.waiters), "a consumer waits although a message is ready"
+    ready = queue.ready.peek() is not None
+    available = ready or bool(waiting)
+    suspended = queues.paused or queues.is_clearing(queue.name)
+    assert suspended or not (available and queue.waiters), (
+        "a consumer waits although a message is ready"
+    )
     assert ready == bool(counted[State.READY]), "the ready list disagrees with the READY count"
     # Only the first message of a group can be delivered.
     for name, group in queue.groups.items():
         if group.head is None:
             continue
-        among = [entry for entry in members if entry.group == name]
-        assert group.head in among
-        assert group.head.lsn == min(e.lsn for e in among), "a group's head is not its first member"
-        in_play = [e for e in among if e.state not in (State.BEHIND, State.SETTLING)]
-        assert in_play in ([], [group.head])
+        group_entries = [entry for entry in members if entry.group == name]
+        assert group.head in group_entries
+        assert group.head.lsn == min(e.lsn for e in group_entries), (
+            "a group's head is not its first member"
+        )
+        deliverable = [e for e in group_entries if e.state not in (State.BEHIND, State.SETTLING)]
+        assert deliverable in ([], [group.head])

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from message_queue.core.delivery.in_flight import (
     Grant,
     InFlightBatch,
-    Taken,
+    Leased,
 )
 from message_queue.core.delivery.message import (
     BEHIND,
@@ -19,23 +19,23 @@ from message_queue.core.delivery.message import (
     MIN_PREFETCH_LEASE_MS,
     READY,
     SETTLING,
-    Ending,
-    Entry,
+    MessageEntry,
     Receipt,
+    Removal,
     Verdict,
     parse_receipt,
 )
-from message_queue.core.delivery.queue_state import Queue, Waiter
+from message_queue.core.delivery.queue_state import QueueState, Waiter
 from message_queue.core.delivery.queue_table import QueueTable
 from message_queue.core.ids import unpack_lsn
-from message_queue.core.operations import MAX_ANSWER_BYTES
+from message_queue.core.operations import MAX_RESPONSE_BYTES
 
-SLICE = 1000
+SLICE_SIZE = 1000
 """The number of entries that one step of a purge or of expiry may process.
 
 It blocks the event loop for a few milliseconds.
 """
-DRAWN_AT_LEAST = 16
+MIN_BATCH_LEASE = 16
 """Requests for at least this many messages lease whole batches from the backlog.
 
 Smaller requests use entries, which are created at least 64 at a time.
@@ -55,11 +55,11 @@ class LeasingQueues(QueueTable):
     def take(
         self,
         queue_name: str,
-        most: int,
+        limit: int,
         visibility_ms: int | None,
         now_ms: int,
         prefetch: bool = False,
-    ) -> list[Taken]:
+    ) -> list[Leased]:
         """Lease up to `limit` ready messages without waiting.
 
         If `visibility_ms` is None, the queue's setting applies.
@@ -68,42 +68,46 @@ class LeasingQueues(QueueTable):
         if queue is None or queue.waiters:
             # Waiting consumers go first, and would already have received any ready message.
             return []
-        return self._take(queue, most, visibility_ms, prefetch, now_ms)
+        return self._take(queue, limit, visibility_ms, prefetch, now_ms)
 
     def _take(
-        self, queue: Queue, most: int, visibility_ms: int | None, prefetch: bool, now_ms: int
-    ) -> list[Taken]:
+        self, queue: QueueState, limit: int, visibility_ms: int | None, prefetch: bool, now_ms: int
+    ) -> list[Leased]:
         lease_ms = queue.settings.visibility_ms if visibility_ms is None else visibility_ms
         if lease_ms < MIN_PREFETCH_LEASE_MS and prefetch and visibility_ms is None:
             lease_ms = MIN_PREFETCH_LEASE_MS
-        taken: list[Taken] = []
-        left, room_bytes = 0 if queue.purges else most, MAX_ANSWER_BYTES
-        while left and room_bytes > 0:
-            if left >= DRAWN_AT_LEAST and (drawn := self._draw(queue, left, room_bytes)):
-                left -= self._lease_drawn(queue, drawn, now_ms, now_ms + lease_ms, prefetch)
-                room_bytes -= sum([batch.body_bytes for batch in drawn])
-                taken += drawn
+        leased: list[Leased] = []
+        remaining, remaining_bytes = 0 if queue.purges else limit, MAX_RESPONSE_BYTES
+        while remaining and remaining_bytes > 0:
+            if remaining >= MIN_BATCH_LEASE and (
+                batches := self._take_batches(queue, remaining, remaining_bytes)
+            ):
+                remaining -= self._lease_batches(
+                    queue, batches, now_ms, now_ms + lease_ms, prefetch
+                )
+                remaining_bytes -= sum([batch.body_bytes for batch in batches])
+                leased += batches
                 continue
-            entry = self._next(queue, left)
+            entry = self._next_entry(queue, remaining)
             if entry is None:
                 break
-            if queue.expired(entry, now_ms):
-                if len(self.endings) >= SLICE or queue.name in self._expiring:
+            if queue.is_expired(entry, now_ms):
+                if len(self.removals) >= SLICE_SIZE or queue.name in self._expiring:
                     self._expiring[queue.name] = queue
                     break
-                self._end(queue, entry, EXPIRED)
+                self._begin_removal(queue, entry, EXPIRED)
                 continue
             entry.epoch = self.epoch
             entry.attempt += 1
             entry.prefetched = prefetch
             entry.leased_ms = now_ms
             self._lease_until(queue, entry, now_ms + lease_ms)
-            taken.append(entry)
-            left -= 1
-            room_bytes -= entry.body_bytes
-        return taken
+            leased.append(entry)
+            remaining -= 1
+            remaining_bytes -= entry.body_bytes
+        return leased
 
-    def clearing(self, queue_name: str) -> bool:
+    def is_clearing(self, queue_name: str) -> bool:
         """Return whether an unfinished purge or expiry may be hiding ready messages."""
         queue = self.by_name.get(queue_name)
         return queue is not None and (queue.purges > 0 or queue_name in self._expiring)
@@ -112,107 +116,109 @@ class LeasingQueues(QueueTable):
         self,
         token: int,
         queue_name: str,
-        most: int,
+        limit: int,
         visibility_ms: int | None,
         prefetch: bool = False,
     ) -> None:
         """Register a waiting consumer. `drain` later returns at most one `Grant` with its token."""
-        queue = self._queue(queue_name)
-        queue.waiters[token] = Waiter(token, most, visibility_ms, prefetch)
-        self._waiting_in[token] = queue
+        queue = self._get_or_create_queue(queue_name)
+        queue.waiters[token] = Waiter(token, limit, visibility_ms, prefetch)
+        self._queue_by_token[token] = queue
 
     def cancel(self, token: int) -> None:
         """Remove a waiting consumer after a timeout or a disconnect. Unknown tokens are ignored."""
-        queue = self._waiting_in.pop(token, None)
+        queue = self._queue_by_token.pop(token, None)
         if queue is not None:
             del queue.waiters[token]
             self._drop_if_idle(queue)
 
     def waiting(self) -> list[int]:
         """Return the tokens of all waiting consumers."""
-        return list(self._waiting_in)
+        return list(self._queue_by_token)
 
     def resume(self, now_ms: int) -> None:
         """End a pause and serve the consumers that waited during it. O(waiters)."""
         self.paused = False
-        for queue in list({queue.name: queue for queue in self._waiting_in.values()}.values()):
+        for queue in list({queue.name: queue for queue in self._queue_by_token.values()}.values()):
             self._serve(queue, now_ms)
 
-    def _serve(self, queue: Queue, now_ms: int) -> None:
+    def _serve(self, queue: QueueState, now_ms: int) -> None:
         """Lease ready messages to waiting consumers in the order in which they arrived."""
         while queue.waiters and not self.paused:
             token, waiter = next(iter(queue.waiters.items()))
-            taken = self._take(queue, waiter.most, waiter.visibility_ms, waiter.prefetch, now_ms)
-            if not taken:
+            leased = self._take(queue, waiter.limit, waiter.visibility_ms, waiter.prefetch, now_ms)
+            if not leased:
                 return
-            del queue.waiters[token], self._waiting_in[token]
-            self.grants.append(Grant(token, taken))
+            del queue.waiters[token], self._queue_by_token[token]
+            self.grants.append(Grant(token, leased))
 
-    def _ready(self, queue: Queue, entry: Entry, now_ms: int) -> None:
-        self._ready_all(queue, (entry,), now_ms)
+    def _make_ready(self, queue: QueueState, entry: MessageEntry, now_ms: int) -> None:
+        self._make_all_ready(queue, (entry,), now_ms)
 
-    def _ready_all(self, queue: Queue, entries: Iterable[Entry], now_ms: int) -> None:
+    def _make_all_ready(
+        self, queue: QueueState, entries: Iterable[MessageEntry], now_ms: int
+    ) -> None:
         """Make entries READY, and only then serve waiters, so that one consumer can get several."""
         for entry in entries:
-            self._move(queue, entry, READY)
-            if queue.expired(entry, now_ms):
-                self._end(queue, entry, EXPIRED)
+            self._transition(queue, entry, READY)
+            if queue.is_expired(entry, now_ms):
+                self._begin_removal(queue, entry, EXPIRED)
             else:
-                queue.line.push(entry)
+                queue.ready.push(entry)
         if queue.waiters:
             self._serve(queue, now_ms)
 
-    def drain(self) -> tuple[list[Grant], list[Ending]]:
+    def drain(self) -> tuple[list[Grant], list[Removal]]:
         """Return and clear the pending grants and the removals that must be made durable."""
         grants, self.grants = self.grants, []
-        endings, self.endings = self.endings, []
+        endings, self.removals = self.removals, []
         return grants, endings
 
     # ── acks, nacks, extensions ─────────────────────────────────────────────────────────────────
 
     def settle(self, lsn: int, receipt: Receipt | None) -> Verdict:
         """Start acking a message. If the verdict is DONE, the message is now SETTLING."""
-        entry = self._named(lsn, receipt)
-        if type(entry) is not Entry:
+        entry = self._resolve(lsn, receipt)
+        if type(entry) is not MessageEntry:
             return entry
-        self._move(self.by_name[entry.queue], entry, SETTLING)
+        self._transition(self.by_name[entry.queue], entry, SETTLING)
         return DONE
 
-    def settle_span(self, first: int, last: int, text: str | None) -> list[SpanVerdict]:
+    def settle_span(self, first: int, last: int, receipt_text: str | None) -> list[SpanVerdict]:
         """Start acking consecutive messages with one receipt, and return a verdict for each part."""
-        receipt = parse_receipt(text) if text is not None else None
-        found: list[SpanVerdict] = []
+        receipt = parse_receipt(receipt_text) if receipt_text is not None else None
+        verdicts: list[SpanVerdict] = []
         lsn = first
         while lsn <= last:
-            batch = self.in_flight.holding(lsn) if lsn not in self.entries else None
+            batch = self.in_flight.find(lsn) if lsn not in self.entries else None
             upto = min(last, batch.last) if batch is not None else lsn
             if batch is None:
                 verdict = self.settle(lsn, receipt)
             else:
                 verdict = self._settle_batch(batch, lsn, upto, receipt)
-            found.append((lsn, upto, verdict))
+            verdicts.append((lsn, upto, verdict))
             lsn = upto + 1
-        return found
+        return verdicts
 
     def _settle_batch(
         self, batch: InFlightBatch, first: int, last: int, receipt: Receipt | None
     ) -> Verdict:
         if batch.settling:
             return Verdict.SETTLING
-        if self._stale(receipt, Receipt(batch.epoch, 1)):
+        if self._is_stale(receipt, Receipt(batch.epoch, 1)):
             return Verdict.OVERTAKEN
-        self._settling(self._cut(batch, first, last), settling=True)
+        self._set_settling(self._split_batch(batch, first, last), settling=True)
         return DONE
 
     def unsettle_all(self, spans: Iterable[tuple[int, int]], now_ms: int) -> None:
         """Call `unsettle` for every message in the (first, last) spans."""
-        for part in self._parts(spans):
+        for part in self._split_spans(spans):
             if type(part) is not InFlightBatch:
                 self.unsettle(part, now_ms)
             elif part.settling and part.due_ms <= now_ms:
-                self._ready_all(self.by_name[part.queue], self._apart(part), now_ms)
+                self._make_all_ready(self.by_name[part.queue], self._dissolve_batch(part), now_ms)
             elif part.settling:
-                self._settling(part, settling=False)
+                self._set_settling(part, settling=False)
 
     def unsettle(self, lsn: int, now_ms: int) -> None:
         """Restore a SETTLING message to its previous state, because its removal was rejected."""
@@ -221,53 +227,53 @@ class LeasingQueues(QueueTable):
             return
         queue = self.by_name[entry.queue]
         if entry.group is not None and queue.groups[entry.group].head is not entry:
-            self._move(queue, entry, BEHIND)
+            self._transition(queue, entry, BEHIND)
             if expires_ms := queue.expires_ms(entry):
                 self.timers.add(expires_ms, lsn)
         elif entry.due_ms > now_ms and entry.attempt:
             self._lease_until(queue, entry, entry.due_ms)
         else:
-            self._ready(queue, entry, now_ms)
+            self._make_ready(queue, entry, now_ms)
 
     def release_all(self, spans: Iterable[tuple[int, int, Receipt]], now_ms: int) -> None:
         """Call `release` for every message in the (first, last, receipt) spans."""
         for first, last, receipt in spans:
-            for part in self._parts([(first, last)]):
+            for part in self._split_spans([(first, last)]):
                 if type(part) is not InFlightBatch:
                     self.release(part, receipt, now_ms)
                 elif not part.settling and receipt == Receipt(part.epoch, 1):
-                    entries = self._apart(part)
+                    entries = self._dissolve_batch(part)
                     for entry in entries:
                         entry.unseen = 1
-                        entry.given_back()
-                    self._ready_all(self.by_name[part.queue], entries, now_ms)
+                        entry.mark_returned()
+                    self._make_all_ready(self.by_name[part.queue], entries, now_ms)
 
     def release(self, lsn: int, receipt: Receipt, now_ms: int) -> Verdict:
         """Undo a delivery that never reached its consumer, without counting it as an attempt."""
-        entry = self._named(lsn, receipt)
-        if type(entry) is not Entry:
+        entry = self._resolve(lsn, receipt)
+        if type(entry) is not MessageEntry:
             return entry
         if entry.state is LEASED and receipt == Receipt(entry.epoch, entry.attempt):
             entry.unseen += 1
-            entry.given_back()
-            self._ready(self.by_name[entry.queue], entry, now_ms)
+            entry.mark_returned()
+            self._make_ready(self.by_name[entry.queue], entry, now_ms)
         return DONE
 
     def nack(self, lsn: int, receipt: Receipt | None, delay_ms: int, now_ms: int) -> Verdict:
         """Return a message to its queue, to be delivered again after `delay_ms`."""
-        entry = self._named(lsn, receipt)
-        if type(entry) is not Entry:
+        entry = self._resolve(lsn, receipt)
+        if type(entry) is not MessageEntry:
             return entry
         queue = self.by_name[entry.queue]
-        if entry.state is LEASED and queue.exhausted(entry):
-            self._end(queue, entry, EXHAUSTED)
+        if entry.state is LEASED and queue.is_exhausted(entry):
+            self._begin_removal(queue, entry, EXHAUSTED)
         elif entry.state in (LEASED, READY):
             entry.suspect = False  # A nack shows that the consumer did not crash.
-            entry.given_back()
+            entry.mark_returned()
             if delay_ms > 0:
                 self._delay_until(queue, entry, now_ms + delay_ms)
             elif entry.state is LEASED:
-                self._ready(queue, entry, now_ms)
+                self._make_ready(queue, entry, now_ms)
         return DONE
 
     def extend(
@@ -283,8 +289,8 @@ class LeasingQueues(QueueTable):
         An expired lease is resumed if the message has not been delivered again, because its holder
         is still the only consumer. See `Extend` for `begun`.
         """
-        entry = self._named(lsn, receipt)
-        if type(entry) is not Entry:
+        entry = self._resolve(lsn, receipt)
+        if type(entry) is not MessageEntry:
             return entry
         if entry.state is READY and not entry.attempt and receipt is not None:
             # A previous leader granted this lease but could not pass it on.
@@ -292,12 +298,12 @@ class LeasingQueues(QueueTable):
             entry.leased_ms = entry.due_ms = now_ms
         if entry.state not in (LEASED, READY) or not entry.due_ms:
             return Verdict.NOT_LEASED
-        left_ms = entry.leased_ms + MAX_LEASE_MS - now_ms
-        if visibility_ms > left_ms:
-            if not begun or left_ms <= 0:
+        remaining_ms = entry.leased_ms + MAX_LEASE_MS - now_ms
+        if visibility_ms > remaining_ms:
+            if not begun or remaining_ms <= 0:
                 return Verdict.TOO_LONG
             # Otherwise work could never begin under a lease of the maximum length.
-            visibility_ms = left_ms
+            visibility_ms = remaining_ms
         if visibility_ms == 0:
             return self.nack(lsn, receipt, 0, now_ms)
         if entry.state is READY and entry.prefetched:
@@ -308,24 +314,24 @@ class LeasingQueues(QueueTable):
         self._trim_timers()
         return DONE
 
-    def _named(self, lsn: int, receipt: Receipt | None) -> Entry | Verdict:
+    def _resolve(self, lsn: int, receipt: Receipt | None) -> MessageEntry | Verdict:
         """Return the entry that a consumer's request refers to, or the verdict that rejects it."""
         entry = self.entries.get(lsn)
         if entry is None:
-            batch = self.in_flight.holding(lsn)
+            batch = self.in_flight.find(lsn)
             if batch is not None and batch.settling:
                 return Verdict.SETTLING
-            if batch is not None and self._stale(receipt, Receipt(batch.epoch, 1)):
+            if batch is not None and self._is_stale(receipt, Receipt(batch.epoch, 1)):
                 return Verdict.OVERTAKEN
-            entry = self._find(lsn)
+            entry = self._get_entry(lsn)
         if entry is None:
-            return Verdict.SETTLING if self.ending.has(*unpack_lsn(lsn)) else Verdict.UNKNOWN
+            return Verdict.SETTLING if self.purging.has(*unpack_lsn(lsn)) else Verdict.UNKNOWN
         if entry.state is SETTLING:
             return Verdict.SETTLING
-        stale = receipt is not None and self._stale(receipt, Receipt(entry.epoch, entry.attempt))
+        stale = receipt is not None and self._is_stale(receipt, Receipt(entry.epoch, entry.attempt))
         return Verdict.OVERTAKEN if stale else entry
 
-    def _stale(self, receipt: Receipt | None, last: Receipt) -> bool:
+    def _is_stale(self, receipt: Receipt | None, last: Receipt) -> bool:
         """Return whether a receipt was superseded by a later delivery or was never issued.
 
         A previous leader's receipt stays valid, even if its lease was not passed on, until the

@@ -25,54 +25,54 @@ import msgspec
 from message_queue.core.delivery.backlog import IndexChunk, IndexView
 from message_queue.core.delivery.dedupe import DedupeWindow, Mark, count_new
 from message_queue.core.delivery.in_flight import Grant, decode_leases, encode_leases
-from message_queue.core.delivery.leasing import SLICE
+from message_queue.core.delivery.leasing import SLICE_SIZE
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
     DONE,
     EXHAUSTED,
     EXPIRED,
     DedupeMark,
-    Entry,
+    MessageEntry,
     MessageMeta,
     Settings,
     Verdict,
+    build_entry,
     decode_meta,
-    entry_of,
     parse_receipt,
 )
 from message_queue.core.delivery.partition_queues import PartitionQueues
 from message_queue.core.delivery.proposals import (
-    Configuring,
-    Intake,
     LsnSpans,
-    Metas,
+    MetaCache,
+    ProduceBatch,
     ProduceRequest,
     Proposal,
-    Purging,
-    Settling,
-    singly,
+    PurgeProgress,
+    RemovalBatch,
+    SettingChange,
+    single_spans,
 )
 from message_queue.core.ids import id_bytes, ids_of, message_id, pack_lsn
 from message_queue.core.operations import (
     ONE_ACKED,
-    Answer,
+    AckStatuses,
     Configure,
     Extend,
     Nack,
     Produce,
     Purge,
-    Results,
+    Response,
     Settle,
     SettledRuns,
     SettleRuns,
-    refusal,
+    error_response,
     unknown_outcome,
 )
 from message_queue.core.replication import Draft, SetDraft
 
-SETTINGS_KEY = "queue/"
-NOTE_KEY = "note/"
-INTAKE_BYTES = 64 * 1024
+SETTINGS_PREFIX = "queue/"
+NOTE_PREFIX = "note/"
+MAX_PRODUCE_BATCH_BYTES = 64 * 1024
 """Produce requests are combined up to this size.
 
 A replication batch never splits a `ProduceBatch`.
@@ -82,7 +82,7 @@ MARK_BYTES = 500
 MARKS_PER_ENTRY = 2
 """Purging this many dedupe IDs takes about as long as purging one entry."""
 _CREATED = b'{"id":"%b","queue":%b,"status":"created"%b}'
-_IN_DOUBT = unknown_outcome("Owner changed before the answer")
+_OUTCOME_UNKNOWN = unknown_outcome("Owner changed before the answer")
 _json = msgspec.json.Encoder()
 _msgpack = msgspec.msgpack.Encoder()
 _settings_decoder = msgspec.json.Decoder(Settings)
@@ -111,9 +111,9 @@ class PartitionMachine:
         self.queues = PartitionQueues(epoch, index_view)
         self.keep_bodies = True
         """Whether newly stored messages keep their bodies in memory."""
-        self.finished: list[tuple[int, Answer | None]] = []
+        self.finished: list[tuple[int, Response | None]] = []
         self.grants: list[Grant] = []
-        self.dead_letters: list[Entry] = []
+        self.dead_letters: list[MessageEntry] = []
         """Messages that exceeded `max_deliveries`.
 
         The node stores them in their dead letter queue and then calls `remove`.
@@ -129,21 +129,21 @@ class PartitionMachine:
         """The total body size of those operations."""
         self.storing_bytes = 0
         """The total size of the bodies that are batched or proposed, used for backpressure."""
-        self.assigned = 0
+        self.last_seq = 0
         """The last sequence number that was assigned to a batch."""
         self._covers = covers
-        self._metas = Metas()
+        self._metas = MetaCache()
         self._batched: list[Proposal] = []
         self._proposed: deque[tuple[int, Proposal]] = deque()
         """Uncommitted proposals in order, each with the sequence number that completes it."""
         self._storing: dict[str, int] = {}
         """The number of batched or proposed messages per queue, which count toward `max_length`."""
-        self.half_done: set[int] = set()
+        self.partial_purges: set[int] = set()
         """Tokens of purges with a committed slice.
 
         They must not be reported as having had no effect.
         """
-        self._upto = 0
+        self._committed_seq = 0
         self._leases_sent = 0
 
     # Restoring state in a new leader
@@ -175,7 +175,7 @@ class PartitionMachine:
         """Restore the queue settings, and describe any that are unreadable. Call this first."""
         unreadable: list[str] = []
         for key, value in settings.items():
-            name = key.removeprefix(SETTINGS_KEY)
+            name = key.removeprefix(SETTINGS_PREFIX)
             if name == key:
                 continue
             try:
@@ -198,7 +198,7 @@ class PartitionMachine:
                 continue
             match meta:
                 case MessageMeta():
-                    self.queues.put(entry_of(lsn, meta, None, body_bytes), now_ms)
+                    self.queues.put(build_entry(lsn, meta, None, body_bytes), now_ms)
                 case DedupeMark(queue, dedupe_id, back, until_ms, moved):
                     # It expired during downtime, when no client could retry.
                     if until_ms <= now_ms:
@@ -206,11 +206,11 @@ class PartitionMachine:
                     self.window.add((queue, dedupe_id, moved), Mark(lsn - back, lsn, until_ms))
         return unreadable
 
-    def restore_part(self, part: IndexChunk, now_ms: int) -> list[str]:
+    def restore_chunk(self, chunk: IndexChunk, now_ms: int) -> list[str]:
         """Restore one chunk of the index, adding plain messages to the backlog in bulk."""
-        for queue, priority, bits, body_bytes in part.plain:
-            self.queues.restore_waiting(queue, part.base, bits, priority, body_bytes)
-        return self.restore_messages(part.others, now_ms)
+        for queue, priority, bits, body_bytes in chunk.plain:
+            self.queues.restore_backlog(queue, chunk.base, bits, priority, body_bytes)
+        return self.restore_messages(chunk.others, now_ms)
 
     def restore_leases(self, leases: bytes, now_ms: int) -> None:
         """Restore the previous leader's leases. Call this last."""
@@ -229,7 +229,7 @@ class PartitionMachine:
 
     # ── operations ──────────────────────────────────────────────────────────────────────────────
 
-    def produce(self, token: int, op: Produce, now_ms: int, wall_ms: int) -> Answer | None:
+    def produce(self, token: int, op: Produce, now_ms: int, wall_ms: int) -> Response | None:
         """Add messages to the next batch. Return a response only if they are rejected."""
         queue = op.queue
         limit = self.queues.settings(queue).max_length
@@ -240,31 +240,37 @@ class PartitionMachine:
                 # Duplicates are already stored and need no extra space.
                 new = count_new(op, self.window, now_ms)
             if new and held + new > limit:
-                return refusal(429, "Queue is full", 1, queue=queue, max_length=limit)
-        intake = self._batched[-1] if self._batched else None
-        if type(intake) is not Intake or intake.queue != queue or intake.body_bytes >= INTAKE_BYTES:
-            intake = Intake(queue)
-            self._batched.append(intake)
-        new, size = intake.add(token, op, self.window, self._metas, now_ms, wall_ms)
+                return error_response(429, "Queue is full", 1, queue=queue, max_length=limit)
+        produce_batch = self._batched[-1] if self._batched else None
+        if (
+            type(produce_batch) is not ProduceBatch
+            or produce_batch.queue != queue
+            or produce_batch.body_bytes >= MAX_PRODUCE_BATCH_BYTES
+        ):
+            produce_batch = ProduceBatch(queue)
+            self._batched.append(produce_batch)
+        new, size = produce_batch.add(token, op, self.window, self._metas, now_ms, wall_ms)
         self._storing[queue] = self._storing.get(queue, 0) + new
         self.batched += 1
         self.batched_bytes += size
         self.storing_bytes += size
         return None
 
-    def settle(self, token: int, op: Settle | SettleRuns) -> Answer | None:
+    def settle(self, token: int, op: Settle | SettleRuns) -> Response | None:
         """Acknowledge messages. Return the response now if nothing needs to be stored.
 
         The response body is `AckStatuses` for a `Settle` and `SettledRuns` for a `SettleRuns`.
         """
-        answer, ending = self._settle(op) if type(op) is Settle else self._settle_runs(op)
-        if not ending:
-            return answer
-        self._end(token, ending, answer)
-        self.batched += len(ending) - 1  # One operation may combine several clients' acks.
+        response, settling = (
+            self._settle_messages(op) if type(op) is Settle else self._settle_runs(op)
+        )
+        if not settling:
+            return response
+        self._add_removal(token, settling, response)
+        self.batched += len(settling) - 1  # One operation may combine several clients' acks.
         return None
 
-    def _settle(self, op: Settle) -> tuple[Answer, list[tuple[int, int]]]:
+    def _settle_messages(self, op: Settle) -> tuple[Response, list[tuple[int, int]]]:
         """Ack individual messages. Return the response and the spans that are now SETTLING."""
         lsn = op.lsns[0]
         if len(op.lsns) == len(op.receipts) == 1 and lsn in self.queues.entries:  # The common case.
@@ -272,42 +278,42 @@ class PartitionMachine:
             if self.queues.settle(lsn, None if text is None else parse_receipt(text)) is DONE:
                 return ONE_ACKED, [(lsn, lsn)]
         statuses: list[int] = []
-        ending: list[tuple[int, int]] = []
-        for first, last, receipt in _runs(op.lsns, op.receipts):
+        settling: list[tuple[int, int]] = []
+        for first, last, receipt in _group_by_receipt(op.lsns, op.receipts):
             for low, high, verdict in self.queues.settle_span(first, last, receipt):
                 match verdict:
                     case Verdict.DONE | Verdict.SETTLING:
                         # A message that is already SETTLING is acked again, so that this response
                         # also waits for a commit.
                         statuses += [200] * (high - low + 1)
-                        ending.append((low, high))
+                        settling.append((low, high))
                     case Verdict.OVERTAKEN:
                         statuses += [409] * (high - low + 1)
                     case _:
                         lsns = range(low, high + 1)
                         statuses += [200 if self._covers(lsn) else 404 for lsn in lsns]
-        return Answer(200, _msgpack.encode(Results(tuple(statuses)))), ending
+        return Response(200, _msgpack.encode(AckStatuses(tuple(statuses)))), settling
 
-    def _settle_runs(self, op: SettleRuns) -> tuple[Answer, list[tuple[int, int]]]:
+    def _settle_runs(self, op: SettleRuns) -> tuple[Response, list[tuple[int, int]]]:
         """Ack whole deliveries. Return the response and the spans that are now SETTLING."""
         overtaken: list[int] = []
         unknown: list[int] = []
-        ending: list[tuple[int, int]] = []
+        settling: list[tuple[int, int]] = []
         for run in op.runs:
             last = run.first + run.count - 1
             for low, high, verdict in self.queues.settle_span(run.first, last, run.receipt):
                 match verdict:
                     case Verdict.DONE | Verdict.SETTLING:
-                        ending.append((low, high))
+                        settling.append((low, high))
                     case Verdict.OVERTAKEN:
                         overtaken += range(low, high + 1)
                     case _:
                         unknown += [lsn for lsn in range(low, high + 1) if not self._covers(lsn)]
         done = sum(run.count for run in op.runs) - len(overtaken) - len(unknown)
         body = _msgpack.encode(SettledRuns(done, tuple(overtaken), tuple(unknown)))
-        return Answer(200, body), ending
+        return Response(200, body), settling
 
-    def nack(self, op: Nack, now_ms: int) -> Answer:
+    def nack(self, op: Nack, now_ms: int) -> Response:
         """Return a leased message to its queue."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
         if op.unseen and receipt is not None:
@@ -315,84 +321,90 @@ class PartitionMachine:
         else:
             verdict = self.queues.nack(op.lsn, receipt, op.delay_ms, now_ms)
         self.collect()
-        return returned(self.partition, op.lsn, verdict, "returned")
+        return verdict_response(self.partition, op.lsn, verdict, "returned")
 
-    def extend(self, op: Extend, now_ms: int) -> Answer:
+    def extend(self, op: Extend, now_ms: int) -> Response:
         """Extend a lease."""
         receipt = parse_receipt(op.receipt) if op.receipt is not None else None
         verdict = self.queues.extend(op.lsn, receipt, op.visibility_ms, now_ms, op.begun)
         self.collect()
-        return returned(self.partition, op.lsn, verdict, "extended")
+        return verdict_response(self.partition, op.lsn, verdict, "extended")
 
-    def configure(self, token: int, op: Configure) -> Answer | None:
+    def configure(self, token: int, op: Configure) -> Response | None:
         """Change the settings named in `op.changes`. Return a response only if they are invalid."""
-        before = self.queues.settings(op.queue)
+        old_settings = self.queues.settings(op.queue)
         changes = msgspec.json.decode(op.changes, type=dict[str, object])
-        if isinstance(kept := changes.get("sqs"), dict):  # Merge by name. Null removes a name.
-            kept = {**(before.sqs or {}), **kept}
-            changes["sqs"] = {name: text for name, text in kept.items() if text is not None}
+        if isinstance(sqs := changes.get("sqs"), dict):  # Merge by name. Null removes a name.
+            sqs = {**(old_settings.sqs or {}), **sqs}
+            changes["sqs"] = {name: text for name, text in sqs.items() if text is not None}
         try:
-            after = msgspec.convert({**msgspec.to_builtins(before), **changes}, Settings)
+            new_settings = msgspec.convert(
+                {**msgspec.to_builtins(old_settings), **changes}, Settings
+            )
         except msgspec.ValidationError as e:
-            return refusal(400, "Invalid field", detail=str(e))
-        answer = Answer(200, _json.encode({"queue": op.queue, "settings": after}))
-        draft = SetDraft(SETTINGS_KEY + op.queue, _json.encode(after))
-        self._add(Configuring(token, answer, draft, op.queue, after))
+            return error_response(400, "Invalid field", detail=str(e))
+        response = Response(200, _json.encode({"queue": op.queue, "settings": new_settings}))
+        draft = SetDraft(SETTINGS_PREFIX + op.queue, _json.encode(new_settings))
+        self._add(SettingChange(token, response, draft, op.queue, new_settings))
         return None
 
     def purge(self, token: int, op: Purge, now_ms: int) -> None:
         """Start removing all messages and dedupe IDs of a queue, and its settings if `op.delete`."""
         self.queues.begin_purge(op.queue)
-        upto = pack_lsn(self.epoch, self._upto)
-        self._purge_slice(Purging(token, op, upto, self.window.keys()), now_ms)
+        upto = pack_lsn(self.epoch, self._committed_seq)
+        self._purge_slice(PurgeProgress(token, op, upto, self.window.keys()), now_ms)
 
-    def _purge_slice(self, purging: Purging, now_ms: int) -> None:
+    def _purge_slice(self, purging: PurgeProgress, now_ms: int) -> None:
         token, queue, keys = purging.token, purging.op.queue, purging.keys
-        spans, waiting, left = self.queues.purge(queue, purging.upto, SLICE)
+        spans, backlog, remaining = self.queues.purge(queue, purging.upto, SLICE_SIZE)
         purging.messages += sum([last + 1 - first for first, last in spans])
-        purging.messages += waiting.messages if waiting is not None else 0
-        if left > 0:
-            some = slice(-MARKS_PER_ENTRY * left, None)
-            spans += singly(self.window.purge(keys[some], queue, purging.upto))
-            del keys[some]
-        item = Settling(spans, purged=waiting)
+        purging.messages += backlog.messages if backlog is not None else 0
+        if remaining > 0:
+            key_range = slice(-MARKS_PER_ENTRY * remaining, None)
+            spans += single_spans(self.window.purge(keys[key_range], queue, purging.upto))
+            del keys[key_range]
+        item = RemovalBatch(spans, purged=backlog)
         self._add(item)
-        if left <= 0 or keys:
+        if remaining <= 0 or keys:
             item.purging = purging
             return
         self.queues.end_purge(queue, now_ms)
-        word = "deleted" if purging.op.delete else "purged"
-        body = _json.encode({"status": word, "queue": queue, "messages": purging.messages})
+        status = "deleted" if purging.op.delete else "purged"
+        body = _json.encode({"status": status, "queue": queue, "messages": purging.messages})
         if purging.op.delete:
             self._add(
-                Configuring(token, Answer(200, body), SetDraft(SETTINGS_KEY + queue, b""), queue)
+                SettingChange(
+                    token, Response(200, body), SetDraft(SETTINGS_PREFIX + queue, b""), queue
+                )
             )
         else:
-            item.answers.append((token, Answer(200, body)))
+            item.responses.append((token, Response(200, body)))
 
     def remove(self, lsns: Sequence[int], note: str | None = None) -> None:
         """Remove SETTLING messages that were stored in their target queue, with their move's note."""
-        self._end(0, singly(lsns), None)
+        self._add_removal(0, single_spans(lsns), None)
         if note is not None:
-            self.keep_note(0, note, b"")
+            self.store_note(0, note, b"")
 
-    def keep_note(self, token: int, key: str, value: bytes) -> None:
+    def store_note(self, token: int, key: str, value: bytes) -> None:
         """Store a note for future leaders of the partition. An empty value deletes the note."""
-        self._add(Configuring(token, Answer(200), SetDraft(key, value)))
+        self._add(SettingChange(token, Response(200), SetDraft(key, value)))
 
     def _add(self, item: Proposal) -> None:
         self._batched.append(item)
         self.batched += 1
 
-    def _end(self, token: int, messages: LsnSpans, answer: Answer | None, expired: int = 0) -> None:
+    def _add_removal(
+        self, token: int, messages: LsnSpans, response: Response | None, expired: int = 0
+    ) -> None:
         item = self._batched[-1] if self._batched else None
-        if type(item) is not Settling:
-            item = Settling()
+        if type(item) is not RemovalBatch:
+            item = RemovalBatch()
             self._batched.append(item)
         item.spans += messages
         item.expired += expired
         if token:
-            item.answers.append((token, answer))
+            item.responses.append((token, response))
         self.batched += 1
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────
@@ -403,15 +415,15 @@ class PartitionMachine:
         Expiry pauses while a full slice of expired messages is uncommitted. Otherwise a single
         commit could have to remove too many messages at once.
         """
-        under_way = [*self._batched, *(item for _, item in self._proposed)]
-        if sum([item.expired for item in under_way if type(item) is Settling]) < SLICE:
+        pending = [*self._batched, *(item for _, item in self._proposed)]
+        if sum([item.expired for item in pending if type(item) is RemovalBatch]) < SLICE_SIZE:
             self.queues.tick(now_ms)
         self.collect()
         closed = [lsn for lsn in self.window.expire(now_ms) if lsn]
         if closed:
-            self._end(0, singly(closed), None)
+            self._add_removal(0, single_spans(closed), None)
 
-    def due(self, now_ms: int) -> bool:
+    def is_due(self, now_ms: int) -> bool:
         """Return whether `tick` has work to do. O(1)."""
         next_ms = self.next_due_ms()
         return next_ms is not None and next_ms <= now_ms
@@ -438,7 +450,7 @@ class PartitionMachine:
     @property
     def last_lsn(self) -> int:
         """An upper bound for the LSN of every stored message."""
-        return pack_lsn(self.epoch, self.assigned)
+        return pack_lsn(self.epoch, self.last_seq)
 
     def leases(self) -> bytes | None:
         """Return the encoded consumer leases, or None if they have not changed since the last call."""
@@ -462,11 +474,11 @@ class PartitionMachine:
         drafts: list[Draft] = []
         size = count = 0
         for item in self._batched:
-            its = item.body_bytes if type(item) is Intake else 0
-            if count and size + its > max_bytes:
+            item_bytes = item.body_bytes if type(item) is ProduceBatch else 0
+            if count and size + item_bytes > max_bytes:
                 break
             drafts += item.drafts()
-            size += its
+            size += item_bytes
             count += 1
         batched, self._batched = self._batched[:count], self._batched[count:]
         self.batched = len(self._batched)
@@ -475,75 +487,82 @@ class PartitionMachine:
 
     def proposed(self, batched: list[Proposal], first: int, now_ms: int) -> None:
         """Record that a batch received the sequence numbers from `first`, or 0 if it had no drafts."""
-        at = first or self.assigned + 1
+        seq = first or self.last_seq + 1
         for item in batched:
-            at += item.proposed(pack_lsn(self.epoch, at)) if type(item) is Intake else 1
-            self._proposed.append((at - 1, item))
-        self.assigned = at - 1
-        if self._proposed and self._proposed[0][0] <= self._upto:  # Duplicates store nothing.
-            self.committed(self._upto, now_ms)
+            seq += item.proposed(pack_lsn(self.epoch, seq)) if type(item) is ProduceBatch else 1
+            self._proposed.append((seq - 1, item))
+        self.last_seq = seq - 1
+        if (
+            self._proposed and self._proposed[0][0] <= self._committed_seq
+        ):  # Duplicates store nothing.
+            self.committed(self._committed_seq, now_ms)
 
-    def refused(self, batched: list[Proposal], now_ms: int) -> None:
+    def rejected(self, batched: list[Proposal], now_ms: int) -> None:
         """Undo a batch that could not be proposed because this node is not the leader.
 
         Its clients can retry on another node.
         """
         for item in batched:
-            if type(item) is Intake:
-                self._storing_ends(item)
+            if type(item) is ProduceBatch:
+                self._release_storing(item)
                 for _, _, mark in item.marks:
                     mark.until_ms = 0  # Expire the mark so that the ID can be used again.
-            elif type(item) is Settling:
+            elif type(item) is RemovalBatch:
                 self.queues.unsettle_all(item.spans, now_ms)
                 if item.purged is not None:
-                    self.queues.unpurge(item.purged, now_ms)
+                    self.queues.restore_purged(item.purged, now_ms)
                 if item.purging is not None:
                     self.queues.end_purge(item.purging.op.queue, now_ms)
             self._finish(item, None)
 
     def committed(self, upto: int, now_ms: int) -> None:
         """Apply the proposals whose records up to `upto` are committed, and queue their responses."""
-        self._upto = upto
+        self._committed_seq = upto
         proposed = self._proposed
         while proposed and proposed[0][0] <= upto:
             last, item = proposed.popleft()
-            if type(item) is Intake:
-                self._stored(item, last + 1 - item.messages - len(item.marks), now_ms)
-            elif type(item) is Settling:
-                self.queues.gone_all(item.spans, now_ms)
+            if type(item) is ProduceBatch:
+                self._commit_produces(item, last + 1 - item.messages - len(item.marks), now_ms)
+            elif type(item) is RemovalBatch:
+                self.queues.remove_all(item.spans, now_ms)
                 if item.purged is not None:
-                    self.queues.purged(item.purged)
-                self.finished += item.answers
-                if self.half_done:
-                    self.half_done -= {token for token, _ in item.answers}
+                    self.queues.commit_purged(item.purged)
+                self.finished += item.responses
+                if self.partial_purges:
+                    self.partial_purges -= {token for token, _ in item.responses}
                 if item.purging is not None:
-                    self.half_done.add(item.purging.token)
+                    self.partial_purges.add(item.purging.token)
                     self._purge_slice(item.purging, now_ms)
             else:
                 if item.queue is not None and item.settings is not None:
                     self.queues.configure(item.queue, item.settings, now_ms)
                 elif item.queue is not None:
                     self.queues.forget_queue(item.queue, now_ms)
-                self._finish(item, item.answer)
+                self._finish(item, item.response)
         self.collect()
 
-    def _stored(self, intake: Intake, seq: int, now_ms: int) -> None:
-        self._storing_ends(intake)
+    def _commit_produces(self, produce_batch: ProduceBatch, seq: int, now_ms: int) -> None:
+        self._release_storing(produce_batch)
         first = lsn = pack_lsn(self.epoch, seq)
-        for run in intake.runs:
+        for run in produce_batch.runs:
             self.queues.put_run(lsn, run.meta, run.bodies, self.keep_bodies, now_ms)
             lsn += len(run.bodies)
-        ids, queue = ids_of(self.partition, first, intake.messages), _json.encode(intake.queue)
-        for request in intake.requests:
+        ids, queue = (
+            ids_of(self.partition, first, produce_batch.messages),
+            _json.encode(produce_batch.queue),
+        )
+        for request in produce_batch.requests:
             if request.token:
-                self.finished.append((request.token, created(self.partition, queue, request, ids)))
+                self.finished.append(
+                    (request.token, produce_response(self.partition, queue, request, ids))
+                )
 
-    def _storing_ends(self, intake: Intake) -> None:
-        self.storing_bytes -= intake.body_bytes
-        if left := self._storing.pop(intake.queue, 0) - intake.messages:
-            self._storing[intake.queue] = left
+    def _release_storing(self, produce_batch: ProduceBatch) -> None:
+        self.storing_bytes -= produce_batch.body_bytes
+        if remaining := self._storing.pop(produce_batch.queue, 0) - produce_batch.messages:
+            self._storing[produce_batch.queue] = remaining
 
-    def lost(self, clean: bool) -> None:
+    def on_leadership_lost(self, clean: bool) -> None:
         """Fail all pending operations because the leadership has ended.
 
         Operations that were already proposed have an unknown outcome, unless `clean` is set.
@@ -551,47 +570,47 @@ class PartitionMachine:
         for item in self._batched:
             self._finish(item, None)
         for _, item in self._proposed:
-            self._finish(item, None if clean else _IN_DOUBT)
+            self._finish(item, None if clean else _OUTCOME_UNKNOWN)
         self._batched.clear()
         self.batched = self.batched_bytes = 0
         self._proposed.clear()
 
-    def _finish(self, item: Proposal, answer: Answer | None) -> None:
+    def _finish(self, item: Proposal, response: Response | None) -> None:
         """Give the same response to every operation that waits for a proposal."""
-        if type(item) is Intake:
+        if type(item) is ProduceBatch:
             tokens = [request.token for request in item.requests]
-        elif type(item) is Settling:
-            tokens = [token for token, _ in item.answers]
+        elif type(item) is RemovalBatch:
+            tokens = [token for token, _ in item.responses]
             tokens += [item.purging.token] if item.purging is not None else []
         else:
             tokens = [item.token]
         for token in filter(None, tokens):
-            in_doubt = answer is None and token in self.half_done
-            self.half_done.discard(token)
-            self.finished.append((token, _IN_DOUBT if in_doubt else answer))
+            outcome_unknown = response is None and token in self.partial_purges
+            self.partial_purges.discard(token)
+            self.finished.append((token, _OUTCOME_UNKNOWN if outcome_unknown else response))
 
     def collect(self) -> None:
         """Collect grants and removals from `queues`. Call this after using `queues` directly."""
-        grants, endings = self.queues.drain()
+        grants, removals = self.queues.drain()
         if grants:
             self.grants += grants
-        if endings:
-            expired = [e.entry.lsn for e in endings if e.reason is EXPIRED]
+        if removals:
+            expired = [e.entry.lsn for e in removals if e.reason is EXPIRED]
             if expired:
-                self._end(0, singly(expired), None, len(expired))
-            self.dead_letters += [e.entry for e in endings if e.reason is EXHAUSTED]
+                self._add_removal(0, single_spans(expired), None, len(expired))
+            self.dead_letters += [e.entry for e in removals if e.reason is EXHAUSTED]
 
 
-def _runs(
+def _group_by_receipt(
     lsns: Sequence[int], receipts: Sequence[str | None]
 ) -> Iterator[tuple[int, int, str | None]]:
     """Yield (first, last, receipt) for each run of consecutive LSNs with the same receipt."""
     first, last, receipt = -1, -2, None
-    for lsn, its in zip(lsns, receipts, strict=False):
-        if lsn != last + 1 or its != receipt:
+    for lsn, next_receipt in zip(lsns, receipts, strict=False):
+        if lsn != last + 1 or next_receipt != receipt:
             if first >= 0:
                 yield first, last, receipt
-            first, receipt = lsn, its
+            first, receipt = lsn, next_receipt
         last = lsn
     if first >= 0:
         yield first, last, receipt
@@ -600,48 +619,50 @@ def _runs(
 # Responses
 
 
-def created(partition: int, queue: bytes, request: ProduceRequest, stored: list[bytes]) -> Answer:
+def produce_response(
+    partition: int, queue: bytes, request: ProduceRequest, batch_ids: list[bytes]
+) -> Response:
     """Build the response to a committed produce request.
 
     `queue` is the JSON-encoded queue name. `batch_ids` holds the IDs of all messages in the
     request's `ProduceBatch`.
     """
     new, tail = request.new, b""
-    if new == 1 and not (request.batch or request.repeated):
-        return Answer(201, _CREATED % (stored[request.offset], queue, tail), 0, 1)
-    ids = stored[request.offset : request.offset + new]
-    if request.repeated:
-        for place, mark in request.repeated.items():
-            ids.insert(place, id_bytes(partition, mark.message_lsn))
+    if new == 1 and not (request.batch or request.duplicates):
+        return Response(201, _CREATED % (batch_ids[request.offset], queue, tail), 0, 1)
+    ids = batch_ids[request.offset : request.offset + new]
+    if request.duplicates:
+        for position, mark in request.duplicates.items():
+            ids.insert(position, id_bytes(partition, mark.message_lsn))
         if request.batch:
-            tail = b',"duplicates":' + _json.encode(list(request.repeated))
+            tail = b',"duplicates":' + _json.encode(list(request.duplicates))
         tail += b',"duplicate":false' if new else b',"duplicate":true'
     if request.batch:
         text = b'{"ids":["%b"],"queue":%b,"status":"created"%b}' % (b'","'.join(ids), queue, tail)
     else:
         text = _CREATED % (ids[0], queue, tail)
-    return Answer(201 if new else 200, text, 0, new)
+    return Response(201 if new else 200, text, 0, new)
 
 
-def returned(partition: int, lsn: int, verdict: Verdict, word: str) -> Answer:
+def verdict_response(partition: int, lsn: int, verdict: Verdict, status: str) -> Response:
     """Build the response to a nack or an extension. `status` is reported on success."""
     match verdict:
         case Verdict.DONE:
-            return Answer(200, b'{"status":"%b"}' % word.encode())
+            return Response(200, b'{"status":"%b"}' % status.encode())
         case Verdict.OVERTAKEN:
-            return refusal(409, "Receipt overtaken by another delivery")
+            return error_response(409, "Receipt overtaken by another delivery")
         case Verdict.NOT_LEASED:
-            return refusal(409, "Message is not leased")
+            return error_response(409, "Message is not leased")
         case Verdict.TOO_LONG:
-            return refusal(
+            return error_response(
                 400,
                 "Invalid field",
                 field="visibility_ms",
                 detail="a lease cannot exceed 12 h in total",
             )
         case Verdict.SETTLING:
-            return refusal(409, "Message is being settled")
+            return error_response(409, "Message is being settled")
         case Verdict.UNKNOWN:
-            return refusal(404, "Message not found", id=message_id(partition, lsn))
+            return error_response(404, "Message not found", id=message_id(partition, lsn))
         case _:
             assert_never(verdict)

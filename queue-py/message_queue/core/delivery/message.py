@@ -56,7 +56,7 @@ class State(IntEnum):
 # In Python 3.11, looking up an enum member on its class costs as much as three calls.
 BEHIND, DELAYED, READY, LEASED, SETTLING, GONE = State
 
-ALLOWED: dict[State, frozenset[State]] = {
+TRANSITIONS: dict[State, frozenset[State]] = {
     BEHIND: frozenset({DELAYED, READY, SETTLING}),
     DELAYED: frozenset({DELAYED, READY, SETTLING}),
     READY: frozenset({DELAYED, LEASED, SETTLING}),
@@ -94,13 +94,13 @@ def dead_letter_queue(queue: str) -> str:
     name = queue + DEAD_SUFFIX
     if len(name.encode()) <= MAX_NAME_BYTES:
         return name
-    tail = f"~{stable_hash(queue):016x}{DEAD_SUFFIX}"
-    kept = queue.encode()[: MAX_NAME_BYTES - len(tail)].decode(errors="ignore")
-    return kept + tail
+    suffix = f"~{stable_hash(queue):016x}{DEAD_SUFFIX}"
+    prefix = queue.encode()[: MAX_NAME_BYTES - len(suffix)].decode(errors="ignore")
+    return prefix + suffix
 
 
 @final
-class Entry(msgspec.Struct, eq=False, gc=False):
+class MessageEntry(msgspec.Struct, eq=False, gc=False):
     """The mutable delivery state of one held message, owned by one `PartitionQueues`.
 
     `lsn` is the packed LSN of the message's put and determines the delivery order. `body` and
@@ -152,11 +152,11 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     """
 
     @property
-    def seen(self) -> int:
+    def counted_attempts(self) -> int:
         """The attempt number that consumers see and that is compared with `max_deliveries`."""
         return self.attempt - self.unseen
 
-    def given_back(self) -> None:
+    def mark_returned(self) -> None:
         """Record that the consumer returned the message before its lease expired."""
         self.due_ms = 0
         self.prefetched = False
@@ -172,18 +172,18 @@ class Receipt(msgspec.Struct, frozen=True, order=True, gc=False):
         return f"{self.epoch}.{self.attempt}"
 
 
-NEVER_GIVEN = Receipt(-1, -1)
+INVALID_RECEIPT = Receipt(-1, -1)
 """A receipt that is older than every real delivery, so it is always rejected."""
 
 
 @lru_cache(maxsize=256)
 def parse_receipt(text: str) -> Receipt:
     """Parse the string form of a receipt. Return `INVALID_RECEIPT` if it is malformed."""
-    epoch, lsn, attempt = text.partition(".")
-    if not (lsn and len(text) <= 40 and epoch.isdecimal() and attempt.isdecimal()):
-        return NEVER_GIVEN
+    epoch, separator, attempt = text.partition(".")
+    if not (separator and len(text) <= 40 and epoch.isdecimal() and attempt.isdecimal()):
+        return INVALID_RECEIPT
     if not (epoch.isascii() and attempt.isascii()):
-        return NEVER_GIVEN
+        return INVALID_RECEIPT
     return Receipt(int(epoch), int(attempt))
 
 
@@ -205,25 +205,25 @@ class Verdict(StrEnum):
 DONE: Final = Verdict.DONE
 
 
-class Ended(StrEnum):
+class RemovalReason(StrEnum):
     """The reason for removing a message that no client acked."""
 
     EXPIRED = "expired"
     EXHAUSTED = "max_deliveries"
 
 
-EXPIRED, EXHAUSTED = Ended
+EXPIRED, EXHAUSTED = RemovalReason
 
 
-class Ending(msgspec.Struct, frozen=True, gc=False):
+class Removal(msgspec.Struct, frozen=True, gc=False):
     """A SETTLING message that the queues have decided to remove.
 
     The caller makes the removal durable and then calls `PartitionQueues.remove_all`. An EXHAUSTED
     message is first stored in its dead letter queue.
     """
 
-    entry: Entry
-    reason: Ended
+    entry: MessageEntry
+    reason: RemovalReason
 
 
 class Counts(msgspec.Struct, frozen=True):
@@ -265,14 +265,14 @@ class DedupeMark(Struct, frozen=True, array_like=True, tag=2):
 
     queue: str
     dedupe_id: str
-    back: int
+    distance: int
     """The message's sequence number is the mark's minus this distance."""
     until_ms: int
     moved: bool = False
     """Whether the service created the ID to move a message. Such IDs never match a client's."""
 
 
-class Plain(Struct, frozen=True, gc=False):
+class PlainMeta(Struct, frozen=True, gc=False):
     """The indexed fields of a plain message, which has no group, delay or TTL.
 
     Nothing else about such a message matters until it is delivered.
@@ -285,7 +285,7 @@ class Plain(Struct, frozen=True, gc=False):
 
 Meta = MessageMeta | DedupeMark
 PRIORITY_BITS: Final = 4
-SHORT_BYTES: Final = 128
+MAX_CACHED_META_BYTES: Final = 128
 UNREADABLE_BYTES: Final = 256
 """The number of bytes kept from a meta that cannot be decoded, so that it can be reported."""
 _decoder: Final[msgspec.msgpack.Decoder[Meta]] = msgspec.msgpack.Decoder(Meta)
@@ -302,51 +302,51 @@ def decode_meta(raw: bytes) -> Meta:
     return _decoder.decode(raw)
 
 
-def digest(raw: bytes) -> Plain | bytes:
+def digest(raw: bytes) -> PlainMeta | bytes:
     """Reduce a stored meta to what the index keeps in memory, which must scale to millions.
 
     A plain message yields a `PlainMeta`. Any other put yields its encoded meta without headers and
     origin, which stay on disk with the body.
     """
     # Plain messages that were stored together have identical metas, so the cache usually hits.
-    return _digest_short(raw) if len(raw) <= SHORT_BYTES else _digest(raw)
+    return _cached_digest(raw) if len(raw) <= MAX_CACHED_META_BYTES else _digest(raw)
 
 
-def _digest(raw: bytes) -> Plain | bytes:
+def _digest(raw: bytes) -> PlainMeta | bytes:
     try:
         meta = _decoder.decode(raw)
     except msgspec.MsgspecError:
         return raw[:UNREADABLE_BYTES]
     if not isinstance(meta, MessageMeta):
         return raw
-    if waits_for_nothing(meta):
-        return Plain(meta.queue, min(max(meta.priority, 0), 9), max(0, meta.enqueued_ms))
+    if is_plain(meta):
+        return PlainMeta(meta.queue, min(max(meta.priority, 0), 9), max(0, meta.enqueued_ms))
     if meta.headers is None and meta.origin is None:
         return raw
     return _encoder.encode(msgspec.structs.replace(meta, headers=None, origin=None))
 
 
-_digest_short = lru_cache(maxsize=256)(_digest)
+_cached_digest = lru_cache(maxsize=256)(_digest)
 
 
-def waits_for_nothing(meta: MessageMeta) -> bool:
+def is_plain(meta: MessageMeta) -> bool:
     """Return whether a message has no group, delay or TTL."""
     return meta.group is None and not (meta.ready_at_ms or meta.expires_ms)
 
 
-def alike(one: NewMessage, other: NewMessage) -> bool:
+def have_same_meta(first: NewMessage, second: NewMessage) -> bool:
     """Return whether two new messages would have the same meta if enqueued together."""
     return (
-        one.headers == other.headers
-        and one.priority == other.priority
-        and one.delay_ms == other.delay_ms
-        and one.ttl_ms == other.ttl_ms
-        and one.group_id == other.group_id
-        and one.origin == other.origin
+        first.headers == second.headers
+        and first.priority == second.priority
+        and first.delay_ms == second.delay_ms
+        and first.ttl_ms == second.ttl_ms
+        and first.group_id == second.group_id
+        and first.origin == second.origin
     )
 
 
-def meta_of(queue: str, message: NewMessage, now_ms: int, wall_ms: int) -> MessageMeta:
+def build_meta(queue: str, message: NewMessage, now_ms: int, wall_ms: int) -> MessageMeta:
     """Build the meta of a message that is enqueued now."""
     return MessageMeta(
         queue=queue,
@@ -361,7 +361,7 @@ def meta_of(queue: str, message: NewMessage, now_ms: int, wall_ms: int) -> Messa
     )
 
 
-def complete(entry: Entry, raw: bytes) -> None:
+def complete_entry(entry: MessageEntry, raw: bytes) -> None:
     """Fill in the fields of an entry that the index omits, from a meta read from disk.
 
     Raise `msgspec.MsgspecError` if the meta is invalid.
@@ -371,9 +371,9 @@ def complete(entry: Entry, raw: bytes) -> None:
         entry.wall_ms, entry.headers, entry.origin = meta.wall_ms, meta.headers, meta.origin
 
 
-def entry_of(lsn: int, meta: MessageMeta, body: bytes | None, body_bytes: int) -> Entry:
+def build_entry(lsn: int, meta: MessageMeta, body: bytes | None, body_bytes: int) -> MessageEntry:
     """Build the entry for a stored message."""
-    return Entry(
+    return MessageEntry(
         lsn,
         meta.queue,
         body,

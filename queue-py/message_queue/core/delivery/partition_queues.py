@@ -28,7 +28,7 @@ from message_queue.core.delivery.in_flight import (
     InFlightBatch,
     Lease,
 )
-from message_queue.core.delivery.leasing import SLICE, LeasingQueues
+from message_queue.core.delivery.leasing import SLICE_SIZE, LeasingQueues
 from message_queue.core.delivery.message import (
     BEHIND,
     DELAYED,
@@ -39,15 +39,15 @@ from message_queue.core.delivery.message import (
     MAX_LEASE_MS,
     READY,
     SETTLING,
-    Entry,
+    MessageEntry,
     MessageMeta,
     Settings,
+    build_entry,
     default_settings,
-    entry_of,
-    waits_for_nothing,
+    is_plain,
 )
-from message_queue.core.delivery.queue_state import Group, Queue
-from message_queue.core.delivery.queue_table import CHUNK_BITS, RECALLED_AT_LEAST
+from message_queue.core.delivery.queue_state import Group, QueueState
+from message_queue.core.delivery.queue_table import CHUNK_BITS, MIN_ACTIVATED
 from message_queue.core.sequence_sets import SequenceSet
 
 MAX_IDLE_QUEUES = 1000
@@ -75,14 +75,14 @@ class PartitionQueues(LeasingQueues):
 
     # Committed changes
 
-    def put(self, entry: Entry, now_ms: int) -> None:
+    def put(self, entry: MessageEntry, now_ms: int) -> None:
         """Add a committed message. A new leader must restore its messages in LSN order."""
-        queue = self._queue(entry.queue)
+        queue = self._get_or_create_queue(entry.queue)
         if entry.lsn in self.entries or queue.backlog.has(entry.lsn, entry.priority):
             return
         queue.used = True
         queue.arrived += 1
-        self._enter(queue, entry, queue.arrivals)
+        self._add_entry(queue, entry, queue.arrivals)
         if entry.group is not None:
             group = queue.groups.get(entry.group)
             if group is None:
@@ -101,7 +101,7 @@ class PartitionQueues(LeasingQueues):
             return
         entry.state = READY
         queue.counts[READY] += 1
-        queue.line.push(entry)
+        queue.ready.push(entry)
         if queue.waiters:
             self._serve(queue, now_ms)
 
@@ -114,25 +114,25 @@ class PartitionQueues(LeasingQueues):
         many cost little more than one. A single message gets an entry instead if it is likely to be
         delivered next.
         """
-        queue = self._queue(meta.queue)
-        next_one = len(bodies) == 1 and keep and (queue.waiters or not queue.backlog.count)
+        queue = self._get_or_create_queue(meta.queue)
+        deliver_next = len(bodies) == 1 and keep and (queue.waiters or not queue.backlog.count)
         if (
-            next_one
-            or not waits_for_nothing(meta)
-            or not self.waiting_batches.take_in(first, meta, bodies, keep)
+            deliver_next
+            or not is_plain(meta)
+            or not self.waiting_batches.register(first, meta, bodies, keep)
         ):
             for lsn, body in enumerate(bodies, first):
-                self.put(entry_of(lsn, meta, body if keep else None, len(body)), now_ms)
+                self.put(build_entry(lsn, meta, body if keep else None, len(body)), now_ms)
             return
         queue.used = True
         queue.arrived += len(bodies)
         queue.backlog.add_run(first, len(bodies), meta.priority, sum(map(len, bodies)))
-        if queue.settings.retention_ms is not None and queue.name not in self._retained:
+        if queue.settings.retention_ms is not None and queue.name not in self._retention_due_ms:
             self._watch_retention(queue)
         if queue.waiters:
             self._serve(queue, now_ms)
 
-    def restore_waiting(
+    def restore_backlog(
         self, queue_name: str, base: int, bits: int, priority: int, body_bytes: int
     ) -> None:
         """Restore a chunk of plain messages into a backlog in O(1).
@@ -140,18 +140,18 @@ class PartitionQueues(LeasingQueues):
         Bit i of `bits` stands for LSN `base` + i, and `base` is a multiple of 1,024. `body_bytes`
         is the total size of the bodies.
         """
-        queue = self._queue(queue_name)
+        queue = self._get_or_create_queue(queue_name)
         queue.used = True
         queue.backlog.add_chunk(base, bits, priority, body_bytes)
         self._watch_retention(queue)
 
-    def gone_all(self, spans: Iterable[tuple[int, int]], now_ms: int) -> None:
+    def remove_all(self, spans: Iterable[tuple[int, int]], now_ms: int) -> None:
         """Forget the messages in the (first, last) spans, whose removal has committed."""
-        touched: dict[str, Queue] = {}
-        for part in self._parts(spans):
+        touched: dict[str, QueueState] = {}
+        for part in self._split_spans(spans):
             if type(part) is InFlightBatch:
                 queue = touched[part.queue] = self.by_name[part.queue]
-                self._leave(queue, part)
+                self._remove_batch(queue, part)
                 queue.counts[part.state] -= part.count
                 self.deliveries_changed += 1
                 continue
@@ -168,19 +168,21 @@ class PartitionQueues(LeasingQueues):
                 entry.body = None
             entry.state = GONE
             if entry.group is not None:
-                self._advance(queue, entry.group, entry, now_ms)
+                self._advance_group(queue, entry.group, entry, now_ms)
         for queue in touched.values():
-            queue.tidy()
+            queue.compact()
             if not queue.held and len(self.by_name) > MAX_IDLE_QUEUES:
                 queue.used = False
                 self._drop_if_idle(queue)
         self._trim_timers()
 
-    def _advance(self, queue: Queue, name: str, left: Entry, now_ms: int) -> None:
+    def _advance_group(
+        self, queue: QueueState, name: str, removed: MessageEntry, now_ms: int
+    ) -> None:
         """Update a group after a message was removed. If it was the head, promote the next one."""
         group = queue.groups[name]
-        if group.head is not left:
-            group.lost_one()
+        if group.head is not removed:
+            group.note_removal()
             return
         while group.behind:
             head = group.behind.popleft()
@@ -193,18 +195,18 @@ class PartitionQueues(LeasingQueues):
             if head.ready_at_ms > now_ms:
                 self._delay_until(queue, head, head.ready_at_ms)
             else:
-                self._ready(queue, head, now_ms)
+                self._make_ready(queue, head, now_ms)
             return
         del queue.groups[name]
 
     def configure(self, queue_name: str, settings: Settings | None, now_ms: int) -> None:
         """Apply new settings to a queue. None restores the defaults."""
-        queue = self._queue(queue_name)
+        queue = self._get_or_create_queue(queue_name)
         queue.configured = settings is not None
         retention_ms = queue.settings.retention_ms
         queue.settings = settings or default_settings(queue_name)
         if queue.settings.retention_ms not in (None, retention_ms) and any(queue.counts):
-            self._untimed[queue_name] = queue.recalled + queue.arrivals
+            self._needs_retention_timer[queue_name] = queue.activated + queue.arrivals
         self._watch_retention(queue)
         self._drop_if_idle(queue)
 
@@ -247,14 +249,14 @@ class PartitionQueues(LeasingQueues):
         leased_ms = min(lease.leased_ms, now_ms)
         due_ms = min(lease.due_ms, leased_ms + MAX_LEASE_MS)
         while first <= last:
-            batch = self.waiting_batches.draw(queue.name, waiting.priority, first, last)
-            self._lease_drawn(queue, [batch], leased_ms, due_ms, lease.prefetched)
+            batch = self.waiting_batches.take_batch(queue.name, waiting.priority, first, last)
+            self._lease_batches(queue, [batch], leased_ms, due_ms, lease.prefetched)
             batch.epoch = lease.epoch
             first += batch.count
         return True
 
     def _restore_one(self, lsn: int, lease: Lease, now_ms: int) -> None:
-        entry = self._find(lsn)
+        entry = self._get_entry(lsn)
         if entry is None or entry.state is not READY:
             return
         queue = self.by_name[entry.queue]
@@ -266,22 +268,22 @@ class PartitionQueues(LeasingQueues):
         if lease.due_ms > now_ms:
             due_ms = min(lease.due_ms, entry.leased_ms + MAX_LEASE_MS)
             self._lease_until(queue, entry, due_ms)
-        elif queue.lapsed(entry) if lease.due_ms else queue.exhausted(entry):
-            self._end(queue, entry, EXHAUSTED)
+        elif queue.expire_lease(entry) if lease.due_ms else queue.is_exhausted(entry):
+            self._begin_removal(queue, entry, EXHAUSTED)
 
     def exhaust(self, lsn: int, attempts: int) -> None:
         """Mark a message for dead-lettering, because it has already used all its deliveries."""
-        entry = self._find(lsn)
+        entry = self._get_entry(lsn)
         if entry is not None and entry.state in (READY, DELAYED, LEASED):
             entry.attempt = max(entry.attempt, attempts)
             self.delivered[lsn] = entry  # A later leader needs the attempt count too.
             self.deliveries_changed += 1
-            self._end(self.by_name[entry.queue], entry, EXHAUSTED)
+            self._begin_removal(self.by_name[entry.queue], entry, EXHAUSTED)
 
     # ── purges ──────────────────────────────────────────────────────────────────────────────────
 
     def purge(
-        self, queue_name: str, upto: int, most: int
+        self, queue_name: str, upto: int, budget: int
     ) -> tuple[list[tuple[int, int]], PurgedBacklog | None, int]:
         """Start removing a queue's messages up to an LSN, at the cost of about `budget` entries.
 
@@ -293,47 +295,49 @@ class PartitionQueues(LeasingQueues):
         """
         queue = self.by_name.get(queue_name)
         if queue is None:
-            return [], None, most
+            return [], None, budget
         held = (e for e in queue.entries() if e.state < SETTLING and e.lsn <= upto)
         spans: list[tuple[int, int]] = []
-        for entry in islice(held, most):
-            self._move(queue, entry, SETTLING)
+        for entry in islice(held, budget):
+            self._transition(queue, entry, SETTLING)
             spans.append((entry.lsn, entry.lsn))
-        most -= len(spans)
+        budget -= len(spans)
         for batch in self.in_flight:
-            if most <= 0:
+            if budget <= 0:
                 break
             if batch.queue == queue_name and not batch.settling and batch.first <= upto:
-                self._settling(batch, settling=True)
+                self._set_settling(batch, settling=True)
                 spans.append((batch.first, batch.last))
-                most -= SPAN_COST + (CHUNK_COST * batch.count >> CHUNK_BITS)
-        return spans, *self._purge_backlog(queue, upto, most)
+                budget -= SPAN_COST + (CHUNK_COST * batch.count >> CHUNK_BITS)
+        return spans, *self._purge_backlog(queue, upto, budget)
 
     def _purge_backlog(
-        self, queue: Queue, upto: int, most: int
+        self, queue: QueueState, upto: int, budget: int
     ) -> tuple[PurgedBacklog | None, int]:
         levels: defaultdict[int, SequenceSet] = defaultdict(SequenceSet)
         body_bytes = 0
         for base, chunks in groupby(queue.backlog.chunks(upto), itemgetter(0)):
-            if most <= 0:
+            if budget <= 0:
                 break
             bits = 0
-            for _, priority, its in chunks:
-                levels[priority].add_chunk(base, its)
-                bits |= its
-            self.ending.add_chunk(base, bits)
+            for _, priority, level_bits in chunks:
+                levels[priority].add_chunk(base, level_bits)
+                bits |= level_bits
+            self.purging.add_chunk(base, bits)
             body_bytes += self.waiting_batches.body_bytes(base, bits)
             spans = (bits & ~(bits << 1)).bit_count()
-            most -= CHUNK_COST + SPAN_COST * spans + self.waiting_batches.in_chunk(base) // 2
+            budget -= (
+                CHUNK_COST + SPAN_COST * spans + self.waiting_batches.batches_in_chunk(base) // 2
+            )
         if not levels:
-            return None, most
+            return None, budget
         purged = PurgedBacklog(queue.name, tuple(levels.items()), body_bytes)
-        queue.backlog.end(purged)
-        return purged, most
+        queue.backlog.begin_purge(purged)
+        return purged, budget
 
     def begin_purge(self, queue_name: str) -> None:
         """Suspend delivery from a queue, so that messages of later purge slices are not delivered."""
-        self._queue(queue_name).purges += 1
+        self._get_or_create_queue(queue_name).purges += 1
 
     def end_purge(self, queue_name: str, now_ms: int) -> None:
         """Resume delivery after the last slice of a purge."""
@@ -343,19 +347,19 @@ class PartitionQueues(LeasingQueues):
         self._serve(queue, now_ms)
         self._drop_if_idle(queue)
 
-    def purged(self, purged: PurgedBacklog) -> None:
+    def commit_purged(self, purged: PurgedBacklog) -> None:
         """Forget purged backlog messages whose removal has committed."""
-        self._queue(purged.queue).backlog.gone(purged)
-        gone = purged.all()
-        self.ending = self.ending.minus(gone)
+        self._get_or_create_queue(purged.queue).backlog.finish_purge(purged)
+        removed = purged.all()
+        self.purging = self.purging.difference(removed)
         if self.waiting_batches.bytes:
-            self.waiting_batches.drop(gone)
+            self.waiting_batches.drop(removed)
 
-    def unpurge(self, purged: PurgedBacklog, now_ms: int) -> None:
+    def restore_purged(self, purged: PurgedBacklog, now_ms: int) -> None:
         """Return purged messages to the backlog, because their removal was rejected."""
-        queue = self._queue(purged.queue)
-        queue.backlog.back(purged)
-        self.ending = self.ending.minus(purged.all())
+        queue = self._get_or_create_queue(purged.queue)
+        queue.backlog.cancel_purge(purged)
+        self.purging = self.purging.difference(purged.all())
         self._watch_retention(queue)
         self._serve(queue, now_ms)
 
@@ -363,57 +367,57 @@ class PartitionQueues(LeasingQueues):
 
     def next_due_ms(self) -> int | None:
         """Return the earliest time at which `tick` may have work to do, or None."""
-        if self._untimed or self._expiring:
+        if self._needs_retention_timer or self._expiring:
             return 0
         due_ms = self.timers.next_ms()
-        if not self._retained:
+        if not self._retention_due_ms:
             return due_ms
-        kept_ms = min(self._retained.values())
-        return kept_ms if due_ms is None else min(due_ms, kept_ms)
+        retention_due_ms = min(self._retention_due_ms.values())
+        return retention_due_ms if due_ms is None else min(due_ms, retention_due_ms)
 
     def tick(self, now_ms: int) -> None:
         """Process one slice of expired delays, leases and lifetimes. The rest stay due."""
-        self._time_retained()
-        self._recall_expired(now_ms)
+        self._add_retention_timers()
+        self._activate_expired(now_ms)
         self._fire_timers(now_ms)
         expiring, self._expiring = self._expiring, {}
         for queue in expiring.values():
             self._serve(queue, now_ms)
 
     def _fire_timers(self, now_ms: int) -> None:
-        left = SLICE
-        while left > 0 and (lsn := self.timers.pop(now_ms)) is not None:
-            left -= 1
+        budget = SLICE_SIZE
+        while budget > 0 and (lsn := self.timers.pop(now_ms)) is not None:
+            budget -= 1
             entry = self.entries.get(lsn)
             if entry is None:
-                batch = self.in_flight.holding(lsn)
+                batch = self.in_flight.find(lsn)
                 if batch is not None and not batch.settling and batch.due_ms <= now_ms:
-                    left -= batch.count
-                    self._lease_over(batch, now_ms)
+                    budget -= batch.count
+                    self._expire_batch_lease(batch, now_ms)
                 continue
             queue = self.by_name[entry.queue]
             if entry.state is DELAYED and entry.due_ms <= now_ms:
                 entry.due_ms = 0
-                self._ready(queue, entry, now_ms)
+                self._make_ready(queue, entry, now_ms)
             elif entry.state is LEASED and entry.due_ms <= now_ms:
-                if queue.lapsed(entry):
-                    self._end(queue, entry, EXHAUSTED)
+                if queue.expire_lease(entry):
+                    self._begin_removal(queue, entry, EXHAUSTED)
                 else:
-                    self._ready(queue, entry, now_ms)
+                    self._make_ready(queue, entry, now_ms)
             # A LEASED message may still be acked, and a SETTLING one is already being removed.
-            elif entry.state not in (LEASED, SETTLING) and queue.expired(entry, now_ms):
-                self._end(queue, entry, EXPIRED)
+            elif entry.state not in (LEASED, SETTLING) and queue.is_expired(entry, now_ms):
+                self._begin_removal(queue, entry, EXPIRED)
 
-    def _lease_over(self, batch: InFlightBatch, now_ms: int) -> None:
+    def _expire_batch_lease(self, batch: InFlightBatch, now_ms: int) -> None:
         """Requeue or dead-letter the messages of a batch whose lease has expired."""
         queue = self.by_name[batch.queue]
-        back: list[Entry] = []
-        for entry in self._apart(batch):
-            if queue.lapsed(entry):
-                self._end(queue, entry, EXHAUSTED)
+        returned: list[MessageEntry] = []
+        for entry in self._dissolve_batch(batch):
+            if queue.expire_lease(entry):
+                self._begin_removal(queue, entry, EXHAUSTED)
             else:
-                back.append(entry)
-        self._ready_all(queue, back, now_ms)
+                returned.append(entry)
+        self._make_all_ready(queue, returned, now_ms)
 
     def postpone(self, by_ms: int) -> None:
         """Postpone all leases after a jump in cluster time. O(deliveries), but jumps are rare.
@@ -431,24 +435,24 @@ class PartitionQueues(LeasingQueues):
                 self.timers.add(entry.due_ms, entry.lsn)
         self.deliveries_changed += 1
 
-    def _time_retained(self) -> None:
+    def _add_retention_timers(self) -> None:
         """Add timers for entries that existed before their queue's retention was set."""
-        left = SLICE
-        for name, entries in list(self._untimed.items()):
-            while entries and left:
-                entry, left = entries.popleft(), left - 1
+        budget = SLICE_SIZE
+        for name, entries in list(self._needs_retention_timer.items()):
+            while entries and budget:
+                entry, budget = entries.popleft(), budget - 1
                 if entry.state is not GONE and (at_ms := self.by_name[name].expires_ms(entry)):
                     self.timers.add(at_ms, entry.lsn)
             if not entries:
-                del self._untimed[name]
+                del self._needs_retention_timer[name]
 
-    def _recall_expired(self, now_ms: int) -> None:
+    def _activate_expired(self, now_ms: int) -> None:
         """Give entries to backlog messages whose retention has ended, so that timers remove them."""
-        left = SLICE // 2  # Each message is processed here and again by its timer.
-        for name in [name for name, due_ms in self._retained.items() if due_ms <= now_ms]:
+        budget = SLICE_SIZE // 2  # Each message is processed here and again by its timer.
+        for name in [name for name, due_ms in self._retention_due_ms.items() if due_ms <= now_ms]:
             queue = self.by_name[name]
-            while left > 0 and (oldest := self._watch_retention(queue)) is not None:
-                if self._retained[name] > now_ms:
+            while budget > 0 and (oldest := self._watch_retention(queue)) is not None:
+                if self._retention_due_ms[name] > now_ms:
                     break
-                self._recall_first(queue, oldest.priority, RECALLED_AT_LEAST)
-                left -= RECALLED_AT_LEAST
+                self._activate_first(queue, oldest.priority, MIN_ACTIVATED)
+                budget -= MIN_ACTIVATED

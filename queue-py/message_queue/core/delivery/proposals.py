@@ -13,33 +13,33 @@ import msgspec
 from msgspec import Struct
 
 from message_queue.core.delivery.backlog import PurgedBacklog
-from message_queue.core.delivery.dedupe import DedupeWindow, Key, Mark
+from message_queue.core.delivery.dedupe import DedupeKey, DedupeWindow, Mark
 from message_queue.core.delivery.message import (
     DEDUPE_WINDOW_MS,
     DedupeMark,
     MessageMeta,
     Settings,
-    alike,
+    build_meta,
     encode_meta,
-    meta_of,
+    have_same_meta,
 )
 from message_queue.core.ids import unpack_lsn
 from message_queue.core.operations import (
-    Answer,
     NewMessage,
     Produce,
     Purge,
+    Response,
 )
 from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
 from message_queue.core.sequence_sets import SequenceSet, Spans
 
-SHARED_MS: Final = 5
+META_SHARING_MS: Final = 5
 """A message may share the meta, and thus the timestamp, of one enqueued this much earlier."""
 LsnSpans = Iterable[tuple[int, int]]
 """Ranges of consecutive packed LSNs, each as (first, last)."""
 
 
-class Metas:
+class MetaCache:
     """A cache that lets similar messages, enqueued within `META_SHARING_MS`, share one meta.
 
     Messages that many clients send one at a time can then form a run, which is a single entry on
@@ -49,29 +49,29 @@ class Metas:
     delay or a TTL always get their own meta, so that neither ends early.
     """
 
-    __slots__ = ("_encoded", "_like", "_meta")
+    __slots__ = ("_encoded", "_meta", "_template")
 
     def __init__(self) -> None:
-        self._like: NewMessage | None = None
+        self._template: NewMessage | None = None
         self._meta = MessageMeta("", 0, 0)
         self._encoded = b""
 
-    def of(
+    def meta_for(
         self, queue: str, message: NewMessage, now_ms: int, wall_ms: int
     ) -> tuple[MessageMeta, bytes]:
         """Return the meta for a message that is enqueued now, and its encoding."""
-        like, meta = self._like, self._meta
+        template, meta = self._template, self._meta
         if (
-            like is not None
+            template is not None
             and meta.queue == queue
-            and 0 <= now_ms - meta.enqueued_ms <= SHARED_MS
-            and alike(like, message)
+            and 0 <= now_ms - meta.enqueued_ms <= META_SHARING_MS
+            and have_same_meta(template, message)
         ):
             return meta, self._encoded
-        meta = meta_of(queue, message, now_ms, wall_ms)
+        meta = build_meta(queue, message, now_ms, wall_ms)
         encoded = encode_meta(meta)
         if not (message.delay_ms or message.ttl_ms):
-            self._like = msgspec.structs.replace(message, body=b"")
+            self._template = msgspec.structs.replace(message, body=b"")
             self._meta, self._encoded = meta, encoded
         return meta, encoded
 
@@ -93,24 +93,30 @@ class ProduceRequest(Struct, frozen=True, gc=False):
     offset: int
     """The index of the request's first new message within the batch."""
     new: int
-    repeated: dict[int, Mark]
+    duplicates: dict[int, Mark]
     """The marks of the request's duplicate messages, by their index in the request."""
 
 
 @final
-class Intake(Struct, eq=False):
+class ProduceBatch(Struct, eq=False):
     """Consecutive produce requests for one queue, which are stored as if they were one request."""
 
     queue: str
     requests: list[ProduceRequest] = []
     runs: list[NewRun] = []
-    marks: list[tuple[int, Key, Mark]] = []
+    marks: list[tuple[int, DedupeKey, Mark]] = []
     """The new dedupe marks, each with the index of its message within the batch."""
     messages: int = 0
     body_bytes: int = 0
 
     def add(
-        self, token: int, op: Produce, window: DedupeWindow, metas: Metas, now_ms: int, wall_ms: int
+        self,
+        token: int,
+        op: Produce,
+        window: DedupeWindow,
+        metas: MetaCache,
+        now_ms: int,
+        wall_ms: int,
     ) -> tuple[int, int]:
         """Add a request and reserve its dedupe IDs.
 
@@ -119,21 +125,21 @@ class Intake(Struct, eq=False):
         queue, runs = self.queue, self.runs
         offset = count = self.messages
         size = 0
-        repeated: dict[int, Mark] = {}
-        like: NewMessage | None = None
+        duplicates: dict[int, Mark] = {}
+        template: NewMessage | None = None
         for message in op.messages:
             if message.dedupe_id is not None:
                 key = (queue, message.dedupe_id, message.moved)
                 mark = window.find(key, now_ms)
                 if mark is not None:
-                    repeated[count - offset + len(repeated)] = mark
+                    duplicates[count - offset + len(duplicates)] = mark
                     continue
                 mark = Mark(0, 0, now_ms + DEDUPE_WINDOW_MS)
                 window.add(key, mark)
                 self.marks.append((count, key, mark))
-            if like is None or not alike(like, message):
-                like = message
-                meta, encoded = metas.of(queue, message, now_ms, wall_ms)
+            if template is None or not have_same_meta(template, message):
+                template = message
+                meta, encoded = metas.meta_for(queue, message, now_ms, wall_ms)
                 if not runs or runs[-1].meta is not meta:
                     runs.append(NewRun(meta, encoded, []))
                 bodies = runs[-1].bodies
@@ -142,14 +148,16 @@ class Intake(Struct, eq=False):
             count += 1
         self.messages = count
         self.body_bytes += size
-        self.requests.append(ProduceRequest(token, op.batch, offset, count - offset, repeated))
+        self.requests.append(ProduceRequest(token, op.batch, offset, count - offset, duplicates))
         return count - offset, size
 
     def drafts(self) -> list[Draft]:
         """Return the drafts: first the runs of messages, then their dedupe marks."""
         drafts: list[Draft] = [RunDraft(run.encoded, tuple(run.bodies)) for run in self.runs]
-        for at, (offset, (queue, dedupe_id, moved), mark) in enumerate(self.marks, self.messages):
-            meta = DedupeMark(queue, dedupe_id, at - offset, mark.until_ms, moved)
+        for index, (offset, (queue, dedupe_id, moved), mark) in enumerate(
+            self.marks, self.messages
+        ):
+            meta = DedupeMark(queue, dedupe_id, index - offset, mark.until_ms, moved)
             drafts.append(PutDraft(encode_meta(meta), b""))
         return drafts
 
@@ -160,7 +168,7 @@ class Intake(Struct, eq=False):
         return self.messages + len(self.marks)
 
 
-class Purging(Struct, eq=False):
+class PurgeProgress(Struct, eq=False):
     """A purge in progress.
 
     Each slice is one record, and the next slice starts when the previous one has committed. This
@@ -171,42 +179,42 @@ class Purging(Struct, eq=False):
     op: Purge
     upto: int
     """The last committed LSN when the purge began. Later messages and their marks are kept."""
-    keys: list[Key]
+    keys: list[DedupeKey]
     """The dedupe keys that have not been examined yet."""
     messages: int = 0
 
 
 @final
-class Settling(Struct, eq=False):
+class RemovalBatch(Struct, eq=False):
     """Consecutive removals of messages, which are stored as one ack record."""
 
     spans: list[tuple[int, int]] = []
     """The (first, last) LSN spans. `drafts` sorts and merges them."""
-    answers: list[tuple[int, Answer | None]] = []
+    responses: list[tuple[int, Response | None]] = []
     """The (token, response) pairs to send on commit."""
     purged: PurgedBacklog | None = None
     """Backlog messages that the same record removes."""
-    purging: Purging | None = None
+    purging: PurgeProgress | None = None
     """The purge to continue on commit."""
     expired: int = 0
     """The number of messages that are removed because they expired."""
 
     def drafts(self) -> list[Draft]:
         """Return the single ack draft that removes all the messages."""
-        self.spans = joined(self.spans)
-        spans = unpacked(self.spans)
+        self.spans = merge_lsn_spans(self.spans)
+        spans = unpack_spans(self.spans)
         if self.purged is not None:
-            ending = self.purged.all()
-            ending.update(SequenceSet(spans))
-            spans = ending.spans()
+            removed = self.purged.all()
+            removed.update(SequenceSet(spans))
+            spans = removed.spans()
         return [AckDraft(spans)]
 
 
-class Configuring(Struct, frozen=True):
+class SettingChange(Struct, frozen=True):
     """A change to a queue's settings or to a note. `token` is 0 if no client awaits a response."""
 
     token: int
-    answer: Answer
+    response: Response
     draft: SetDraft
     queue: str | None = None
     settings: Settings | None = None
@@ -217,31 +225,31 @@ class Configuring(Struct, frozen=True):
         return [self.draft]
 
 
-Proposal = Intake | Settling | Configuring
+Proposal = ProduceBatch | RemovalBatch | SettingChange
 """A change that waits for its drafts to commit."""
 
 
 # --- spans of LSNs --------------------------------------------------------------------------------
 
 
-def joined(spans: LsnSpans) -> list[tuple[int, int]]:
+def merge_lsn_spans(spans: LsnSpans) -> list[tuple[int, int]]:
     """Sort spans of packed LSNs and merge those that touch or overlap."""
-    out: list[tuple[int, int]] = []
+    merged: list[tuple[int, int]] = []
     for first, last in sorted(spans):
         # Spans of different epochs never touch, because no epoch uses all its sequence numbers.
-        if out and first <= out[-1][1] + 1:
-            if last > out[-1][1]:
-                out[-1] = (out[-1][0], last)
+        if merged and first <= merged[-1][1] + 1:
+            if last > merged[-1][1]:
+                merged[-1] = (merged[-1][0], last)
         else:
-            out.append((first, last))
-    return out
+            merged.append((first, last))
+    return merged
 
 
-def unpacked(spans: LsnSpans) -> Spans:
+def unpack_spans(spans: LsnSpans) -> Spans:
     """Convert merged spans of packed LSNs to the (epoch, first, last) form used in records."""
     return tuple([(*unpack_lsn(first), unpack_lsn(last)[1]) for first, last in spans])
 
 
-def singly(lsns: Iterable[int]) -> list[tuple[int, int]]:
+def single_spans(lsns: Iterable[int]) -> list[tuple[int, int]]:
     """Return a span of length one for each LSN."""
     return [(lsn, lsn) for lsn in lsns]

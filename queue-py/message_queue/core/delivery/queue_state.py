@@ -13,7 +13,7 @@ from message_queue.core.delivery.backlog import (
 )
 from message_queue.core.delivery.message import (
     GONE,
-    Entry,
+    MessageEntry,
     State,
     default_settings,
 )
@@ -23,7 +23,7 @@ class Waiter(NamedTuple):
     """A consumer in a long poll."""
 
     token: int
-    most: int
+    limit: int
     visibility_ms: int | None
     prefetch: bool
 
@@ -34,12 +34,12 @@ class Group:
     __slots__ = ("behind", "gone", "head")
 
     def __init__(self) -> None:
-        self.head: Entry | None = None
-        self.behind: deque[Entry] = deque()
+        self.head: MessageEntry | None = None
+        self.behind: deque[MessageEntry] = deque()
         self.gone = 0
         """The number of entries in `behind` that were removed before their turn."""
 
-    def lost_one(self) -> None:
+    def note_removal(self) -> None:
         """Count a removed entry in `behind`, and compact the deque in amortized O(1).
 
         Compaction is needed because a delayed head can block the group for months.
@@ -50,7 +50,7 @@ class Group:
             self.gone = 0
 
 
-class Queue:
+class QueueState:
     """The state of one queue.
 
     READY entries are in `ready`. Plain messages that have no entry yet are in `backlog`. A message
@@ -58,6 +58,7 @@ class Queue:
     """
 
     __slots__ = (
+        "activated",
         "arrivals",
         "arrived",
         "backlog",
@@ -65,10 +66,9 @@ class Queue:
         "configured",
         "counts",
         "groups",
-        "line",
         "name",
         "purges",
-        "recalled",
+        "ready",
         "settings",
         "used",
         "waiters",
@@ -82,7 +82,7 @@ class Queue:
         """Whether the queue has held a message in this epoch. If so, it stays listed when empty."""
         self.purges = 0
         """The number of unfinished purges. Nothing is delivered until it is 0."""
-        self.line = ReadyList()
+        self.ready = ReadyList()
         self.backlog = Backlog()
         self.counts = [0] * len(State)
         """The number of active messages in each state."""
@@ -92,8 +92,8 @@ class Queue:
         """The number of messages added during this epoch."""
         self.groups: dict[str, Group] = {}
         self.waiters: OrderedDict[int, Waiter] = OrderedDict()
-        self.arrivals: deque[Entry] = deque()
-        self.recalled: deque[Entry] = deque()
+        self.arrivals: deque[MessageEntry] = deque()
+        self.activated: deque[MessageEntry] = deque()
         """Entries that came from the backlog. This and `arrivals` are roughly in LSN order."""
 
     @property
@@ -101,50 +101,54 @@ class Queue:
         """The number of messages in any state."""
         return sum(self.counts) + self.backlog.held
 
-    def entries(self) -> Iterator[Entry]:
+    def entries(self) -> Iterator[MessageEntry]:
         """Iterate over all entries, which may include some that are GONE."""
-        return chain(self.arrivals, self.recalled)
+        return chain(self.arrivals, self.activated)
 
-    def tidy(self) -> None:
+    def compact(self) -> None:
         """Discard references to removed entries, in amortized O(1)."""
-        for entries in (self.arrivals, self.recalled):
+        for entries in (self.arrivals, self.activated):
             while entries and entries[0].state is GONE:
                 entries.popleft()
         held = sum(self.counts)
-        if len(self.arrivals) + len(self.recalled) > 2 * held + 64:
+        if len(self.arrivals) + len(self.activated) > 2 * held + 64:
             self.arrivals = deque(e for e in self.arrivals if e.state is not GONE)
-            self.recalled = deque(e for e in self.recalled if e.state is not GONE)
-        self.line.trim(held)
+            self.activated = deque(e for e in self.activated if e.state is not GONE)
+        self.ready.trim(held)
 
-    def exhausted(self, entry: Entry, more: int = 0) -> bool:
+    def is_exhausted(self, entry: MessageEntry, additional: int = 0) -> bool:
         """Return whether `entry` has no deliveries left, counting `additional` future ones."""
-        most = self.settings.max_deliveries
+        limit = self.settings.max_deliveries
         # Without a dead letter queue, delivery continues so that no message is dropped.
-        return most is not None and entry.seen + more >= most and bool(self.settings.dead_letter)
+        return (
+            limit is not None
+            and entry.counted_attempts + additional >= limit
+            and bool(self.settings.dead_letter)
+        )
 
-    def lapsed(self, entry: Entry) -> bool:
+    def expire_lease(self, entry: MessageEntry) -> bool:
         """Record that an entry's lease expired. Return True if it must be dead-lettered."""
         if entry.prefetched:
             entry.unseen += 1
-        if self.exhausted(entry):
+        if self.is_exhausted(entry):
             return True
-        entry.suspect = self.exhausted(entry, 1)
+        entry.suspect = self.is_exhausted(entry, 1)
         return False
 
-    def expires_ms(self, entry: Entry) -> int:
+    def expires_ms(self, entry: MessageEntry) -> int:
         """Return when an entry expires by its TTL or the queue's retention, or 0 for never."""
         if self.settings.retention_ms is None:
             return entry.expires_ms
-        kept_until = entry.enqueued_ms + self.settings.retention_ms
-        return min(entry.expires_ms, kept_until) if entry.expires_ms else kept_until
+        retention_end_ms = entry.enqueued_ms + self.settings.retention_ms
+        return min(entry.expires_ms, retention_end_ms) if entry.expires_ms else retention_end_ms
 
-    def expired(self, entry: Entry, now_ms: int) -> bool:
+    def is_expired(self, entry: MessageEntry, now_ms: int) -> bool:
         """Return whether an entry's TTL or the queue's retention has ended."""
         if self.settings.retention_ms is None:
             return 0 < entry.expires_ms <= now_ms
         return 0 < self.expires_ms(entry) <= now_ms
 
 
-def before(entry: Entry, head: tuple[int, int]) -> bool:
+def precedes(entry: MessageEntry, head: tuple[int, int]) -> bool:
     """Return whether an entry is delivered before a backlog's head, given as (priority, LSN)."""
     return entry.lsn < head[1] if entry.priority == head[0] else entry.priority > head[0]

@@ -19,39 +19,39 @@ from message_queue.core.delivery.backlog import (
 from message_queue.core.delivery.in_flight import (
     IN_FLIGHT_BYTES,
     Grant,
-    InFlight,
     InFlightBatch,
-    Taken,
+    InFlightBatches,
+    Leased,
     Timers,
-    singles,
+    batch_entries,
 )
 from message_queue.core.delivery.message import (
-    ALLOWED,
     BEHIND,
     DELAYED,
     LEASED,
     PRIORITIES,
     READY,
     SETTLING,
+    TRANSITIONS,
     Counts,
-    Ended,
-    Ending,
-    Entry,
+    MessageEntry,
     MessageMeta,
+    Removal,
+    RemovalReason,
     Settings,
     State,
     default_settings,
-    waits_for_nothing,
+    is_plain,
 )
-from message_queue.core.delivery.queue_state import Queue, before
+from message_queue.core.delivery.queue_state import QueueState, precedes
 from message_queue.core.sequence_sets import SequenceSet
 
 ENTRY_BYTES = 640
 """The measured memory overhead of an entry, in addition to its body."""
 QUEUE_BYTES = 3200
 """The measured memory overhead of a queue, in addition to its messages."""
-RECALLED_AT_LEAST = 64
-RECALLED_AT_ONCE = 256
+MIN_ACTIVATED = 64
+MAX_ACTIVATED = 256
 CHUNK_BITS = 10
 """A chunk has 1,024 LSNs. No batch crosses a chunk boundary."""
 
@@ -70,11 +70,11 @@ class QueueTable:
     def __init__(self, epoch: int, index_view: IndexView | None = None) -> None:
         self.epoch = epoch
         self.index_view = index_view
-        self.by_name: dict[str, Queue] = {}
-        self.entries: dict[int, Entry] = {}
-        self.in_flight = InFlight()
+        self.by_name: dict[str, QueueState] = {}
+        self.entries: dict[int, MessageEntry] = {}
+        self.in_flight = InFlightBatches()
         self.waiting_batches = WaitingBatches(index_view)
-        self.delivered: dict[int, Entry] = {}
+        self.delivered: dict[int, MessageEntry] = {}
         """Held entries that were delivered at least once.
 
         A successor needs these and the batches.
@@ -85,20 +85,20 @@ class QueueTable:
         """The total size of the active messages' bodies that are in memory."""
         self.paused = False
         """Whether waiting consumers are not served, because the leader's lease is in doubt."""
-        self.ending = SequenceSet()
+        self.purging = SequenceSet()
         """Purged backlog messages whose removal has not committed yet."""
         self.timers = Timers()
-        self._retained: dict[str, int] = {}
+        self._retention_due_ms: dict[str, int] = {}
         """Maps a queue to the time when the oldest message in its backlog may expire."""
-        self._untimed: dict[str, deque[Entry]] = {}
+        self._needs_retention_timer: dict[str, deque[MessageEntry]] = {}
         """Maps a queue to the entries that have no timer for its new retention yet."""
-        self._expiring: dict[str, Queue] = {}
+        self._expiring: dict[str, QueueState] = {}
         """Queues in which a consumer found a full slice of expired messages.
 
         `tick` continues there.
         """
-        self._waiting_in: dict[int, Queue] = {}
-        self.endings: list[Ending] = []
+        self._queue_by_token: dict[int, QueueState] = {}
+        self.removals: list[Removal] = []
         self.grants: list[Grant] = []
 
     # Statistics
@@ -127,17 +127,17 @@ class QueueTable:
         queue = self.by_name.get(queue_name)
         if queue is None:
             return Counts(0, 0, 0, 0, None, 0)
-        at, backlog = queue.counts, queue.backlog
-        times = [entries[0].enqueued_ms for entries in (queue.arrivals, queue.recalled) if entries]
+        by_state, backlog = queue.counts, queue.backlog
+        times = [entries[0].enqueued_ms for entries in (queue.arrivals, queue.activated) if entries]
         times += [batch.enqueued_ms for batch in self.in_flight if batch.queue == queue_name]
         oldest = backlog.oldest()
         if oldest is not None and (waiting := self.waiting_batches.entry(oldest)) is not None:
             times.append(waiting.enqueued_ms)
         return Counts(
-            ready=at[READY] + at[BEHIND] + backlog.count,
-            in_flight=at[LEASED] + at[SETTLING] + backlog.ending,
-            delayed=at[DELAYED],
-            bytes=queue.bytes + backlog.bytes + backlog.ending_bytes,
+            ready=by_state[READY] + by_state[BEHIND] + backlog.count,
+            in_flight=by_state[LEASED] + by_state[SETTLING] + backlog.purging,
+            delayed=by_state[DELAYED],
+            bytes=queue.bytes + backlog.bytes + backlog.purging_bytes,
             oldest_ms=min(times, default=None),
             waiters=len(queue.waiters),
             arrived=queue.arrived,
@@ -152,26 +152,26 @@ class QueueTable:
     @property
     def memory_bytes(self) -> int:
         """The approximate memory used by the queues, active messages and cached bodies. O(1)."""
-        of_entries = ENTRY_BYTES * len(self.entries) + QUEUE_BYTES * len(self.by_name)
-        of_batches = IN_FLIGHT_BYTES * self.in_flight.count + SLOT_BYTES * self.in_flight.bodies
-        return self.resident_bytes + self.waiting_batches.bytes + of_entries + of_batches
+        entry_overhead = ENTRY_BYTES * len(self.entries) + QUEUE_BYTES * len(self.by_name)
+        batch_overhead = IN_FLIGHT_BYTES * self.in_flight.count + SLOT_BYTES * self.in_flight.bodies
+        return self.resident_bytes + self.waiting_batches.bytes + entry_overhead + batch_overhead
 
-    def _queue(self, name: str) -> Queue:
+    def _get_or_create_queue(self, name: str) -> QueueState:
         queue = self.by_name.get(name)
         if queue is None:
-            queue = self.by_name[name] = Queue(name)
+            queue = self.by_name[name] = QueueState(name)
         return queue
 
-    def _drop_if_idle(self, queue: Queue) -> None:
+    def _drop_if_idle(self, queue: QueueState) -> None:
         """Forget a queue that has no settings, messages, waiters or purges."""
         if not (queue.used or queue.waiters or queue.configured or queue.purges):
             self.by_name.pop(queue.name, None)
-            self._retained.pop(queue.name, None)
+            self._retention_due_ms.pop(queue.name, None)
 
     # State transitions
 
-    def _move(self, queue: Queue, entry: Entry, state: State) -> None:
-        if state not in ALLOWED[entry.state]:
+    def _transition(self, queue: QueueState, entry: MessageEntry, state: State) -> None:
+        if state not in TRANSITIONS[entry.state]:
             raise AssertionError(f"invalid transition from {entry.state.name} to {state.name}")
         queue.counts[entry.state] -= 1
         queue.counts[state] += 1
@@ -182,21 +182,21 @@ class QueueTable:
             self.deliveries_changed += 1
         entry.state = state
 
-    def _delay_until(self, queue: Queue, entry: Entry, due_ms: int) -> None:
-        self._move(queue, entry, DELAYED)
+    def _delay_until(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
+        self._transition(queue, entry, DELAYED)
         entry.due_ms = due_ms
         self.timers.add(due_ms, entry.lsn)
 
-    def _lease_until(self, queue: Queue, entry: Entry, due_ms: int) -> None:
-        self._move(queue, entry, LEASED)
+    def _lease_until(self, queue: QueueState, entry: MessageEntry, due_ms: int) -> None:
+        self._transition(queue, entry, LEASED)
         entry.due_ms = due_ms
         self.timers.add(due_ms, entry.lsn)
 
-    def _end(self, queue: Queue, entry: Entry, reason: Ended) -> None:
-        self._move(queue, entry, SETTLING)
-        self.endings.append(Ending(entry, reason))
+    def _begin_removal(self, queue: QueueState, entry: MessageEntry, reason: RemovalReason) -> None:
+        self._transition(queue, entry, SETTLING)
+        self.removals.append(Removal(entry, reason))
 
-    def _settling(self, batch: InFlightBatch, settling: bool) -> None:
+    def _set_settling(self, batch: InFlightBatch, settling: bool) -> None:
         counts = self.by_name[batch.queue].counts
         counts[batch.state] -= batch.count
         batch.settling = settling
@@ -205,10 +205,10 @@ class QueueTable:
 
     def _trim_timers(self) -> None:
         """Rebuild the timers if too many are stale. Every extended lease leaves one behind."""
-        if self.timers.crowded(len(self.entries) + self.in_flight.count):
-            self.timers.replace(self._moments())
+        if self.timers.needs_rebuild(len(self.entries) + self.in_flight.count):
+            self.timers.replace(self._required_timers())
 
-    def _moments(self) -> Iterator[tuple[int, int]]:
+    def _required_timers(self) -> Iterator[tuple[int, int]]:
         """Yield all timers that are needed, including for SETTLING messages that may be restored."""
         for entry in self.entries.values():
             if entry.state is DELAYED or entry.state is LEASED:
@@ -218,40 +218,42 @@ class QueueTable:
         for batch in self.in_flight:
             yield batch.due_ms, batch.first
 
-    def _watch_retention(self, queue: Queue) -> IndexEntry | None:
+    def _watch_retention(self, queue: QueueState) -> IndexEntry | None:
         """Schedule a check for when a backlog's oldest message expires, and return that message.
 
         Return None if the queue has no retention or no backlog.
         """
-        kept_ms = queue.settings.retention_ms
-        lsn = queue.backlog.oldest() if kept_ms is not None else None
+        retention_ms = queue.settings.retention_ms
+        lsn = queue.backlog.oldest() if retention_ms is not None else None
         waiting = self.waiting_batches.entry(lsn) if lsn is not None else None
-        if waiting is None or kept_ms is None:
-            self._retained.pop(queue.name, None)
+        if waiting is None or retention_ms is None:
+            self._retention_due_ms.pop(queue.name, None)
         else:
-            self._retained[queue.name] = waiting.enqueued_ms + kept_ms
+            self._retention_due_ms[queue.name] = waiting.enqueued_ms + retention_ms
         return waiting
 
     # Activating messages
 
-    def _enter(self, queue: Queue, entry: Entry, among: deque[Entry]) -> None:
+    def _add_entry(
+        self, queue: QueueState, entry: MessageEntry, target: deque[MessageEntry]
+    ) -> None:
         """Register a new entry and append it to `target`."""
         self.entries[entry.lsn] = entry
-        among.append(entry)
+        target.append(entry)
         queue.bytes += entry.body_bytes
         if entry.body is not None:
             self.resident_bytes += entry.body_bytes
         if expires_ms := queue.expires_ms(entry):
             self.timers.add(expires_ms, entry.lsn)
 
-    def _find(self, lsn: int) -> Entry | None:
+    def _get_entry(self, lsn: int) -> MessageEntry | None:
         """Return the entry for an LSN, creating it from a batch or the backlog if necessary."""
         entry = self.entries.get(lsn)
         if entry is not None:
             return entry
-        batch = self.in_flight.holding(lsn)
+        batch = self.in_flight.find(lsn)
         if batch is not None:
-            return self._apart(self._cut(batch, lsn, lsn))[0]
+            return self._dissolve_batch(self._split_batch(batch, lsn, lsn))[0]
         waiting = self.waiting_batches.entry(lsn)
         queue = self.by_name.get(waiting.queue) if waiting is not None else None
         if (
@@ -260,60 +262,60 @@ class QueueTable:
             or not queue.backlog.take_span(waiting.priority, lsn, lsn)
         ):
             return None
-        self._recall(queue, waiting.priority, lsn, lsn)
+        self._activate(queue, waiting.priority, lsn, lsn)
         return self.entries[lsn]
 
-    def _recall(self, queue: Queue, priority: int, first: int, last: int) -> None:
+    def _activate(self, queue: QueueState, priority: int, first: int, last: int) -> None:
         """Create READY entries for messages that have just left the backlog."""
-        for entry in self.waiting_batches.draw_each(queue.name, priority, first, last):
+        for entry in self.waiting_batches.take_entries(queue.name, priority, first, last):
             queue.backlog.bytes -= entry.body_bytes
-            self._enter(queue, entry, queue.recalled)
+            self._add_entry(queue, entry, queue.activated)
             entry.state = READY
-            queue.line.push(entry)
+            queue.ready.push(entry)
         queue.counts[READY] += last - first + 1
 
-    def _recall_first(self, queue: Queue, priority: int, most: int) -> None:
+    def _activate_first(self, queue: QueueState, priority: int, limit: int) -> None:
         """Activate about `limit` messages from the start of a backlog."""
-        most = min(max(most, RECALLED_AT_LEAST), RECALLED_AT_ONCE)
-        for first, last in queue.backlog.take_first(priority, most, None):
-            self._recall(queue, priority, first, last)
+        limit = min(max(limit, MIN_ACTIVATED), MAX_ACTIVATED)
+        for first, last in queue.backlog.take_first(priority, limit, None):
+            self._activate(queue, priority, first, last)
 
-    def _next(self, queue: Queue, most: int) -> Entry | None:
+    def _next_entry(self, queue: QueueState, limit: int) -> MessageEntry | None:
         """Return the next entry to deliver without removing it.
 
         `limit` is the number of messages that the caller wants, so that they can be activated
         together.
         """
-        entry = queue.line.peek()
+        entry = queue.ready.peek()
         head = queue.backlog.head()
-        if head is None or (entry is not None and before(entry, head)):
+        if head is None or (entry is not None and precedes(entry, head)):
             return entry
-        self._recall_first(queue, head[0], most)
-        return queue.line.peek()
+        self._activate_first(queue, head[0], limit)
+        return queue.ready.peek()
 
-    def browse(self, queue_name: str, most: int) -> list[Entry]:
+    def browse(self, queue_name: str, limit: int) -> list[MessageEntry]:
         """Return up to `limit` ready messages in delivery order, without leasing them."""
         queue = self.by_name.get(queue_name)
         if queue is None:
             return []
         while True:
-            found = queue.line.browse(most)
+            found = queue.ready.browse(limit)
             head = queue.backlog.head()
-            if head is None or (len(found) >= most and before(found[-1], head)):
+            if head is None or (len(found) >= limit and precedes(found[-1], head)):
                 return found
-            self._recall_first(queue, head[0], most)
+            self._activate_first(queue, head[0], limit)
 
-    def browse_held(self, queue_name: str, states: Collection[State], most: int) -> list[Taken]:
+    def browse_held(self, queue_name: str, states: Collection[State], limit: int) -> list[Leased]:
         """Return messages in the given states in no particular order. O(active messages).
 
         The last item may be a batch that takes the total beyond `limit`.
         """
         queue = self.by_name.get(queue_name)
         held = (entry for entry in queue.entries() if entry.state in states) if queue else ()
-        found: list[Taken] = list(islice(held, most))
+        found: list[Leased] = list(islice(held, limit))
         messages = len(found)
         for batch in self.in_flight if LEASED in states else ():
-            if messages >= most:
+            if messages >= limit:
                 break
             if batch.queue == queue_name:
                 found.append(batch)
@@ -322,7 +324,7 @@ class QueueTable:
 
     # In-flight batches
 
-    def _draw(self, queue: Queue, most: int, room_bytes: int) -> list[InFlightBatch]:
+    def _take_batches(self, queue: QueueState, limit: int, max_bytes: int) -> list[InFlightBatch]:
         """Take up to `limit` messages from the head of the backlog as batches.
 
         Stop at the first message that must follow a READY entry, and when `max_bytes` is used up. A
@@ -334,28 +336,33 @@ class QueueTable:
         head = queue.backlog.head()
         if head is None or queue.settings.retention_ms is not None:
             return []
-        entry, below = queue.line.peek(), None
+        entry, below = queue.ready.peek(), None
         if entry is not None:
-            if before(entry, head):
+            if precedes(entry, head):
                 return []
             below = entry.lsn if entry.priority == head[0] else None
-        drawn: list[InFlightBatch] = []
-        for first, last in queue.backlog.take_first(head[0], most, below):
-            while first <= last and room_bytes > 0:
-                batch = self.waiting_batches.draw(queue.name, head[0], first, last, room_bytes)
-                room_bytes -= batch.body_bytes
-                drawn.append(batch)
+        batches: list[InFlightBatch] = []
+        for first, last in queue.backlog.take_first(head[0], limit, below):
+            while first <= last and max_bytes > 0:
+                batch = self.waiting_batches.take_batch(queue.name, head[0], first, last, max_bytes)
+                max_bytes -= batch.body_bytes
+                batches.append(batch)
                 first += batch.count
             if first <= last:
                 queue.backlog.add_run(first, last + 1 - first, head[0], 0)
-        return drawn
+        return batches
 
-    def _lease_drawn(
-        self, queue: Queue, drawn: list[InFlightBatch], now_ms: int, due_ms: int, prefetch: bool
+    def _lease_batches(
+        self,
+        queue: QueueState,
+        batches: list[InFlightBatch],
+        now_ms: int,
+        due_ms: int,
+        prefetch: bool,
     ) -> int:
         """Lease batches that come straight from the backlog, and return the number of messages."""
         messages = size = 0
-        for batch in drawn:
+        for batch in batches:
             batch.epoch, batch.leased_ms, batch.due_ms = self.epoch, now_ms, due_ms
             batch.prefetched = prefetch
             messages += batch.count
@@ -370,43 +377,43 @@ class QueueTable:
         self.deliveries_changed += 1
         return messages
 
-    def _parts(self, spans: Iterable[tuple[int, int]]) -> Iterator[InFlightBatch | int]:
+    def _split_spans(self, spans: Iterable[tuple[int, int]]) -> Iterator[InFlightBatch | int]:
         """Yield the active messages in (first, last) spans as batches split to fit, or single LSNs."""
         for lsn, last in spans:
             while lsn <= last:
-                batch = self.in_flight.holding(lsn) if lsn not in self.entries else None
+                batch = self.in_flight.find(lsn) if lsn not in self.entries else None
                 if batch is None:
                     yield lsn
                     lsn += 1
                 else:
-                    batch = self._cut(batch, lsn, min(last, batch.last))
+                    batch = self._split_batch(batch, lsn, min(last, batch.last))
                     lsn += batch.count
                     yield batch
 
-    def _cut(self, batch: InFlightBatch, first: int, last: int) -> InFlightBatch:
+    def _split_batch(self, batch: InFlightBatch, first: int, last: int) -> InFlightBatch:
         """Return the messages `first` to `last` of a batch as a separate batch."""
         if first == batch.first and last == batch.last:
             return batch
-        wanted, *others = self.in_flight.cut(batch, first, last)
-        for piece in (wanted, *others):
+        selected, *others = self.in_flight.split(batch, first, last)
+        for piece in (selected, *others):
             self.timers.add(piece.due_ms, piece.first)
-        return wanted
+        return selected
 
-    def _apart(self, batch: InFlightBatch) -> list[Entry]:
+    def _dissolve_batch(self, batch: InFlightBatch) -> list[MessageEntry]:
         """Replace a batch with one entry per message, in the same state, and return the entries."""
         queue = self.by_name[batch.queue]
-        found = singles(batch)
-        self._leave(queue, batch)
-        for entry in found:
+        entries = batch_entries(batch)
+        self._remove_batch(queue, batch)
+        for entry in entries:
             stored = self.waiting_batches.on_disk(entry.lsn) if batch.meta is None else None
             if stored is not None:
                 entry.enqueued_ms = stored.enqueued_ms
-            self._enter(queue, entry, queue.recalled)
+            self._add_entry(queue, entry, queue.activated)
             self.delivered[entry.lsn] = entry
             self.timers.add(entry.due_ms, entry.lsn)
-        return found
+        return entries
 
-    def _leave(self, queue: Queue, batch: InFlightBatch) -> None:
+    def _remove_batch(self, queue: QueueState, batch: InFlightBatch) -> None:
         """Remove a batch and subtract its bodies from the byte counts."""
         self.in_flight.remove(batch)
         queue.bytes -= batch.body_bytes
@@ -415,29 +422,29 @@ class QueueTable:
 
     # Read-ahead of bodies that are only on disk (see node/body_reader.py)
 
-    def at_hand(self, queue_name: str) -> bool:
+    def is_next_body_cached(self, queue_name: str) -> bool:
         """Return whether the next message's body is in memory, or the queue is empty."""
         queue = self.by_name.get(queue_name)
         if queue is None:
             return True
-        entry, head = queue.line.peek(), queue.backlog.head()
-        if head is not None and (entry is None or not before(entry, head)):
-            return self.waiting_batches.holding(head[1]) is not None
+        entry, head = queue.ready.peek(), queue.backlog.head()
+        if head is not None and (entry is None or not precedes(entry, head)):
+            return self.waiting_batches.find(head[1]) is not None
         return entry is None or entry.body is not None
 
-    def ahead(self, queue_name: str) -> list[Entry]:
+    def entries_to_read_ahead(self, queue_name: str) -> list[MessageEntry]:
         """Return the entries that will be delivered soon and whose bodies are only on disk."""
         queue = self.by_name.get(queue_name)
-        found = queue.line.browse(RECALLED_AT_LEAST) if queue is not None else []
+        found = queue.ready.browse(MIN_ACTIVATED) if queue is not None else []
         return [entry for entry in found if entry.body is None]
 
-    def attach(self, entry: Entry, body: bytes) -> None:
+    def attach_body(self, entry: MessageEntry, body: bytes) -> None:
         """Attach a body that was read ahead, if its entry is still held."""
         if entry.body is None and self.entries.get(entry.lsn) is entry:
             entry.body = body
             self.resident_bytes += entry.body_bytes
 
-    def head(self, queue_name: str) -> tuple[int, int, int] | None:
+    def backlog_head(self, queue_name: str) -> tuple[int, int, int] | None:
         """Return the priority and LSN of a backlog's first message, and the mean body size."""
         queue = self.by_name.get(queue_name)
         head = queue.backlog.head() if queue is not None else None
@@ -445,21 +452,25 @@ class QueueTable:
             return None
         return *head, queue.backlog.bytes // queue.backlog.count
 
-    def behind(self, queue_name: str, priority: int, lsn: int, most: int) -> list[tuple[int, int]]:
+    def backlog_spans_after(
+        self, queue_name: str, priority: int, lsn: int, limit: int
+    ) -> list[tuple[int, int]]:
         """Return up to `limit` backlog messages that follow `lsn`, as (first, last) spans.
 
         Each span is either entirely in one cached batch or entirely on disk.
         """
         queue = self.by_name.get(queue_name)
-        found: list[tuple[int, int]] = []
-        for first, last in queue.backlog.after(priority, lsn, most) if queue is not None else ():
+        spans: list[tuple[int, int]] = []
+        for first, last in queue.backlog.after(priority, lsn, limit) if queue is not None else ():
             while first <= last:
-                end = self.waiting_batches.end(first)
-                found.append((first, min(last, end - 1)))
+                end = self.waiting_batches.range_end(first)
+                spans.append((first, min(last, end - 1)))
                 first = end
-        return found
+        return spans
 
-    def fill(self, queue_name: str, first: int, meta: MessageMeta, bodies: list[bytes]) -> bool:
+    def cache_bodies(
+        self, queue_name: str, first: int, meta: MessageMeta, bodies: list[bytes]
+    ) -> bool:
         """Cache bodies that were read ahead for consecutive backlog messages in one chunk.
 
         Return False and cache nothing if any of the messages has left the backlog or is already
@@ -469,11 +480,11 @@ class QueueTable:
         if (
             queue is None
             or meta.queue != queue_name
-            or not waits_for_nothing(meta)
+            or not is_plain(meta)
             or not 0 <= meta.priority < PRIORITIES
             or not queue.backlog.covers(meta.priority, first, last)
-            or self.waiting_batches.holding(first) is not None
-            or self.waiting_batches.next_first(first) <= last
+            or self.waiting_batches.find(first) is not None
+            or self.waiting_batches.next_batch_start(first) <= last
         ):
             return False
         self.waiting_batches.add(first, meta, bodies)

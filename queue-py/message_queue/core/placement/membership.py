@@ -28,14 +28,14 @@ from message_queue.core.messages import MAX_MEMBERS, MAX_NODES, RING_PARTITION, 
 from message_queue.core.placement.ring import HashRing
 
 
-class Declined(Struct, frozen=True):
+class ChangeRejected(Struct, frozen=True):
     """A rejected ring change, with the HTTP status and error for the client."""
 
     status: int
     error: str
 
 
-def founding(
+def initial_ring(
     addresses: tuple[str, ...], virtual_nodes: int, copies: int, first_id: tuple[int, str] = (0, "")
 ) -> Membership:
     """Build version 1 of the ring from the addresses in `--peers`.
@@ -59,18 +59,18 @@ def nodes(ring: Membership) -> dict[int, Member]:
     return found
 
 
-def named(ring: Membership, heard: Mapping[int, Member]) -> Membership:
+def with_announced(ring: Membership, announced: Mapping[int, Member]) -> Membership:
     """Return the ring with the addresses and IDs that nodes announced, or `ring` if unchanged."""
-    members = tuple((p, heard.get(p, member)) for p, member in ring.members)
+    members = tuple((p, announced.get(p, member)) for p, member in ring.members)
     leaving = ring.leaving
     if leaving is not None:
-        leaving = (leaving[0], heard.get(leaving[0], leaving[1]))
+        leaving = (leaving[0], announced.get(leaving[0], leaving[1]))
     if members == ring.members and leaving == ring.leaving:
         return ring
     return replace(ring, members=members, leaving=leaving)
 
 
-def departed(ring: Membership, position: int) -> bool:
+def has_departed(ring: Membership, position: int) -> bool:
     """Return whether a position belonged to a node that has left for good.
 
     A joining node that has no position yet uses -1.
@@ -78,30 +78,30 @@ def departed(ring: Membership, position: int) -> bool:
     return 0 <= position < ring.next_position and position not in nodes(ring)
 
 
-def changing(ring: Membership) -> bool:
+def is_changing(ring: Membership) -> bool:
     """Return whether a join or a leave is in progress."""
     return ring.joining is not None or ring.leaving is not None
 
 
-def admit(ring: Membership, addr: str, node_id: str = "") -> Membership | Declined:
+def admit(ring: Membership, addr: str, node_id: str = "") -> Membership | ChangeRejected:
     """Return the ring with a node added, or `ring` itself if the node is already a member."""
     for position, member in ring.members:
         if member.addr == addr:
             if node_id and member.id and member.id != node_id:
-                return Declined(409, "Address belongs to another node")
+                return ChangeRejected(409, "Address belongs to another node")
             return ring
         if node_id and member.id == node_id and position != ring.joining:
-            return Declined(409, "Id belongs to another node")
+            return ChangeRejected(409, "Id belongs to another node")
     if ring.leaving is not None and ring.leaving[1].addr == addr:
         position, member = ring.leaving
         members = tuple(sorted((*ring.members, (position, member)), key=lambda item: item[0]))
         return replace(
             ring, version=ring.version + 1, members=members, joining=position, leaving=None
         )
-    if changing(ring):
-        return Declined(409, "Another ring change is in progress")
+    if is_changing(ring):
+        return ChangeRejected(409, "Another ring change is in progress")
     if ring.next_position >= MAX_NODES or len(ring.members) >= MAX_MEMBERS:
-        return Declined(409, "The ring has no position left")
+        return ChangeRejected(409, "The ring has no position left")
     position = ring.next_position
     return replace(
         ring,
@@ -112,19 +112,19 @@ def admit(ring: Membership, addr: str, node_id: str = "") -> Membership | Declin
     )
 
 
-def dismiss(ring: Membership, addr: str) -> Membership | Declined:
+def dismiss(ring: Membership, addr: str) -> Membership | ChangeRejected:
     """Return the ring with a node removed, or `ring` itself if the node is already leaving."""
     if ring.leaving is not None and ring.leaving[1].addr == addr:
         return ring
     found = [(position, member) for position, member in ring.members if member.addr == addr]
     if not found:
-        return Declined(404, "No such node")
+        return ChangeRejected(404, "No such node")
     position, member = found[0]
-    if changing(ring) and ring.joining != position:
-        return Declined(409, "Another ring change is in progress")
+    if is_changing(ring) and ring.joining != position:
+        return ChangeRejected(409, "Another ring change is in progress")
     rest = tuple(item for item in ring.members if item[0] != position)
     if ring.joining != position and len(rest) < ring.copies // 2 + 1:
-        return Declined(409, "Too few nodes would be left")
+        return ChangeRejected(409, "Too few nodes would be left")
     return replace(
         ring,
         version=ring.version + 1,
@@ -145,13 +145,13 @@ def placement(ring: Membership) -> dict[int, tuple[int, ...]]:
     `RING_PARTITION` is replicated on all members.
     """
     positions = [position for position, _ in ring.members]
-    placed = HashRing(positions, ring.virtual_nodes, ring.copies, ring.version)
-    found = dict(enumerate(placed.preference))
-    found[RING_PARTITION] = tuple(positions)
-    return found
+    hash_ring = HashRing(positions, ring.virtual_nodes, ring.copies, ring.version)
+    replicas = dict(enumerate(hash_ring.preference))
+    replicas[RING_PARTITION] = tuple(positions)
+    return replicas
 
 
-def before(ring: Membership) -> Membership:
+def before_change(ring: Membership) -> Membership:
     """Return the ring with the members that it had before the current change."""
     members = dict(ring.members)
     if ring.joining is not None:

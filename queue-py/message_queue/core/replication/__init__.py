@@ -66,9 +66,9 @@ send(effects.send)          # then handle the other effects in the order given i
 ```
 """
 
-from message_queue.core.messages import plausible_ring
+from message_queue.core.messages import is_valid_ring
 from message_queue.core.replication.clock import stopped_ms
-from message_queue.core.replication.membership import Changed, Join, Leave
+from message_queue.core.replication.membership import ChangeAccepted, Join, Leave
 from message_queue.core.replication.replicator import Replicator
 from message_queue.core.replication.state import PartitionState
 from message_queue.core.replication.step import (
@@ -76,14 +76,14 @@ from message_queue.core.replication.step import (
     Accepted,
     AckDraft,
     Committed,
+    CoreEvent,
     Draft,
     Effects,
-    Gained,
-    Lost,
-    Note,
+    LeadershipAcquired,
+    LeadershipLost,
     NotLeader,
     PutDraft,
-    Read,
+    ReadRequest,
     ReplicationConfig,
     RunDraft,
     SetDraft,
@@ -93,23 +93,23 @@ __all__ = [
     "NEVER_MS",
     "Accepted",
     "AckDraft",
-    "Changed",
+    "ChangeAccepted",
     "Committed",
+    "CoreEvent",
     "Draft",
     "Effects",
-    "Gained",
     "Join",
+    "LeadershipAcquired",
+    "LeadershipLost",
     "Leave",
-    "Lost",
     "NotLeader",
-    "Note",
     "PartitionState",
     "PutDraft",
-    "Read",
+    "ReadRequest",
     "ReplicationConfig",
     "Replicator",
     "RunDraft",
     "SetDraft",
-    "plausible_ring",
+    "is_valid_ring",
     "stopped_ms",
 ]

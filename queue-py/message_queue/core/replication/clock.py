@@ -15,14 +15,14 @@ from collections.abc import Iterable
 
 from message_queue.core.messages import ClockRecord
 
-GAP_MS = 500
-JUMP_MS = 20
+MAX_STEP_MS = 500
+MIN_JUMP_MS = 20
 """Smaller jumps are not reported, because a few milliseconds do not affect leases."""
-SET_MS = 1_600_000_000_000
+MIN_VALID_WALL_MS = 1_600_000_000_000
 """A wall clock that shows an earlier time (before September 2020) is assumed to be unset."""
 
 
-def stopped_ms(kept: ClockRecord, monotonic_ms: int, wall_ms: int, *, alone: bool) -> int:
+def stopped_ms(record: ClockRecord, monotonic_ms: int, wall_ms: int, *, alone: bool) -> int:
     """Estimate how long a node was stopped since it stored `record`.
 
     If the machine kept running, use the smaller of the wall clock's and the monotonic clock's
@@ -30,11 +30,11 @@ def stopped_ms(kept: ClockRecord, monotonic_ms: int, wall_ms: int, *, alone: boo
     the result. A node without peers (`alone`) has no such check, so it counts at most the machine's
     uptime.
     """
-    by_wall_ms = max(0, wall_ms - kept.wall_ms) if kept.wall_ms > SET_MS else 0
-    ran_on_ms = monotonic_ms - kept.monotonic_ms
-    if ran_on_ms >= 0:
-        return min(by_wall_ms, ran_on_ms)
-    return min(by_wall_ms, monotonic_ms) if alone else by_wall_ms
+    wall_elapsed_ms = max(0, wall_ms - record.wall_ms) if record.wall_ms > MIN_VALID_WALL_MS else 0
+    monotonic_elapsed_ms = monotonic_ms - record.monotonic_ms
+    if monotonic_elapsed_ms >= 0:
+        return min(wall_elapsed_ms, monotonic_elapsed_ms)
+    return min(wall_elapsed_ms, monotonic_ms) if alone else wall_elapsed_ms
 
 
 class ClusterClock:
@@ -50,29 +50,29 @@ class ClusterClock:
         self.jumped_ms = 0
 
     @property
-    def full_ms(self) -> int:
+    def uncapped_ms(self) -> int:
         """The cluster time including all time that this node has missed."""
         return self.ms + self.missed_ms
 
     def advance(self, now_ms: int) -> None:
         """Advance cluster time to match the monotonic clock, by at most `MAX_STEP_MS`."""
-        went_ms = now_ms - self.last_ms
-        if went_ms <= 0:
+        elapsed_ms = now_ms - self.last_ms
+        if elapsed_ms <= 0:
             return
         self.last_ms = now_ms
         if self.ms:
-            if went_ms > GAP_MS:
-                self.missed_ms += went_ms - GAP_MS
-                went_ms = GAP_MS
-            self.ms += went_ms
+            if elapsed_ms > MAX_STEP_MS:
+                self.missed_ms += elapsed_ms - MAX_STEP_MS
+                elapsed_ms = MAX_STEP_MS
+            self.ms += elapsed_ms
 
-    def agree(self, others: Iterable[int], majority: int) -> None:
+    def apply_missed_time(self, others: Iterable[int], majority: int) -> None:
         """Add the time that a majority has missed. `others` holds the peers' `uncapped_ms`."""
-        full = sorted((self.full_ms, *others), reverse=True)
-        if len(full) >= majority:
-            self.hear(full[majority - 1])
+        readings = sorted((self.uncapped_ms, *others), reverse=True)
+        if len(readings) >= majority:
+            self.observe(readings[majority - 1])
 
-    def hear(self, cluster_ms: int) -> None:
+    def observe(self, cluster_ms: int) -> None:
         """Jump forward to a cluster time that a peer reported or that was stored.
 
         Call `advance` first. If the two readings refer to different moments, the nodes keep pushing
@@ -91,7 +91,7 @@ class ClusterClock:
 
     def take_jump(self) -> int:
         """Return and reset the accumulated jumps, or return 0 while they are below `MIN_JUMP_MS`."""
-        if self.jumped_ms < JUMP_MS:
+        if self.jumped_ms < MIN_JUMP_MS:
             return 0
         jumped_ms, self.jumped_ms = self.jumped_ms, 0
         return jumped_ms

@@ -40,21 +40,21 @@ from message_queue.core.messages import (
     Summary,
     Vote,
 )
-from message_queue.core.replication.state import PartitionState, RecordSet, merged
+from message_queue.core.replication.state import PartitionState, RecordSet, merge_records
 from message_queue.core.replication.step import OwnWrite, Quorum, Step
 from message_queue.core.sequence_sets import SequenceSet
 
 VOTE_TIMEOUTS = 3
-EAGER_MS = 30
+EAGER_RETRY_MS = 30
 """The retry interval for pre-votes after a leadership transfer or a restart.
 
 The pre-vote may reach a follower before the message that ends the follower's lease.
 """
-FETCH_PATIENCE_MS = 5_000
-PULL_SPANS = 2_048
+FETCH_TIMEOUT_MS = 5_000
+MAX_PULL_SPANS = 2_048
 
 
-class Founding(Enum):
+class BootstrapRule(Enum):
     """The condition for treating a partition without any known seal as new."""
 
     NEVER = "never"  # The partition may be lost or unreachable.
@@ -62,21 +62,21 @@ class Founding(Enum):
     MAJORITY = "majority"  # A majority must be empty, and no reply may contradict that.
 
 
-def founding(step: Step) -> Founding:
+def current_bootstrap_rule(step: Step) -> BootstrapRule:
     """Return the condition under which a partition without a seal may be bootstrapped now.
 
     Normally all nodes must be up and on the initial ring. Only that proves that the partition never
     existed.
     """
     if step.placement.ring.version > 1:
-        return Founding.NEVER
-    if step.now_ms - step.born_ms >= step.config.founding_ms:
-        return Founding.MAJORITY
+        return BootstrapRule.NEVER
+    if step.now_ms - step.started_ms >= step.config.majority_bootstrap_ms:
+        return BootstrapRule.MAJORITY
     if RING_PARTITION not in step.placement.preference:
-        return Founding.ALL
-    if all(peer.hears_me and peer.ring == 1 for peer in step.peers.values()):
-        return Founding.ALL
-    return Founding.NEVER
+        return BootstrapRule.ALL
+    if all(peer.knows_my_incarnation and peer.ring == 1 for peer in step.peers.values()):
+        return BootstrapRule.ALL
+    return BootstrapRule.NEVER
 
 
 class Phase(Enum):
@@ -124,21 +124,21 @@ class Election:
         self._eager = eager
         self._sealed = 0
         """The epoch of the latest seal that any node has reported."""
-        self._asked: set[int] = set()
+        self._pre_vote_sent: set[int] = set()
         self._pre_votes: dict[int, PreVoteReply] = {}
         self._requested_ms: dict[int, int] = {}
         self._votes: dict[int, tuple[ReplicaStatus, Summary]] = {}
         self._refusals: set[int] = set()
         self._unanimous = False
-        self._founding = False
+        self._bootstrapping = False
         self._fetch: Fetch | None = None
-        self._began_ms = self._asked_ms = self._moved_ms = step.now_ms
-        self._learn(state.sealed, self.quorum)
+        self._phase_started_ms = self._last_request_ms = self._last_progress_ms = step.now_ms
+        self._update_quorum(state.sealed, self.quorum)
 
     def begin(self) -> None:
         """Send the pre-votes."""
         if self.phase is Phase.PRE_VOTE:
-            self._ask()
+            self._send_pre_votes()
             self._count_pre_votes()
 
     @property
@@ -151,29 +151,31 @@ class Election:
         """The start of the lease that each voter granted, which is when its vote was requested."""
         return {node: at_ms for node, at_ms in self._requested_ms.items() if node in self._votes}
 
-    def _learn(self, sealed: int, shown: Quorum) -> bool:
+    def _update_quorum(self, sealed: int, reported: Quorum) -> bool:
         """Adopt the quorum of a reported seal if it is the latest.
 
         Return True if the quorum changed.
         """
-        now = self.quorum
-        settled = now.before and not self._target and not shown.before
-        if not (sealed > self._sealed or self._sealed == 0 or (sealed == self._sealed and settled)):
+        current = self.quorum
+        left_joint = current.old_replicas and not self._target and not reported.old_replicas
+        if not (
+            sealed > self._sealed or self._sealed == 0 or (sealed == self._sealed and left_joint)
+        ):
             return False
         self._sealed = max(sealed, self._sealed)
-        if shown.before or set(shown.replicas) == set(self._target):
+        if reported.old_replicas or set(reported.replicas) == set(self._target):
             self._target = ()
-        self.quorum = Quorum(self._target, shown.replicas) if self._target else shown
+        self.quorum = Quorum(self._target, reported.replicas) if self._target else reported
         if self._step.me not in self.quorum.replicas:
             self.phase = Phase.LOST  # This node is no longer a replica.
-        return self.quorum != now
+        return self.quorum != current
 
     # -- pre-votes -------------------------------------------------------------------------------
 
-    def _ask(self) -> None:
+    def _send_pre_votes(self) -> None:
         for peer in self.quorum.others(self._step.me):
-            if peer not in self._asked:
-                self._asked.add(peer)
+            if peer not in self._pre_vote_sent:
+                self._pre_vote_sent.add(peer)
                 self._step.send(peer, PreVote(self._state.partition, self.seen_epoch))
 
     def on_pre_vote_reply(self, peer: int, reply: PreVoteReply) -> None:
@@ -182,9 +184,11 @@ class Election:
             return
         self.seen_epoch = max(self.seen_epoch, reply.current_epoch)
         self._pre_votes[peer] = reply
-        shown = self._step.placement.named(self._state.partition, reply.replicas, reply.before)
-        if reply.sealed and self._learn(reply.sealed, shown):
-            self._ask()
+        reported = self._step.placement.sealed_quorum(
+            self._state.partition, reply.replicas, reply.old_replicas
+        )
+        if reply.sealed and self._update_quorum(reply.sealed, reported):
+            self._send_pre_votes()
         if self.phase is Phase.PRE_VOTE:
             self._count_pre_votes()
 
@@ -194,41 +198,41 @@ class Election:
         A majority of voters suffices. If there are too few voters, all replicas must agree. A
         majority of empty replicas suffices only to bootstrap a partition that no reply knows.
         """
-        mine = self._state.status
-        granted = {self._step.me: mine}
+        own_status = self._state.status
+        granted = {self._step.me: own_status}
         granted |= {node: reply.status for node, reply in self._pre_votes.items() if reply.granted}
-        if self.quorum.enough(voters(granted)):
-            if mine is ReplicaStatus.VOTER:
-                self._stand(unanimous=False, founding=False)
+        if self.quorum.has_majority(voters(granted)):
+            if own_status is ReplicaStatus.VOTER:
+                self._start_voting(unanimous=False, bootstrapping=False)
             return
-        may_found = founding(self._step)
-        if self._target or (self._sealed == 0 and may_found is Founding.NEVER):
+        bootstrap_rule = current_bootstrap_rule(self._step)
+        if self._target or (self._sealed == 0 and bootstrap_rule is BootstrapRule.NEVER):
             return
-        if self.quorum.everybody(granted):
-            self._stand(unanimous=True, founding=False)
+        if self.quorum.is_unanimous(granted):
+            self._start_voting(unanimous=True, bootstrapping=False)
             return
-        empty = mine is ReplicaStatus.EMPTY and all(
+        empty = own_status is ReplicaStatus.EMPTY and all(
             reply.status is ReplicaStatus.EMPTY for reply in self._pre_votes.values()
         )
-        if may_found is Founding.MAJORITY and empty and self.quorum.enough(granted):
-            self._stand(unanimous=True, founding=True)
+        if bootstrap_rule is BootstrapRule.MAJORITY and empty and self.quorum.has_majority(granted):
+            self._start_voting(unanimous=True, bootstrapping=True)
 
     # -- votes -----------------------------------------------------------------------------------
 
-    def _stand(self, *, unanimous: bool, founding: bool) -> None:
+    def _start_voting(self, *, unanimous: bool, bootstrapping: bool) -> None:
         step, state = self._step, self._state
         self.phase = Phase.VOTE
-        self._unanimous, self._founding = unanimous, founding
+        self._unanimous, self._bootstrapping = unanimous, bootstrapping
         self.epoch = (self.seen_epoch // MAX_NODES + 1) * MAX_NODES + step.me
-        self._began_ms = step.now_ms
-        step.note("takeover_started", state.partition, self.epoch)
+        self._phase_started_ms = step.now_ms
+        step.emit("takeover_started", state.partition, self.epoch)
         ring = step.placement.version(state)
         step.persist(EpochRecord(state.partition, self.epoch, ring), state)
-        step.later(OwnWrite(state.partition, self.epoch, -1))
+        step.defer(OwnWrite(state.partition, self.epoch, -1))
         self._request_votes()
 
     def _request_votes(self) -> None:
-        self._asked_ms = self._step.now_ms
+        self._last_request_ms = self._step.now_ms
         for peer in self.quorum.others(self._step.me):
             if peer not in self._votes:
                 # Keep the earliest time, because the vote may answer any of the requests.
@@ -241,7 +245,7 @@ class Election:
         request = RequestVote(state.partition, self.epoch, ring, self._unanimous, step.beat)
         step.send(peer, request)
 
-    def own_vote(self, epoch: int) -> None:
+    def on_own_vote(self, epoch: int) -> None:
         """Count this node's own vote, which has become durable."""
         if epoch == self.epoch and self.phase is Phase.VOTE:
             self._votes[self._step.me] = (self._state.status, self._state.summary())
@@ -254,15 +258,15 @@ class Election:
         summary = vote.summary
         self._votes[peer] = (vote.status, summary)
         if self.phase is Phase.VOTE:
-            named = self._step.placement.named
-            shown = named(self._state.partition, summary.replicas, summary.before)
-            if summary.sealed and self._learn(summary.sealed, shown):
+            sealed_quorum = self._step.placement.sealed_quorum
+            reported = sealed_quorum(self._state.partition, summary.replicas, summary.old_replicas)
+            if summary.sealed and self._update_quorum(summary.sealed, reported):
                 self._request_votes()
             if self.phase is Phase.VOTE:
                 self._count_votes()
         elif self.phase is Phase.FETCH and self._fetch is not None:
-            self._fetch.add_source(peer, SequenceSet.of(summary.held))
-            self._fetch.ask()
+            self._fetch.add_source(peer, SequenceSet.from_chunks(summary.held))
+            self._fetch.request_page()
 
     def on_refusal(self, peer: int, current_epoch: int) -> None:
         """Handle a rejected vote request.
@@ -272,11 +276,11 @@ class Election:
         """
         self.seen_epoch = max(self.seen_epoch, current_epoch)
         self._refusals.add(peer)
-        if self._unanimous and not self._founding:
-            hopeless = not self._refusals.isdisjoint(self.quorum.nodes)
+        if self._unanimous and not self._bootstrapping:
+            blocked = not self._refusals.isdisjoint(self.quorum.nodes)
         else:
-            hopeless = self.quorum.hopeless(self._refusals)
-        if current_epoch > self.epoch or (self.phase is Phase.VOTE and hopeless):
+            blocked = self.quorum.is_blocked_by(self._refusals)
+        if current_epoch > self.epoch or (self.phase is Phase.VOTE and blocked):
             self.phase = Phase.LOST
 
     def _count_votes(self) -> None:
@@ -284,15 +288,15 @@ class Election:
         statuses = {node: status for node, (status, _) in self._votes.items()}
         if self._step.me not in statuses:
             return
-        if self._founding:
+        if self._bootstrapping:
             if any(status is not ReplicaStatus.EMPTY for status in statuses.values()):
                 self.phase = Phase.LOST
                 return
-            enough = self.quorum.enough(statuses)
+            enough = self.quorum.has_majority(statuses)
         elif self._unanimous:
-            enough = self.quorum.everybody(statuses)
+            enough = self.quorum.is_unanimous(statuses)
         else:
-            enough = self.quorum.enough(voters(statuses))
+            enough = self.quorum.has_majority(voters(statuses))
         if enough:
             self._merge()
 
@@ -307,33 +311,35 @@ class Election:
         ]
         origins = {summary.origin for summary in summaries if summary.origin}
         if len(origins) > 1:
-            step.note("origin_conflict", state.partition, self.epoch, f"{sorted(origins)}")
+            step.emit("origin_conflict", state.partition, self.epoch, f"{sorted(origins)}")
             self.phase = Phase.LOST
             return
-        self.origin = origins.pop() if origins else step.word() % 2**53 or 1
+        self.origin = origins.pop() if origins else step.random_bits() % 2**53 or 1
         latest = max(summary.sealed for summary in summaries)
-        self.records = merged([RecordSet.of(s) for s in summaries if s.sealed == latest])
-        self.records.tidy()
+        self.records = merge_records(
+            [RecordSet.from_summary(s) for s in summaries if s.sealed == latest]
+        )
+        self.records.drop_removed_settings()
         self.phase = Phase.FETCH
-        self._moved_ms = step.now_ms
-        missing = self.records.held.minus(state.bodies())
+        self._last_progress_ms = step.now_ms
+        missing = self.records.held.difference(state.bodies())
         self._fetch = Fetch(step, state, self.epoch, missing)
         for peer, (_, summary) in self._votes.items():
             if peer != step.me:
-                self._fetch.add_source(peer, SequenceSet.of(summary.held))
-        self._fetch.ask()
-        self._settle()
+                self._fetch.add_source(peer, SequenceSet.from_chunks(summary.held))
+        self._fetch.request_page()
+        self._finish_fetch()
 
     def on_copies(self, sender: int, copies: Copies) -> None:
         """Store fetched bodies and check whether the election is complete."""
         if self._fetch is not None:
-            before = len(self._fetch.remaining)
-            self._fetch.take(sender, copies)
-            if len(self._fetch.remaining) < before:
-                self._moved_ms = self._step.now_ms
-            self._settle()
+            remaining_before = len(self._fetch.remaining)
+            self._fetch.on_copies(sender, copies)
+            if len(self._fetch.remaining) < remaining_before:
+                self._last_progress_ms = self._step.now_ms
+            self._finish_fetch()
 
-    def _settle(self) -> None:
+    def _finish_fetch(self) -> None:
         """Win the election once all bodies are stored locally.
 
         A put that no replica can read is abandoned, but only after every replica has voted. Until
@@ -342,12 +348,12 @@ class Election:
         fetch = self._fetch
         if fetch is None or self.phase is not Phase.FETCH:
             return
-        lost = fetch.lost()
-        if lost and self.quorum.everybody(self._votes):
+        lost = fetch.unavailable()
+        if lost and self.quorum.is_unanimous(self._votes):
             for span in lost.spans():
                 self.records.held.remove_range(*span)
                 fetch.remaining.remove_range(*span)
-            self._step.note("puts_lost", self._state.partition, self.epoch, f"{lost.spans()}")
+            self._step.emit("puts_lost", self._state.partition, self.epoch, f"{lost.spans()}")
         if fetch.done:
             self.phase = Phase.WON
 
@@ -358,7 +364,7 @@ class Election:
         if peer not in self.quorum.others(self._step.me):
             return
         if self.phase is Phase.PRE_VOTE:
-            self._asked.add(peer)
+            self._pre_vote_sent.add(peer)
             self._step.send(peer, PreVote(self._state.partition, self.seen_epoch))
         elif self.phase is Phase.VOTE and peer not in self._votes:
             self._request_vote(peer)
@@ -367,25 +373,27 @@ class Election:
         """Resend unanswered requests, and give up if the current phase has timed out."""
         now_ms, timeout_ms = self._step.now_ms, self._step.config.timeout_ms
         if self.phase is Phase.PRE_VOTE:
-            if now_ms - self._began_ms >= timeout_ms:
+            if now_ms - self._phase_started_ms >= timeout_ms:
                 self.phase = Phase.LOST
-            elif self._eager and now_ms - self._asked_ms >= EAGER_MS:
-                self._asked_ms = now_ms
-                self._asked = {node for node, reply in self._pre_votes.items() if reply.granted}
-                self._ask()
+            elif self._eager and now_ms - self._last_request_ms >= EAGER_RETRY_MS:
+                self._last_request_ms = now_ms
+                self._pre_vote_sent = {
+                    node for node, reply in self._pre_votes.items() if reply.granted
+                }
+                self._send_pre_votes()
         elif self.phase is Phase.VOTE:
-            if now_ms - self._began_ms >= VOTE_TIMEOUTS * timeout_ms:
+            if now_ms - self._phase_started_ms >= VOTE_TIMEOUTS * timeout_ms:
                 self.phase = Phase.LOST
-            elif now_ms - self._asked_ms >= timeout_ms:
+            elif now_ms - self._last_request_ms >= timeout_ms:
                 self._request_votes()
         elif self.phase is Phase.FETCH and self._fetch is not None:
-            if now_ms - self._moved_ms >= FETCH_PATIENCE_MS:
+            if now_ms - self._last_progress_ms >= FETCH_TIMEOUT_MS:
                 self.phase = Phase.LOST
                 return
             self._fetch.tick()
-            if now_ms - self._asked_ms >= timeout_ms:
+            if now_ms - self._last_request_ms >= timeout_ms:
                 self._request_votes()
-            self._settle()
+            self._finish_fetch()
 
 
 def voters(statuses: dict[int, ReplicaStatus]) -> set[int]:
@@ -410,7 +418,7 @@ class Fetch:
         self._state = state
         self._sources: dict[int, SequenceSet] = {}
         self._source: int | None = None
-        self._asked_ms = 0
+        self._last_request_ms = 0
 
     def add_source(self, peer: int, held: SequenceSet) -> None:
         """Register a peer and the puts that it holds."""
@@ -421,34 +429,37 @@ class Fetch:
         """Whether all puts have been fetched."""
         return not self.remaining
 
-    def lost(self) -> SequenceSet:
+    def unavailable(self) -> SequenceSet:
         """Return the remaining puts that no source holds."""
-        left = self.remaining.copy()
+        missing = self.remaining.copy()
         for held in self._sources.values():
-            left = left.minus(held)
-        return left
+            missing = missing.difference(held)
+        return missing
 
-    def ask(self) -> None:
+    def request_page(self) -> None:
         """Request the next page from a source that holds some of the remaining puts."""
         for peer, held in self._sources.items():
-            wanted = self.remaining.common(held)
+            wanted = self.remaining.intersection(held)
             if wanted:
                 self._source = peer
-                self._asked_ms = self._step.now_ms
-                spans = tuple(islice(wanted.runs(), PULL_SPANS))
+                self._last_request_ms = self._step.now_ms
+                spans = tuple(islice(wanted.runs(), MAX_PULL_SPANS))
                 self._step.send(peer, Pull(self._state.partition, self.epoch, spans))
                 return
         self._source = None
 
     def tick(self) -> None:
         """Retry a request that timed out, using the next source if there is one."""
-        if self.done or self._step.now_ms - self._asked_ms < 2 * self._step.config.timeout_ms:
+        if (
+            self.done
+            or self._step.now_ms - self._last_request_ms < 2 * self._step.config.timeout_ms
+        ):
             return
         if self._source is not None and len(self._sources) > 1:
             self._sources[self._source] = self._sources.pop(self._source)
-        self.ask()
+        self.request_page()
 
-    def take(self, sender: int, message: Copies) -> None:
+    def on_copies(self, sender: int, message: Copies) -> None:
         """Persist a page of puts and request the next one."""
         held = self._sources.get(sender)
         if held is None or message.for_epoch != self.epoch:
@@ -460,4 +471,4 @@ class Fetch:
         for span in message.missing:
             held.remove_range(*span)
         if not self.done and (new or message.missing):
-            self.ask()
+            self.request_page()

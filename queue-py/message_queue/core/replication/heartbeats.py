@@ -21,7 +21,7 @@ from message_queue.core.messages import (
 from message_queue.core.replication.replica import Replica
 from message_queue.core.replication.step import Peer, Step
 
-RING_EVERY = 5
+RING_RESEND_ROUNDS = 5
 """How often, in heartbeat rounds, the ring is sent to a peer that is silent or outdated.
 
 A peer that does not know this node sends it no heartbeats, so it cannot reveal its ring version.
@@ -48,7 +48,7 @@ class Heartbeats:
             self._due_ms = self._step.now_ms + self._step.config.heartbeat_ms
             self.send(tuple(self._step.peers))
 
-    def soon(self) -> None:
+    def send_soon(self) -> None:
         """Make the next tick send a round, because there is a change to announce."""
         self._due_ms = 0
 
@@ -62,23 +62,23 @@ class Heartbeats:
         """
         step = self._step
         leading: list[tuple[int, int]] = []
-        standing: list[tuple[int, int]] = []
-        away: list[int] = []
+        running: list[tuple[int, int]] = []
+        not_in_place: list[int] = []
         for partition, replica in self._replicas.items():
             leadership, election = replica.leadership, replica.election
             if leadership is not None:
                 leading.append((partition, leadership.epoch))
-                wanted = step.placement.preference[partition]
-                if not leadership.in_place or set(leadership.quorum.replicas) != set(wanted):
-                    away.append(partition)
+                assigned = step.placement.preference[partition]
+                if not leadership.in_place or set(leadership.quorum.replicas) != set(assigned):
+                    not_in_place.append(partition)
             elif election is not None and election.epoch:
                 # A candidate must keep the leases that came with its votes alive.
-                (leading if election.elected else standing).append((partition, election.epoch))
+                (leading if election.elected else running).append((partition, election.epoch))
                 if election.elected:
-                    away.append(partition)
-        leads, stands, moving = tuple(leading), tuple(standing), tuple(away)
+                    not_in_place.append(partition)
+        leads, candidacies, moving = tuple(leading), tuple(running), tuple(not_in_place)
         version = step.placement.ring.version
-        self._placed(leads, moving, version)
+        self._record_in_place(leads, moving, version)
         step.beat += 1
         for node in nodes:
             peer = step.peers[node]
@@ -87,18 +87,20 @@ class Heartbeats:
                 peer.incarnation,
                 step.clock.ms,
                 leads,
-                stands,
+                candidacies,
                 version,
                 moving,
-                step.clock.full_ms,
+                step.clock.uncapped_ms,
             )
-            peer.sent(step.beat, leads + stands, step.now_ms)
+            peer.record_heartbeat(step.beat, leads + candidacies, step.now_ms)
             step.send(node, beat)
-            knows = peer.ring >= version and step.heard(node, step.config.patience_ms)
-            if version > 1 and not knows and step.beat % RING_EVERY == 0:
+            has_ring = peer.ring >= version and step.seen_within(
+                node, step.config.election_timeout_ms
+            )
+            if version > 1 and not has_ring and step.beat % RING_RESEND_ROUNDS == 0:
                 step.send(node, RingUpdate(step.placement.ring))
 
-    def _placed(
+    def _record_in_place(
         self, leads: tuple[tuple[int, int], ...], moving: tuple[int, ...], version: int
     ) -> None:
         """Record which of a leader's partitions are on the replicas that the ring assigns.
@@ -113,9 +115,9 @@ class Heartbeats:
                 placement.in_place[partition] = version
                 if partition in placement.moved:
                     done, total = placement.progress()
-                    self._step.note("ring_moved", partition, version, f"{done}/{total}")
+                    self._step.emit("ring_moved", partition, version, f"{done}/{total}")
 
-    def _tell_ring(self, peer: int, version: int) -> None:
+    def _send_ring_if_newer(self, peer: int, version: int) -> None:
         """Send the ring to a peer whose version is older."""
         ring = self._step.placement.ring
         if 0 < version < ring.version:
@@ -128,11 +130,11 @@ class Heartbeats:
         step, peer = self._step, self._step.peers[sender]
         if message.beat <= peer.beat:
             return
-        self._know(peer, sender, message)
+        self._update_peer(peer, sender, message)
         refused: list[tuple[int, int, int]] = []
         for partition, epoch in message.leads:
-            known, heard_ms = self.routes.get(partition, (0, 0))
-            if known <= epoch or step.now_ms - heard_ms > step.config.patience_ms:
+            known_epoch, seen_ms = self.routes.get(partition, (0, 0))
+            if known_epoch <= epoch or step.now_ms - seen_ms > step.config.election_timeout_ms:
                 self.routes[partition] = (epoch, step.now_ms)
             replica = self._replicas.get(partition)
             if replica is None:
@@ -141,57 +143,59 @@ class Heartbeats:
             # The reply renews every partition that it does not list. A deposed leader may still
             # contact a former replica, so that replica must refuse explicitly, or it would count
             # toward the leader's majority.
-            if not self._concerned(replica, epoch) or not self._renew(replica, epoch, message.beat):
+            if not self._is_participant(replica, epoch) or not self._renew(
+                replica, epoch, message.beat
+            ):
                 refused.append((partition, epoch, replica.state.current_epoch))
-        for partition, epoch in message.stands:
+        for partition, epoch in message.candidacies:
             replica = self._replicas.get(partition)
             # A candidate's lease starts with the vote, so renew it only if this node voted.
             if replica is not None and (
                 replica.lease_epoch != epoch or not self._renew(replica, epoch, message.beat)
             ):
                 refused.append((partition, epoch, replica.state.current_epoch))
-        if peer.hears_me:
-            named = dict(message.leads + message.stands)
+        if peer.knows_my_incarnation:
+            claimed = dict(message.leads + message.candidacies)
             for partition, replica in self._replicas.items():
                 epoch = replica.lease_epoch
-                if epoch and leader_of(epoch) == sender and named.get(partition) != epoch:
-                    replica.leader_stepped_back(message.beat)
+                if epoch and leader_of(epoch) == sender and claimed.get(partition) != epoch:
+                    replica.on_leader_stepped_down(message.beat)
         reply = HeartbeatReply(
             message.beat,
             peer.incarnation,
             step.clock.ms,
             tuple(refused),
             step.placement.ring.version,
-            step.clock.full_ms,
+            step.clock.uncapped_ms,
         )
         step.send(sender, reply)
         for partition, _ in message.leads:
             if partition in self._replicas:
-                self._replicas[partition].follow()
+                self._replicas[partition].abandon_old_epochs()
 
-    def _know(self, peer: Peer, sender: int, message: Heartbeat) -> None:
+    def _update_peer(self, peer: Peer, sender: int, message: Heartbeat) -> None:
         """Record what a heartbeat reveals about its sender and the sender's view of this node."""
         step, config = self._step, self._step.config
         peer.beat = message.beat
-        peer.hears_me = message.heard == config.incarnation
-        if config.fresh and 0 < message.heard < config.incarnation:
-            self._not_a_founder()
-        if message.heard > config.incarnation and not peer.outlived:
+        peer.knows_my_incarnation = message.peer_incarnation == config.incarnation
+        if config.fresh and 0 < message.peer_incarnation < config.incarnation:
+            self._record_disk_loss()
+        if message.peer_incarnation > config.incarnation and not peer.ignores_me:
             # Incarnations derive from both the disk and the wall clock, so this happens only if the
             # disk was lost and the clock also went back.
-            peer.outlived = True
+            peer.ignores_me = True
             detail = (
                 f"node {sender} knows a later incarnation of this node: correct the clock and "
                 "restart"
             )
-            step.note("outlived", 0, message.heard, detail)
-        step.clock.hear(message.cluster_ms)
-        peer.full_ms = message.full_ms or message.cluster_ms
+            step.emit("outlived", 0, message.peer_incarnation, detail)
+        step.clock.observe(message.cluster_ms)
+        peer.uncapped_ms = message.uncapped_ms or message.cluster_ms
         peer.ring = message.ring
-        self._tell_ring(sender, message.ring)
-        self._placed(message.leads, message.moving, message.ring)
+        self._send_ring_if_newer(sender, message.ring)
+        self._record_in_place(message.leads, message.moving, message.ring)
 
-    def _not_a_founder(self) -> None:
+    def _record_disk_loss(self) -> None:
         """Mark all empty partitions as lost, because a peer knows an earlier incarnation of this
         node.
         """
@@ -201,9 +205,9 @@ class Heartbeats:
             if state.status is ReplicaStatus.EMPTY:
                 epoch, ring = state.current_epoch, step.placement.ring.version
                 step.persist(EpochRecord(partition, epoch, ring, True), state)
-                step.note("disk_lost", partition, epoch)
+                step.emit("disk_lost", partition, epoch)
 
-    def _concerned(self, replica: Replica, epoch: int) -> bool:
+    def _is_participant(self, replica: Replica, epoch: int) -> bool:
         """Return whether this node is a replica or a learner of the partition, and may renew
         leases.
         """
@@ -229,7 +233,7 @@ class Heartbeats:
             return False
         if state.status is not ReplicaStatus.VOTER and replica.agreed_epoch != epoch:
             return False
-        replica.grant(epoch, beat)
+        replica.grant_lease(epoch, beat)
         return True
 
     # -- the leader's side -----------------------------------------------------------------------
@@ -237,14 +241,14 @@ class Heartbeats:
     def on_reply(self, sender: int, message: HeartbeatReply) -> None:
         """Extend the leases that a peer renewed, measured from when the heartbeat was sent."""
         step, peer = self._step, self._step.peers[sender]
-        step.clock.hear(message.cluster_ms)
-        peer.full_ms = message.full_ms or message.cluster_ms
-        self._tell_ring(sender, message.ring)
-        sent_ms, named = peer.beats.pop(message.beat, (0, ()))
-        if message.heard != step.config.incarnation:
+        step.clock.observe(message.cluster_ms)
+        peer.uncapped_ms = message.uncapped_ms or message.cluster_ms
+        self._send_ring_if_newer(sender, message.ring)
+        sent_ms, claimed = peer.pending_heartbeats.pop(message.beat, (0, ()))
+        if message.peer_incarnation != step.config.incarnation:
             return
         refused = {partition: current_epoch for partition, _, current_epoch in message.refused}
-        for partition, epoch in named:
+        for partition, epoch in claimed:
             leadership = self._replicas[partition].leadership
             if leadership is None or leadership.epoch != epoch:
                 continue
@@ -252,7 +256,7 @@ class Heartbeats:
             if follower is None:
                 continue
             if partition in refused:
-                leadership.refused(sender, refused[partition])
+                leadership.on_refusal(sender, refused[partition])
             else:
                 follower.renewed_ms = max(follower.renewed_ms, sent_ms)
-                leadership.renewed()
+                leadership.update_lease()

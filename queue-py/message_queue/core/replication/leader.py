@@ -41,7 +41,7 @@ from message_queue.core.replication.step import (
     AckDraft,
     Committed,
     Draft,
-    Gained,
+    LeadershipAcquired,
     OwnWrite,
     PutDraft,
     Quorum,
@@ -49,27 +49,27 @@ from message_queue.core.replication.step import (
     Step,
 )
 
-IN_FLIGHT_MAX = 16_384
+MAX_UNACKED_RECORDS = 16_384
 """The limit on records sent to a follower and not yet acknowledged.
 
 A follower that reaches it must catch up before it receives more.
 """
-BUSY_MS = 2
+BUSY_INTERVAL_MS = 2
 """The leader counts as busy if a batch follows a commit within this time."""
 
 
 class Progress:
     """The leader's view of one follower's replication progress."""
 
-    __slots__ = ("asked_ms", "match", "renewed_ms", "sent")
+    __slots__ = ("last_request_ms", "match", "renewed_ms", "sent")
 
-    def __init__(self, asked_ms: int, renewed_ms: int) -> None:
+    def __init__(self, last_request_ms: int, renewed_ms: int) -> None:
         self.match = -1
         """Records 1 to `match` are durable on the follower. 0 means only the seal, and -1 means
         that the seal is not confirmed.
         """
         self.sent = 0
-        self.asked_ms = asked_ms
+        self.last_request_ms = last_request_ms
         """When the resend timer was last restarted."""
         self.renewed_ms = renewed_ms
         """The start of the follower's lease: when the last request that it confirmed was sent."""
@@ -90,7 +90,7 @@ class Leadership:
         self._state = state
         self.epoch = epoch
         self.last = 0
-        self.own = -1
+        self.own_match = -1
         """Records 1 to `own_match` are durable locally. -1 means that the seal is not yet durable.
         """
         self.committed = 0
@@ -101,11 +101,11 @@ class Leadership:
         self.quorum = step.placement.quorum(state)
         self.followers: dict[int, Progress] = {}
         for peer in self.quorum.others(step.me):
-            self._follow(peer, lease_starts.get(peer))
+            self._add_follower(peer, lease_starts.get(peer))
         self.lease_until_ms = 0
         """A majority, including this node, will not vote for another node before this time."""
-        self.renewed()
-        self._left_joint_at = 0
+        self.update_lease()
+        self._leave_joint_seq = 0
         """The sequence number of this epoch's `LeaveJoint` entry, or 0."""
         self._window: deque[tuple[int, Append, int]] = deque()
         """The resend window: (last seq, message, bytes) for each batch that a follower may lack."""
@@ -124,7 +124,7 @@ class Leadership:
 
     # -- the lease -------------------------------------------------------------------------------
 
-    def renewed(self) -> None:
+    def update_lease(self) -> None:
         """Recompute `lease_until_ms` after a renewal or a change of quorum."""
         me, config = self._step.me, self._step.config
         until_ms = 1 << 62
@@ -136,13 +136,13 @@ class Leadership:
 
     # -- followers -------------------------------------------------------------------------------
 
-    def _follow(self, peer: int, lease_start_ms: int | None = None) -> None:
+    def _add_follower(self, peer: int, lease_start_ms: int | None = None) -> None:
         now_ms = self._step.now_ms
         if lease_start_ms is None:
             lease_start_ms = now_ms - self._step.config.lease_ms
         self.followers[peer] = Progress(now_ms, lease_start_ms)
 
-    def learn(self, peers: Collection[int]) -> None:
+    def set_learners(self, peers: Collection[int]) -> None:
         """Make `peers` the only learners, and send the seal to those that are new."""
         voters = self.quorum.nodes
         for peer in tuple(self.followers):
@@ -150,25 +150,29 @@ class Leadership:
                 del self.followers[peer]
         for peer in peers:
             if peer not in self.followers and peer != self._step.me:
-                self._follow(peer)
+                self._add_follower(peer)
                 self.send_seal(peer)
 
     @property
     def in_place(self) -> bool:
         """Whether the leader is serving and no future leader will need the old replicas."""
-        return self.serving and not self.quorum.before and self.committed >= self._left_joint_at
+        return (
+            self.serving
+            and not self.quorum.old_replicas
+            and self.committed >= self._leave_joint_seq
+        )
 
     def _leave_joint(self) -> None:
         """End the joint quorum once both majorities have the seal.
 
         No candidate can win without the new replicas from then on, so they can decide alone.
         """
-        self._left_joint_at = self.last + 1
-        self._append((LeaveJoint(self._left_joint_at),), 16)
+        self._leave_joint_seq = self.last + 1
+        self._append((LeaveJoint(self._leave_joint_seq),), 16)
         self.quorum = Quorum(self.quorum.replicas)
-        self.renewed()
-        self.learn(())
-        self._step.note("settled", self._state.partition, self.epoch, f"{self.quorum.replicas}")
+        self.update_lease()
+        self.set_learners(())
+        self._step.emit("settled", self._state.partition, self.epoch, f"{self.quorum.replicas}")
 
     # -- records ---------------------------------------------------------------------------------
 
@@ -203,7 +207,7 @@ class Leadership:
         first, seq = self.last + 1, last_seq(batch[-1])
         append = Append(partition, self.epoch, batch)
         step.persist(AppendRecord(partition, self.epoch, batch), self._state)
-        step.later(OwnWrite(partition, self.epoch, seq))
+        step.defer(OwnWrite(partition, self.epoch, seq))
         self.last = seq
         if self.followers:
             self._window.append((seq, append, size))
@@ -213,18 +217,18 @@ class Leadership:
                 if follower.match < stored:
                     stored = follower.match
                 if follower.match >= 0 and follower.sent == first - 1:
-                    if seq - follower.match > IN_FLIGHT_MAX:
+                    if seq - follower.match > MAX_UNACKED_RECORDS:
                         continue
                     if follower.sent == follower.match:
-                        follower.asked_ms = step.now_ms
+                        follower.last_request_ms = step.now_ms
                     follower.sent = seq
                     step.send(peer, append)
-            self._trim(stored)
+            self._trim_window(stored)
             if step.now_ms <= self._spare_until_ms:
-                step.fx.spare = self._spare
+                step.effects.spare = self._spare
         return first
 
-    def _trim(self, stored: int) -> None:
+    def _trim_window(self, stored: int) -> None:
         """Drop the batches that all followers have stored, and the oldest ones beyond the size
         limit.
         """
@@ -235,7 +239,7 @@ class Leadership:
     def send_missing(self, peer: int) -> None:
         """Send a follower the records that it lacks, or the seal if they have left the window."""
         follower = self.followers[peer]
-        follower.asked_ms = self._step.now_ms
+        follower.last_request_ms = self._step.now_ms
         if follower.match < 0:
             self.send_seal(peer)
             return
@@ -248,7 +252,7 @@ class Leadership:
             # Compare the batch's last seq, not its first. An ack that overtook its put covers the
             # put, so the acknowledged prefix may end in the middle of a batch.
             if last > follower.sent:
-                if last - follower.match > IN_FLIGHT_MAX:
+                if last - follower.match > MAX_UNACKED_RECORDS:
                     return
                 follower.sent = last
                 self._step.send(peer, append)
@@ -260,7 +264,7 @@ class Leadership:
         """
         step, state = self._step, self._state
         follower = self.followers[peer]
-        follower.asked_ms = step.now_ms
+        follower.last_request_ms = step.now_ms
         follower.sent = self.last
         ring = step.placement.version(state)
         step.send(peer, Seal(state.partition, self.epoch, ring, state.summary()))
@@ -271,14 +275,14 @@ class Leadership:
         for peer, follower in self.followers.items():
             if (
                 (follower.match < self.last or follower.match < 0)
-                and step.now_ms - follower.asked_ms >= step.config.timeout_ms
-                and step.heard(peer, step.config.patience_ms)
+                and step.now_ms - follower.last_request_ms >= step.config.timeout_ms
+                and step.seen_within(peer, step.config.election_timeout_ms)
             ):
                 self._resend(peer)
 
     def connected(self, peer: int) -> None:
         """Resend whatever may have been lost with the previous connection to a peer."""
-        if peer in self.followers and not self.up_to_date(peer):
+        if peer in self.followers and not self.is_up_to_date(peer):
             self._resend(peer)
 
     def _resend(self, peer: int) -> None:
@@ -295,19 +299,19 @@ class Leadership:
         follower = self.followers.get(peer)
         if follower is None or reply.upto > self.last:
             return
-        fresh = reply.upto > follower.match
-        if fresh:
+        advanced = reply.upto > follower.match
+        if advanced:
             follower.match = reply.upto
-            follower.asked_ms = self._step.now_ms
+            follower.last_request_ms = self._step.now_ms
             if reply.upto > follower.sent:
                 follower.sent = reply.upto
             self._commit(reply.upto)
-        if reply.gap and fresh:
+        if reply.gap and advanced:
             follower.sent = follower.match
         if follower.sent < self.last:
             self.send_missing(peer)
 
-    def refused(self, peer: int, current_epoch: int) -> None:
+    def on_refusal(self, peer: int, current_epoch: int) -> None:
         """Handle a rejection by a follower that has a higher epoch or has lost this epoch's seal."""
         follower = self.followers.get(peer)
         if current_epoch > self.epoch:
@@ -316,10 +320,10 @@ class Leadership:
             follower.match = -1
             self.send_seal(peer)
 
-    def own_stored(self, upto: int) -> None:
+    def on_own_write(self, upto: int) -> None:
         """Record that the local log is durable up to `upto`."""
-        if upto > self.own:
-            self.own = upto
+        if upto > self.own_match:
+            self.own_match = upto
         self._commit(upto)
 
     def _commit(self, upto: int) -> None:
@@ -329,31 +333,31 @@ class Leadership:
         """
         if self.serving and upto <= self.committed:
             return
-        marks = {self._step.me: self.own}
+        positions = {self._step.me: self.own_match}
         for peer, follower in self.followers.items():
-            marks[peer] = follower.match
-        reached = self.quorum.reached(marks)
+            positions[peer] = follower.match
+        reached = self.quorum.majority_position(positions)
         if reached < 0:
             return
-        fx, partition = self._step.fx, self._state.partition
+        effects, partition = self._step.effects, self._state.partition
         if not self.serving:
             self.serving = True
-            fx.gained.append(Gained(partition, self.epoch, self.leases))
-            self._step.note("owner_elected", partition, self.epoch)
-            if self.quorum.before:
+            effects.acquired.append(LeadershipAcquired(partition, self.epoch, self.leases))
+            self._step.emit("owner_elected", partition, self.epoch)
+            if self.quorum.old_replicas:
                 self._leave_joint()
         if reached > self.committed:
             self.committed = reached
-            self._spare = [peer for peer in self.followers if marks[peer] < reached]
-            self._spare_until_ms = self._step.now_ms + BUSY_MS
-            fx.committed.append(Committed(partition, self.epoch, reached))
+            self._spare = [peer for peer in self.followers if positions[peer] < reached]
+            self._spare_until_ms = self._step.now_ms + BUSY_INTERVAL_MS
+            effects.committed.append(Committed(partition, self.epoch, reached))
 
     @property
     def idle(self) -> bool:
         """Whether every appended record is committed."""
         return self.committed == self.last
 
-    def up_to_date(self, peer: int) -> bool:
+    def is_up_to_date(self, peer: int) -> bool:
         """Return whether a follower has stored every appended record."""
         follower = self.followers.get(peer)
         return follower is not None and follower.match == self.last

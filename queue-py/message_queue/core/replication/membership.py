@@ -32,35 +32,35 @@ from message_queue.core.messages import (
     ReleaseRequest,
     ReplicaStatus,
     RingUpdate,
+    is_valid_ring,
     leader_of,
-    plausible_ring,
 )
 from message_queue.core.placement.membership import (
-    Declined,
+    ChangeRejected,
     admit,
-    changing,
-    departed,
     dismiss,
     finish,
-    named,
+    has_departed,
+    is_changing,
     nodes,
+    with_announced,
 )
 from message_queue.core.replication.leader import Leadership
 from message_queue.core.replication.replica import Replica
 from message_queue.core.replication.step import Effects, NotLeader, Peer, SetDraft, Step
 
-LEARNING_AT_ONCE = 4
+MAX_CONCURRENT_MOVES = 4
 """The number of one leader's partitions that learners may copy at the same time."""
-NEARLY = 512
+MAX_LEARNER_LAG = 512
 """A learner that lacks at most this many records is ready. The next seal supplies the rest."""
-RELEASE_MS = 1_000
-TRANSFERS_AT_ONCE = 8
+RELEASE_INTERVAL_MS = 1_000
+MAX_TRANSFERS_PER_ROUND = 8
 RING_KEY = "ring"
 _decoder = msgspec.msgpack.Decoder(Membership)
 _encoder = msgspec.msgpack.Encoder()
 
 
-class Rebalancing:
+class Rebalancer:
     """The task of bringing the partitions that this node leads in line with the ring.
 
     It returns leadership to preferred replicas that have come back, and moves partitions to their
@@ -81,19 +81,19 @@ class Rebalancing:
         step = self._step
         due = step.now_ms >= self._leaders_due_ms
         if due:
-            self._leaders_due_ms = step.now_ms + step.config.patience_ms // 2
+            self._leaders_due_ms = step.now_ms + step.config.election_timeout_ms // 2
         if step.leaving:
             return
         if due:
-            self._give_back()
-        self._move()
+            self._transfer_to_preferred()
+        self._move_partitions()
         if step.now_ms >= self._release_due_ms:
-            self._release_due_ms = step.now_ms + RELEASE_MS
-            self._ask_for_release(routes)
+            self._release_due_ms = step.now_ms + RELEASE_INTERVAL_MS
+            self._request_releases(routes)
 
-    def _give_back(self) -> None:
+    def _transfer_to_preferred(self) -> None:
         """Transfer leadership to preferred replicas that are reachable and up to date."""
-        step, given = self._step, 0
+        step, transfers = self._step, 0
         for replica in self._replicas.values():
             leadership = replica.leadership
             if leadership is None or not leadership.serving or leadership.transfer_to is not None:
@@ -107,30 +107,32 @@ class Rebalancing:
                     and follower.match >= leadership.committed
                 ):
                     replica.transfer(node)
-                    given += 1
+                    transfers += 1
                     break
-            if given >= TRANSFERS_AT_ONCE:
+            if transfers >= MAX_TRANSFERS_PER_ROUND:
                 return
 
-    def _move(self) -> None:
+    def _move_partitions(self) -> None:
         learning = 0
         for replica in self._replicas.values():
             leadership = replica.leadership
             if leadership is None or not leadership.in_place or leadership.transfer_to is not None:
                 continue
             target = self._step.placement.preference[replica.partition]
-            present = leadership.quorum.replicas
-            if set(target) == set(present):
-                if len(leadership.followers) >= len(present):
-                    leadership.learn(())
+            current = leadership.quorum.replicas
+            if set(target) == set(current):
+                if len(leadership.followers) >= len(current):
+                    leadership.set_learners(())
                 continue
-            learners = [node for node in target if node not in present]
+            learners = [node for node in target if node not in current]
             if not all(self._step.is_up(node) for node in learners):
                 continue
-            if learning >= LEARNING_AT_ONCE and leadership.followers.keys().isdisjoint(learners):
+            if learning >= MAX_CONCURRENT_MOVES and leadership.followers.keys().isdisjoint(
+                learners
+            ):
                 continue
             learning += 1
-            leadership.learn(learners)
+            leadership.set_learners(learners)
             self._hand_over(replica, leadership, target)
 
     def _hand_over(self, replica: Replica, leadership: Leadership, target: tuple[int, ...]) -> None:
@@ -139,19 +141,21 @@ class Rebalancing:
         It is ready when all learners, and a majority of `target`, have nearly every record.
         """
         step, followers = self._step, leadership.followers
-        near = max(leadership.committed - NEARLY, 0)
-        there = [
+        min_match = max(leadership.committed - MAX_LEARNER_LAG, 0)
+        caught_up = [
             node
             for node in target
             if node == step.me
-            or (node in followers and followers[node].match >= near and step.is_up(node))
+            or (node in followers and followers[node].match >= min_match and step.is_up(node))
         ]
-        learned = all(node in there for node in target if node not in leadership.quorum.replicas)
-        if learned and len(there) > len(target) // 2:
-            step.note("moving", replica.partition, leadership.epoch, f"to {target}")
-            replica.transfer(there[0], target)
+        learners_ready = all(
+            node in caught_up for node in target if node not in leadership.quorum.replicas
+        )
+        if learners_ready and len(caught_up) > len(target) // 2:
+            step.emit("moving", replica.partition, leadership.epoch, f"to {target}")
+            replica.transfer(caught_up[0], target)
 
-    def _ask_for_release(self, routes: dict[int, tuple[int, int]]) -> None:
+    def _request_releases(self, routes: dict[int, tuple[int, int]]) -> None:
         """Ask the leaders for permission to drop partitions that the ring assigns elsewhere."""
         step = self._step
         for partition, replica in self._replicas.items():
@@ -166,7 +170,7 @@ class Rebalancing:
                 if leader in step.peers:
                     step.send(leader, ReleaseRequest(partition, replica.state.sealed))
 
-    def release(self, replica: Replica, sender: int) -> None:
+    def on_release_request(self, replica: Replica, sender: int) -> None:
         """Release a former replica if neither the current quorum nor the ring needs it."""
         leadership, placement = replica.leadership, self._step.placement
         partition = replica.partition
@@ -194,17 +198,17 @@ class Leave(Struct, frozen=True):
     addr: str
 
 
-class Changed(Struct, frozen=True):
+class ChangeAccepted(Struct, frozen=True):
     """An accepted ring change, which takes effect when `version` is committed."""
 
     version: int
     effects: Effects
 
 
-ChangeOutcome = Changed | Declined | NotLeader
+ChangeOutcome = ChangeAccepted | ChangeRejected | NotLeader
 
 
-class RingChanges:
+class RingCoordinator:
     """The coordinator of ring changes, which is active on the leader of `RING_PARTITION`.
 
     That partition is replicated on all members, so a change is committed by a majority of the
@@ -230,7 +234,9 @@ class RingChanges:
 
     # Requests
 
-    def change(self, asked: Join | Leave, heard: Mapping[int, Member]) -> Declined | Membership:
+    def change(
+        self, request: Join | Leave, announced: Mapping[int, Member]
+    ) -> ChangeRejected | Membership:
         """Propose a ring change and return the new ring, which is not yet committed.
 
         If the ring already satisfies the request, return it unchanged. The caller must have checked
@@ -238,23 +244,23 @@ class RingChanges:
         nodes have announced.
         """
         step, placement = self._step, self._step.placement
-        ring = named(placement.ring, heard)
-        if isinstance(asked, Join):
-            wanted = admit(ring, asked.addr, asked.id)
+        ring = with_announced(placement.ring, announced)
+        if isinstance(request, Join):
+            new_ring = admit(ring, request.addr, request.id)
         else:
-            wanted = dismiss(ring, asked.addr)
-        if isinstance(wanted, Declined) or wanted is ring:
-            return wanted
+            new_ring = dismiss(ring, request.addr)
+        if isinstance(new_ring, ChangeRejected) or new_ring is ring:
+            return new_ring
         if self.pending is not None:
-            return Declined(409, "Another ring change is in progress")
-        if not changing(ring):
+            return ChangeRejected(409, "Another ring change is in progress")
+        if not is_changing(ring):
             if any(self._leader(partition) is None for partition in placement.preference):
-                return Declined(503, "Not every partition has an owner")
-            up = [n for n, _ in wanted.members if n == step.me or step.is_up(n)]
-            if wanted.leaving is not None and not placement.viable(wanted, up):
-                return Declined(409, "Too few of the remaining nodes are up")
-        self._propose(wanted)
-        return wanted
+                return ChangeRejected(503, "Not every partition has an owner")
+            up = [n for n, _ in new_ring.members if n == step.me or step.is_up(n)]
+            if new_ring.leaving is not None and not placement.is_viable(new_ring, up):
+                return ChangeRejected(409, "Too few of the remaining nodes are up")
+        self._propose(new_ring)
+        return new_ring
 
     def _propose(self, ring: Membership) -> None:
         leadership = self._replicas[RING_PARTITION].leadership
@@ -273,22 +279,22 @@ class RingChanges:
         version = placement.ring.version
         if (
             self.pending is None
-            and changing(placement.ring)
+            and is_changing(placement.ring)
             and all(placement.in_place.get(p) == version for p in placement.preference)
         ):
             self._propose(finish(placement.ring))
 
-    def after(self, fx: Effects) -> None:
+    def on_effects(self, effects: Effects) -> None:
         """React to a step's commits and leadership changes in `RING_PARTITION`."""
-        for done in fx.committed:
-            if done.partition == RING_PARTITION and self.pending is not None:
+        for commit in effects.committed:
+            if commit.partition == RING_PARTITION and self.pending is not None:
                 epoch, seq, ring = self.pending
-                if epoch == done.epoch and seq <= done.upto:
+                if epoch == commit.epoch and seq <= commit.upto:
                     self.pending = None
                     self.adopt(ring)
-        if any(lost.partition == RING_PARTITION for lost in fx.lost):
+        if any(lost.partition == RING_PARTITION for lost in effects.lost):
             self.pending = None
-        if any(gained.partition == RING_PARTITION for gained in fx.gained):
+        if any(acquired.partition == RING_PARTITION for acquired in effects.acquired):
             self.pending = None
             # A new leader's state is on a majority, so the ring in it is committed.
             stored = self._replicas[RING_PARTITION].state.records.settings.get(RING_KEY)
@@ -300,34 +306,34 @@ class RingChanges:
         try:
             ring = _decoder.decode(stored)
         except msgspec.MsgspecError as e:
-            self._step.note("implausible", RING_PARTITION, 0, f"stored ring: {e}")
+            self._step.emit("implausible", RING_PARTITION, 0, f"stored ring: {e}")
             return
-        if plausible_ring(ring):
+        if is_valid_ring(ring):
             self.adopt(ring)
         else:
-            self._step.note("implausible", RING_PARTITION, ring.version, "stored ring")
+            self._step.emit("implausible", RING_PARTITION, ring.version, "stored ring")
 
     def adopt(self, ring: Membership) -> None:
         """Switch to a committed ring if it is newer, and update the set of peers."""
         step, placement, peers = self._step, self._step.placement, self._step.peers
         if ring.version <= placement.ring.version:
             return
-        everybody = nodes(ring)
-        for node in [n for n in peers if n not in everybody]:
+        participants = nodes(ring)
+        for node in [n for n in peers if n not in participants]:
             step.send(node, RingUpdate(ring))  # This final message tells the node that it has left.
             del peers[node]
-        for node in everybody:
+        for node in participants:
             if node != step.me and node not in peers:
                 peers[node] = Peer()
         placement.adopt(ring)
-        step.fx.ring = ring
-        if changing(ring):
+        step.effects.ring = ring
+        if is_changing(ring):
             kind = "joins" if ring.joining is not None else "leaves"
             position = ring.joining if ring.leaving is None else ring.leaving[0]
             detail = f"node {position} {kind}, {len(placement.moved)} partitions move"
-            step.note("ring_change_started", RING_PARTITION, ring.version, detail)
+            step.emit("ring_change_started", RING_PARTITION, ring.version, detail)
         else:
-            step.note("ring_change_finished", RING_PARTITION, ring.version)
-        if departed(ring, step.me):
+            step.emit("ring_change_finished", RING_PARTITION, ring.version)
+        if has_departed(ring, step.me):
             step.leaving = True
-            step.note("departed", RING_PARTITION, ring.version)
+            step.emit("departed", RING_PARTITION, ring.version)

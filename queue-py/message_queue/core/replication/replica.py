@@ -50,19 +50,26 @@ from message_queue.core.messages import (
 from message_queue.core.replication.election import Election, Fetch, Phase
 from message_queue.core.replication.leader import Leadership
 from message_queue.core.replication.state import PartitionState
-from message_queue.core.replication.step import DeferredReply, Lost, OwnWrite, Quorum, Read, Step
-from message_queue.core.sequence_sets import Intervals, SequenceSet, Spans, joined
+from message_queue.core.replication.step import (
+    DeferredReply,
+    LeadershipLost,
+    OwnWrite,
+    Quorum,
+    ReadRequest,
+    Step,
+)
+from message_queue.core.sequence_sets import Intervals, SequenceSet, Spans, join_spans
 
 STAGGER_MS = 40
 """The head start that a replica has in an election over the next one in preference order."""
-STARTING_MS = 2_000
+STARTUP_PHASE_MS = 2_000
 """For this long after startup, a node retries pre-votes eagerly.
 
 After a power failure its peers are starting too, and each can vote as soon as it learns that the
 old leader no longer leads.
 """
 TRANSFER_TIMEOUT_MS = 1_000
-SUCCESSOR_FIRST_MS = 300
+SUCCESSOR_HEAD_START_MS = 300
 """After a transfer, the other replicas give the successor this much time to be elected."""
 
 
@@ -102,21 +109,21 @@ class Replica:
         self.leases = b""
         self.leases_epoch = 0
         """`leases` holds the last consumer leases received from the leader of this epoch."""
-        self._successor = False
+        self._is_successor = False
         """Whether the previous leader chose this node as its successor."""
         self._target: tuple[int, ...] = ()
         """The replicas that the previous leader requested. Empty keeps the current ones."""
-        self.election_ms = step.now_ms + 2 * self._stagger()
+        self.election_due_ms = step.now_ms + 2 * self._stagger()
         """When to start an election, unless a leader is heard from first."""
         if state.current_epoch:
             # Assume that this node granted a lease just before it stopped.
-            self.grant(state.current_epoch, 0)
+            self.grant_lease(state.current_epoch, 0)
             if leader_of(state.current_epoch) != step.me:
-                self.election_ms += step.config.lease_ms
+                self.election_due_ms += step.config.lease_ms
 
     # -- following -------------------------------------------------------------------------------
 
-    def grant(self, epoch: int, beat: int) -> None:
+    def grant_lease(self, epoch: int, beat: int) -> None:
         """Grant or renew a lease for the leader of `epoch`."""
         self.lease_epoch = epoch
         self.lease_beat = beat
@@ -136,14 +143,16 @@ class Replica:
     def reset_timer(self) -> None:
         """Postpone the next election because a leader or a candidate is active."""
         step = self.step
-        self.election_ms = step.now_ms + step.config.patience_ms + step.below(100)
+        self.election_due_ms = (
+            step.now_ms + step.config.election_timeout_ms + step.random_below(100)
+        )
 
-    def leader_gone(self) -> None:
+    def on_leader_disconnected(self) -> None:
         """Schedule an election for the end of the lease, because the leader's connection broke."""
         due_ms = max(self.step.now_ms, self.lease_until_ms) + self._stagger()
-        self.election_ms = min(self.election_ms, due_ms)
+        self.election_due_ms = min(self.election_due_ms, due_ms)
 
-    def leader_stepped_back(self, beat: int) -> None:
+    def on_leader_stepped_down(self, beat: int) -> None:
         """End the lease of a leader whose heartbeat no longer lists this partition.
 
         This is safe because a leader never resumes an epoch.
@@ -155,10 +164,10 @@ class Replica:
             # The leader stepped down without a transfer, so the election can start early.
             rank = step.placement.rank(self.state, step.me)
             wait_ms = (rank + 1) * STAGGER_MS * step.config.slowdown
-            self.election_ms = min(self.election_ms, step.now_ms + wait_ms)
+            self.election_due_ms = min(self.election_due_ms, step.now_ms + wait_ms)
         self.lease_until_ms = 0
 
-    def follow(self) -> None:
+    def abandon_old_epochs(self) -> None:
         """Abandon any leadership, election or catch-up of an epoch older than the current one."""
         current_epoch = self.state.current_epoch
         if self.leadership is not None and self.leadership.epoch < current_epoch:
@@ -189,7 +198,7 @@ class Replica:
                 state.status,
                 state.sealed,
                 state.replicas if state.sealed else (),
-                state.before,
+                state.old_replicas,
             ),
         )
 
@@ -206,20 +215,20 @@ class Replica:
             or not self.may_vote_for(sender)
             or (state.status is not ReplicaStatus.VOTER and not message.unanimous)
         ):
-            self._refuse(sender, message.epoch)
+            self._reject(sender, message.epoch)
             return
         if message.epoch > state.current_epoch:
             step.persist(EpochRecord(state.partition, message.epoch, message.ring), state)
             self.epoch_batch = step.batch
         if message.unanimous:
             self.agreed_epoch = message.epoch
-        self.grant(message.epoch, message.beat)
+        self.grant_lease(message.epoch, message.beat)
         self.reset_timer()
         vote = Vote(state.partition, message.epoch, state.status, state.summary())
-        step.later(DeferredReply(sender, vote))
-        self.follow()
+        step.defer(DeferredReply(sender, vote))
+        self.abandon_old_epochs()
 
-    def _refuse(self, to: int, epoch: int) -> None:
+    def _reject(self, to: int, epoch: int) -> None:
         current_epoch = self.state.current_epoch
         self.step.send(to, Refusal(self.partition, epoch, current_epoch))
 
@@ -229,10 +238,10 @@ class Replica:
         """Start installing the state of a new leader, or of the current one after falling behind."""
         step, state = self.step, self.state
         if message.epoch < state.current_epoch or message.ring < state.ring:
-            self._refuse(sender, message.epoch)
+            self._reject(sender, message.epoch)
             return
         if state.origin and message.summary.origin != state.origin:
-            step.note("origin_conflict", state.partition, message.epoch)
+            step.emit("origin_conflict", state.partition, message.epoch)
             return
         if message.epoch > state.current_epoch:
             # The sender was elected by a majority, so no earlier leader still has a lease.
@@ -242,13 +251,13 @@ class Replica:
         if self.catch_up is not None and self.catch_up.epoch == message.epoch:
             self.catch_up.renew(message)
             self.install_seal()
-        elif _nothing_new(state, message):
+        elif _is_duplicate_seal(state, message):
             self.reply_stored(sender)
         else:
             agreed = self.agreed_epoch == message.epoch
             self.catch_up = CatchUp(step, state, message, agreed=agreed)
             self.install_seal()
-        self.follow()
+        self.abandon_old_epochs()
 
     def on_append(self, sender: int, message: Append) -> None:
         """Store the leader's entries and acknowledge them once they are durable."""
@@ -258,7 +267,7 @@ class Replica:
             or message.epoch != state.current_epoch
             or state.status is not ReplicaStatus.VOTER
         ):
-            self._refuse(sender, message.epoch)
+            self._reject(sender, message.epoch)
             return
         context = state.records.context
         first, last = message.entries[0].seq, last_seq(message.entries[-1])
@@ -284,9 +293,9 @@ class Replica:
             return  # A learner can be the successor although it has not granted a lease.
         self.on_leases(message.epoch, message.leases)
         if message.to == step.me:
-            self.called(message.target)
+            self.become_successor(message.target)
         else:
-            self.election_ms = step.now_ms + SUCCESSOR_FIRST_MS * step.config.slowdown
+            self.election_due_ms = step.now_ms + SUCCESSOR_HEAD_START_MS * step.config.slowdown
 
     def on_release(self, message: Release) -> None:
         """Drop the local copy of a partition that other nodes now replicate."""
@@ -298,7 +307,7 @@ class Replica:
             step.persist(release, state)
             self.epoch_batch = step.batch
             self.catch_up = None
-            step.note("dismissed", state.partition, message.epoch)
+            step.emit("dismissed", state.partition, message.epoch)
 
     # Recovery
 
@@ -306,12 +315,12 @@ class Replica:
         """Report the current epoch to a recovering replica, once that epoch is durable."""
         state = self.state
         reply = RecoveryReply(state.partition, message.nonce, state.current_epoch, state.status)
-        self.step.later(DeferredReply(sender, reply))
+        self.step.defer(DeferredReply(sender, reply))
 
     def on_recovery_reply(self, sender: int, message: RecoveryReply) -> None:
         """Count a witness for the pending seal, or abandon the seal if it is outdated."""
         if self.catch_up is not None:
-            if self.catch_up.overruled(sender, message):
+            if self.catch_up.on_witness_reply(sender, message):
                 self.catch_up = None
             else:
                 self.install_seal()
@@ -320,44 +329,48 @@ class Replica:
         """Read the requested bodies for a peer, and immediately report those that are missing."""
         step, partition = self.step, self.partition
         bodies = self.state.bodies()
-        found = joined(part for span in message.wanted for part in bodies.within(span))
+        found = join_spans(part for span in message.wanted for part in bodies.within(span))
         missing = bodies.outside(message.wanted)
         if missing:
             step.send(sender, Copies(partition, message.for_epoch, (), missing))
         if found:
-            most = step.config.copy_bytes
-            step.fx.reads.append(Read(sender, partition, message.for_epoch, found, most))
+            max_bytes = step.config.copy_bytes
+            step.effects.reads.append(
+                ReadRequest(sender, partition, message.for_epoch, found, max_bytes)
+            )
 
     # Running for election
 
     def _stagger(self) -> int:
         rank = self.step.placement.rank(self.state, self.step.me)
-        return rank * STAGGER_MS * self.step.config.slowdown + self.step.below(STAGGER_MS // 2)
+        return rank * STAGGER_MS * self.step.config.slowdown + self.step.random_below(
+            STAGGER_MS // 2
+        )
 
-    def called(self, target: tuple[int, ...]) -> None:
+    def become_successor(self, target: tuple[int, ...]) -> None:
         """Schedule an immediate election for the `target` replicas, as the leader requested."""
-        self._successor, self._target = True, target
-        self.election_ms = self.step.now_ms
+        self._is_successor, self._target = True, target
+        self.election_due_ms = self.step.now_ms
 
-    def _stand(self) -> None:
+    def _start_election(self) -> None:
         """Start an election, unless another node holds a lease."""
         step, catch_up = self.step, self.catch_up
-        successor, target = self._successor, self._target
-        self._successor, self._target = False, ()
+        successor, target = self._is_successor, self._target
+        self._is_successor, self._target = False, ()
         if step.leaving or self.leased_to_other(step.me):
             return
         if step.me not in (target or step.placement.quorum(self.state).replicas):
-            self.election_ms = step.now_ms + step.config.patience_ms
+            self.election_due_ms = step.now_ms + step.config.election_timeout_ms
             return
         if catch_up is not None and step.is_up(leader_of(catch_up.epoch)):
             return
         self.catch_up = None
-        eager = successor or step.now_ms - step.born_ms < STARTING_MS
+        eager = successor or step.now_ms - step.started_ms < STARTUP_PHASE_MS
         self.election = Election(step, self.state, self.seen_epoch, target, eager=eager)
         self.election.begin()
-        self._proceed()
+        self._check_election()
 
-    def _proceed(self) -> None:
+    def _check_election(self) -> None:
         """Act on the election's outcome, if it has one."""
         step, election = self.step, self.election
         if election is None:
@@ -365,26 +378,28 @@ class Replica:
         self.seen_epoch = max(self.seen_epoch, election.seen_epoch)
         if election.phase is Phase.LOST:
             self.election = None
-            self.election_ms = step.now_ms + 50 + step.below(150) + self._stagger()
+            self.election_due_ms = step.now_ms + 50 + step.random_below(150) + self._stagger()
         elif election.phase is Phase.WON:
-            self._lead(election)
+            self._become_leader(election)
 
-    def _lead(self, election: Election) -> None:
+    def _become_leader(self, election: Election) -> None:
         """Seal the earlier epochs and start leading.
 
         Serving begins when a majority has the seal.
         """
         step, state, epoch, quorum = self.step, self.state, election.epoch, election.quorum
         self.election = self.catch_up = None
-        summary = election.records.summary(epoch, election.origin, quorum.replicas, quorum.before)
+        summary = election.records.summary(
+            epoch, election.origin, quorum.replicas, quorum.old_replicas
+        )
         ring = step.placement.version(state)
         step.persist(SealRecord(state.partition, epoch, ring, summary), state)
         self.leadership = Leadership(step, state, epoch, election.lease_starts)
         self.leadership.leases = self.leases
         self.lease_until_ms = 0
         if not step.clock.ms and step.config.wall_ms:
-            step.clock.hear(step.config.wall_ms + step.now_ms - step.born_ms)
-        step.later(OwnWrite(state.partition, epoch, 0))
+            step.clock.observe(step.config.wall_ms + step.now_ms - step.started_ms)
+        step.defer(OwnWrite(state.partition, epoch, 0))
         for peer in self.leadership.followers:
             self.leadership.send_seal(peer)
 
@@ -394,28 +409,28 @@ class Replica:
         """Pass a pre-vote reply to the current election."""
         if self.election is not None:
             self.election.on_pre_vote_reply(sender, message)
-            self._proceed()
+            self._check_election()
 
     def on_vote(self, sender: int, message: Vote) -> None:
         """Pass a vote to the current election."""
         if self.election is not None:
             self.election.on_vote(sender, message)
-            self._proceed()
+            self._check_election()
 
     def on_refusal(self, sender: int, message: Refusal) -> None:
         """Pass a rejection to the election or leadership of the rejected epoch."""
         self.seen_epoch = max(self.seen_epoch, message.current_epoch)
         if self.election is not None and self.election.epoch == message.epoch:
             self.election.on_refusal(sender, message.current_epoch)
-            self._proceed()
+            self._check_election()
         elif self.leadership is not None and self.leadership.epoch == message.epoch:
-            self.leadership.refused(sender, message.current_epoch)
+            self.leadership.on_refusal(sender, message.current_epoch)
 
     def on_copies(self, sender: int, message: Copies) -> None:
         """Pass fetched bodies to the election or catch-up that requested them."""
         if self.election is not None and self.election.elected:
             self.election.on_copies(sender, message)
-            self._proceed()
+            self._check_election()
         elif self.catch_up is not None:
             self.catch_up.on_copies(sender, message)
             self.install_seal()
@@ -425,7 +440,7 @@ class Replica:
         catch_up = self.catch_up
         if catch_up is not None and catch_up.finish():
             self.catch_up = None
-            self.step.note("sealed", self.partition, catch_up.epoch)
+            self.step.emit("sealed", self.partition, catch_up.epoch)
             self.reply_stored(leader_of(catch_up.epoch))
 
     def reply_stored(self, to: int, last: int = 0) -> None:
@@ -437,7 +452,7 @@ class Replica:
         state = self.state
         upto = state.records.context.contiguous(state.sealed)
         gap = upto < last
-        self.step.later(DeferredReply(to, AppendReply(state.partition, state.sealed, upto, gap)))
+        self.step.defer(DeferredReply(to, AppendReply(state.partition, state.sealed, upto, gap)))
 
     def on_append_reply(self, sender: int, message: AppendReply) -> None:
         """Pass a follower's acknowledgment to the leadership."""
@@ -445,13 +460,13 @@ class Replica:
             self.leadership.on_append_reply(sender, message)
             self._finish_transfer()
 
-    def own_durable(self, epoch: int, upto: int) -> None:
+    def on_own_write(self, epoch: int, upto: int) -> None:
         """Count a local vote, seal or batch that has become durable (see `OwnWrite`)."""
         if self.election is not None:
-            self.election.own_vote(epoch)
-            self._proceed()
+            self.election.on_own_vote(epoch)
+            self._check_election()
         elif self.leadership is not None and self.leadership.epoch == epoch:
-            self.leadership.own_stored(upto)
+            self.leadership.on_own_write(upto)
             self._finish_transfer()
 
     def connected(self, peer: int) -> None:
@@ -469,9 +484,9 @@ class Replica:
             self._tick_leader(self.leadership)
         elif self.election is not None:
             self.election.tick()
-            self._proceed()
-        elif self.step.now_ms >= self.election_ms:
-            self._stand()
+            self._check_election()
+        elif self.step.now_ms >= self.election_due_ms:
+            self._start_election()
         if self.catch_up is not None:
             self.catch_up.tick()
 
@@ -488,7 +503,7 @@ class Replica:
         elif leadership.higher_epoch > leadership.epoch:
             if step.now_ms >= leadership.lease_until_ms:
                 self._step_down(clean=False)
-                self.election_ms = step.now_ms + self._stagger() + 50
+                self.election_due_ms = step.now_ms + self._stagger() + 50
             else:
                 # A follower voted in a failed election and now rejects this epoch. Once nothing is
                 # in flight, this node starts a higher epoch, which the follower can accept.
@@ -499,23 +514,27 @@ class Replica:
         if leadership is None:
             return
         self.leadership = None
-        self.election_ms = max(self.election_ms, step.now_ms + step.config.patience_ms)
+        self.election_due_ms = max(
+            self.election_due_ms, step.now_ms + step.config.election_timeout_ms
+        )
         if leadership.serving:
             # If the leadership was acquired in this same step, the node has not seen it yet. Cancel
             # that notice instead of reporting a loss.
-            fx, ended = step.fx, (self.partition, leadership.epoch)
-            kept = [gained for gained in fx.gained if (gained.partition, gained.epoch) != ended]
-            if len(kept) == len(fx.gained):
-                fx.lost.append(Lost(*ended, clean))
-            fx.gained = kept
-        step.note("owner_lost", self.partition, leadership.epoch)
+            effects, ended = step.effects, (self.partition, leadership.epoch)
+            remaining = [
+                notice for notice in effects.acquired if (notice.partition, notice.epoch) != ended
+            ]
+            if len(remaining) == len(effects.acquired):
+                effects.lost.append(LeadershipLost(*ended, clean))
+            effects.acquired = remaining
+        step.emit("owner_lost", self.partition, leadership.epoch)
 
     def withdraw(self, lost: Spans) -> None:
         """Withdraw unreadable records and step down if this node leads.
 
         The replica stops counting toward majorities until it has copied the partition again.
         """
-        self.step.note("damaged", self.partition, self.state.sealed, f"{lost}")
+        self.step.emit("damaged", self.partition, self.state.sealed, f"{lost}")
         self.step.persist(WithdrawRecord(self.partition, lost), self.state)
         self.election = None
         self._step_down(clean=False)
@@ -534,7 +553,7 @@ class Replica:
         leadership.transfer_until_ms = step.now_ms + TRANSFER_TIMEOUT_MS * step.config.slowdown
         leadership.target = target
         leadership.paused = not step.config.pauses
-        step.fx.pausing.append(self.partition)
+        step.effects.pausing.append(self.partition)
         self._finish_transfer()
 
     def transfer_away(self) -> None:
@@ -544,7 +563,7 @@ class Replica:
         if leadership is None or leadership.transfer_to is not None:
             return
         others = [n for n in leadership.quorum.replicas if n != step.me and step.is_up(n)]
-        ready = [node for node in others if leadership.up_to_date(node)]
+        ready = [node for node in others if leadership.is_up_to_date(node)]
         self.transfer(next(iter(ready or others), step.me))
 
     def paused(self, leases: bytes | None) -> None:
@@ -571,27 +590,27 @@ class Replica:
         if not leadership.idle or not leadership.serving:
             return
         # Wait for a step without a commit, so that the node never sees both at once.
-        if any(committed.partition == self.partition for committed in step.fx.committed):
+        if any(committed.partition == self.partition for committed in step.effects.committed):
             return
-        ready = leadership.paused and (to == step.me or leadership.up_to_date(to))
+        ready = leadership.paused and (to == step.me or leadership.is_up_to_date(to))
         if not ready and step.now_ms < leadership.transfer_until_ms:
             return
-        step.note("yielded", self.partition, epoch, f"to {to}")
-        word = TransferLeadership(self.partition, epoch, to, leadership.leases, leadership.target)
+        step.emit("yielded", self.partition, epoch, f"to {to}")
+        notice = TransferLeadership(self.partition, epoch, to, leadership.leases, leadership.target)
         for peer in leadership.followers:
-            step.send(peer, word)
+            step.send(peer, notice)
         self.leases, self.leases_epoch = leadership.leases, epoch
         self.seen_epoch = max(self.seen_epoch, leadership.higher_epoch)
         self._step_down(clean=True)
         if to == step.me:
-            self.called(leadership.target)
-            self._stand()
+            self.become_successor(leadership.target)
+            self._start_election()
 
 
 # --- state transfer -------------------------------------------------------------------------------
 
 
-def _nothing_new(state: PartitionState, message: Seal) -> bool:
+def _is_duplicate_seal(state: PartitionState, message: Seal) -> bool:
     """Return whether a seal is already installed and covers no record that this node lacks."""
     if message.epoch != state.sealed or state.status is not ReplicaStatus.VOTER:
         return False
@@ -619,9 +638,9 @@ class CatchUp:
         self._seal = seal
         self._agreed = agreed
         self._witnesses: set[int] = set()
-        self._nonce = step.word() % 2**53
-        self._asked_ms = step.now_ms
-        self._fetch = self._missing()
+        self._nonce = step.random_bits() % 2**53
+        self._last_request_ms = step.now_ms
+        self._fetch = self._start_fetch()
         self._ask_witnesses()
 
     @property
@@ -632,12 +651,12 @@ class CatchUp:
     def renew(self, seal: Seal) -> None:
         """Switch to a later seal of the same epoch, keeping the bodies fetched so far."""
         self._seal = seal
-        self._fetch = self._missing()
+        self._fetch = self._start_fetch()
 
-    def _missing(self) -> Fetch:
+    def _start_fetch(self) -> Fetch:
         state, seal = self._state, self._seal
-        held = SequenceSet.of(seal.summary.held)
-        wanted = held.minus(state.bodies())
+        held = SequenceSet.from_chunks(seal.summary.held)
+        wanted = held.difference(state.bodies())
         if seal.epoch == state.sealed:
             # Skip puts that this node saw acked in the same epoch, after the summary was made.
             for span in wanted.spans():
@@ -646,33 +665,35 @@ class CatchUp:
         fetch = Fetch(self._step, state, seal.epoch, wanted)
         fetch.add_source(leader_of(seal.epoch), held)
         if wanted:
-            fetch.ask()
+            fetch.request_page()
         return fetch
 
     def _ask_witnesses(self) -> None:
-        if self._trusted:
+        if self._is_confirmed:
             return
-        for peer in self._deciders().others(self._step.me):
+        for peer in self._witness_quorum().others(self._step.me):
             if peer not in self._witnesses:
                 self._step.send(peer, RecoveryRequest(self._state.partition, self._nonce))
 
-    def _deciders(self) -> Quorum:
+    def _witness_quorum(self) -> Quorum:
         """Return the replicas that the seal names, from which the witnesses are drawn.
 
         An election by any other set first needs a majority of these replicas, so the same witnesses
         know about it.
         """
-        return self._step.placement.named(self._state.partition, self._seal.summary.replicas)
+        return self._step.placement.sealed_quorum(
+            self._state.partition, self._seal.summary.replicas
+        )
 
     @property
-    def _trusted(self) -> bool:
+    def _is_confirmed(self) -> bool:
         if self._agreed or self._state.status is ReplicaStatus.VOTER:
             return True
-        deciders = self._deciders()
-        known = sum(node in self._witnesses for node in deciders.others(self._step.me))
-        return known >= deciders.witnesses
+        quorum = self._witness_quorum()
+        confirmations = sum(node in self._witnesses for node in quorum.others(self._step.me))
+        return confirmations >= quorum.required_witnesses
 
-    def overruled(self, peer: int, message: RecoveryReply) -> bool:
+    def on_witness_reply(self, peer: int, message: RecoveryReply) -> bool:
         """Count a witness's reply. Return True if it shows that the seal's epoch is outdated."""
         if message.nonce != self._nonce:
             return False
@@ -687,32 +708,32 @@ class CatchUp:
         A body that the leader no longer has was acked in the meantime, and its next seal will omit
         it.
         """
-        self._fetch.take(sender, copies)
+        self._fetch.on_copies(sender, copies)
 
     def tick(self) -> None:
         """Resend requests for bodies and witnesses that have timed out."""
         step = self._step
         self._fetch.tick()
-        if step.now_ms - self._asked_ms >= step.config.timeout_ms:
-            self._asked_ms = step.now_ms
+        if step.now_ms - self._last_request_ms >= step.config.timeout_ms:
+            self._last_request_ms = step.now_ms
             self._ask_witnesses()
 
     def finish(self) -> bool:
         """Install the seal if all bodies and witnesses are present. Return True on success."""
         step, state, seal = self._step, self._state, self._seal
-        if not self._fetch.done or not self._trusted:
+        if not self._fetch.done or not self._is_confirmed:
             return False
         if seal.epoch < state.current_epoch:
             return False  # A later epoch started during the fetch.
         if state.status is not ReplicaStatus.VOTER:
-            step.note("copied", state.partition, seal.epoch)
-        void = self._void()
+            step.emit("copied", state.partition, seal.epoch)
+        void = self._void_puts()
         if void:
-            step.note("void_dropped", state.partition, seal.epoch, f"{void}")
+            step.emit("void_dropped", state.partition, seal.epoch, f"{void}")
         step.persist(SealRecord(state.partition, seal.epoch, seal.ring, seal.summary), state)
         return True
 
-    def _void(self) -> Spans:
+    def _void_puts(self) -> Spans:
         """Return the local puts of closed epochs that the seal does not cover.
 
         Their producers received an error or an unknown outcome, and may have retried since.
@@ -720,5 +741,5 @@ class CatchUp:
         if self._seal.epoch == self._state.sealed:
             return ()
         known = Intervals(self._seal.summary.context)
-        mine = self._state.held.minus(SequenceSet.of(self._seal.summary.held))
-        return tuple(span for span in mine.runs() if known.within(span) != (span,))
+        local_only = self._state.held.difference(SequenceSet.from_chunks(self._seal.summary.held))
+        return tuple(span for span in local_only.runs() if known.within(span) != (span,))

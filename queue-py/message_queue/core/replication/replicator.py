@@ -37,19 +37,19 @@ from message_queue.core.messages import (
     Seal,
     TransferLeadership,
     Vote,
+    is_valid_message,
     leader_of,
-    plausible,
 )
-from message_queue.core.placement.membership import Declined, changing, nodes
-from message_queue.core.replication.clock import JUMP_MS, ClusterClock
+from message_queue.core.placement.membership import ChangeRejected, is_changing, nodes
+from message_queue.core.replication.clock import MIN_JUMP_MS, ClusterClock
 from message_queue.core.replication.heartbeats import Heartbeats
 from message_queue.core.replication.membership import (
-    Changed,
+    ChangeAccepted,
     ChangeOutcome,
     Join,
     Leave,
-    Rebalancing,
-    RingChanges,
+    Rebalancer,
+    RingCoordinator,
 )
 from message_queue.core.replication.replica import Replica
 from message_queue.core.replication.state import PartitionState
@@ -60,15 +60,15 @@ from message_queue.core.replication.step import (
     NotLeader,
     OwnWrite,
     Peer,
-    Read,
+    ReadRequest,
     ReplicaPlacement,
     ReplicationConfig,
     Step,
 )
 from message_queue.core.sequence_sets import Spans
 
-CLOCK_RECORD_MS = 1_000
-NOBODY: Final[Mapping[int, Member]] = MappingProxyType({})
+CLOCK_RECORD_INTERVAL_MS = 1_000
+NO_ANNOUNCEMENTS: Final[Mapping[int, Member]] = MappingProxyType({})
 
 
 class Replicator:
@@ -93,7 +93,7 @@ class Replicator:
         placement = ReplicaPlacement(config)
         self.peers = {node: Peer() for node in nodes(placement.ring) if node != config.node}
         self._clock = ClusterClock(restored_ms, now_ms, config.stopped_ms)
-        self._clock_kept_ms = restored_ms
+        self._clock_stored_ms = restored_ms
         self._step = Step(config, placement, self.peers, self._clock, now_ms)
         self.replicas = {
             partition: Replica(self._step, states.setdefault(partition, PartitionState(partition)))
@@ -101,8 +101,8 @@ class Replicator:
         }
         """One replica for every partition, because the ring may assign any of them to this node."""
         self._heartbeats = Heartbeats(self._step, self.replicas)
-        self._rebalancing = Rebalancing(self._step, self.replicas)
-        self._ring_changes = RingChanges(self._step, self.replicas, self.leader)
+        self._rebalancer = Rebalancer(self._step, self.replicas)
+        self._ring_coordinator = RingCoordinator(self._step, self.replicas, self.leader)
 
     # Queries
 
@@ -122,8 +122,8 @@ class Replicator:
         replica = self.replicas.get(partition)
         if replica is not None and replica.leadership is not None:
             return self.config.node if replica.leadership.serving else None
-        epoch, heard_ms = self._heartbeats.routes.get(partition, (0, 0))
-        if not epoch or self._step.now_ms - heard_ms > self.config.patience_ms:
+        epoch, seen_ms = self._heartbeats.routes.get(partition, (0, 0))
+        if not epoch or self._step.now_ms - seen_ms > self.config.election_timeout_ms:
             return None
         return leader_of(epoch)
 
@@ -149,7 +149,7 @@ class Replicator:
         """
         state, placement = self.replicas[partition].state, self._step.placement
         quorum = placement.quorum(state)
-        if state.sealed and (self._step.me in quorum.nodes or not changing(placement.ring)):
+        if state.sealed and (self._step.me in quorum.nodes or not is_changing(placement.ring)):
             return quorum.replicas
         return placement.preference[partition]
 
@@ -177,15 +177,15 @@ class Replicator:
 
         Call this about every 50 ms. Its cost does not depend on the stored data.
         """
-        fx = self._begin(now_ms)
+        effects = self._begin(now_ms)
         self._heartbeats.tick()
         for replica in self.replicas.values():
             replica.tick()
-        self._rebalancing.tick(self._heartbeats.routes)
+        self._rebalancer.tick(self._heartbeats.routes)
         if self.may_serve(RING_PARTITION, now_ms):
-            self._ring_changes.tick()
-        self._keep_clock()
-        return self._end(fx)
+            self._ring_coordinator.tick()
+        self._persist_clock()
+        return self._end(effects)
 
     def receive_all(
         self, sender: int, incarnation: int, messages: Sequence[PeerMessage], now_ms: int
@@ -195,43 +195,46 @@ class Replicator:
         The step persists one batch and sends at most one `AppendReply` per partition. Invalid and
         outdated messages are ignored.
         """
-        fx = self._begin(now_ms)
+        effects = self._begin(now_ms)
         peer = self.peers.get(sender)
         if peer is None:
-            self._from_a_stranger(sender, messages)
-            return self._end(fx)
+            self._receive_from_unknown_node(sender, messages)
+            return self._end(effects)
         if incarnation < peer.incarnation:
-            return fx
+            return effects
         if incarnation > peer.incarnation:
-            self._reborn(sender, peer, incarnation)
-        if peer.heard_ms is None or now_ms - peer.heard_ms > self.config.patience_ms:
+            self._on_peer_restarted(sender, peer, incarnation)
+        if (
+            peer.last_seen_ms is None
+            or now_ms - peer.last_seen_ms > self.config.election_timeout_ms
+        ):
             peer.alive_since_ms = now_ms
-        peer.heard_ms = now_ms
+        peer.last_seen_ms = now_ms
         for message in messages:
             if sender not in self.peers:
                 break  # One of the messages reported that the sender has left the ring.
-            if plausible(sender, message):
+            if is_valid_message(sender, message):
                 self._dispatch(sender, message)
             else:
-                self._step.note("implausible", 0, 0, f"{type(message).__name__} from {sender}")
-        return self._end(fx)
+                self._step.emit("implausible", 0, 0, f"{type(message).__name__} from {sender}")
+        return self._end(effects)
 
     def peer_connected(self, peer: int, now_ms: int) -> Effects:
         """Resend whatever may have been lost while the connection to a peer was down."""
-        fx = self._begin(now_ms)
+        effects = self._begin(now_ms)
         if peer in self.peers:
             self._heartbeats.send((peer,))
         for replica in self.replicas.values():
             replica.connected(peer)
-        return self._end(fx)
+        return self._end(effects)
 
     def peer_disconnected(self, peer: int, now_ms: int) -> Effects:
         """Handle a broken connection by scheduling elections for the partitions that the peer
         leads.
         """
-        fx = self._begin(now_ms)
-        self._leader_gone(peer)
-        return self._end(fx)
+        effects = self._begin(now_ms)
+        self._on_peer_lost(peer)
+        return self._end(effects)
 
     def propose(
         self, partition: int, drafts: tuple[Draft, ...], now_ms: int
@@ -246,64 +249,64 @@ class Replicator:
         leadership = None if replica is None else replica.leadership
         if leadership is None or not self.may_serve(partition, now_ms):
             return self._not_leader(partition)
-        fx = self._begin(now_ms)
+        effects = self._begin(now_ms)
         first = leadership.propose(drafts)
-        return Accepted(leadership.epoch, first, self._end(fx))
+        return Accepted(leadership.epoch, first, self._end(effects))
 
     def durable(self, batch: int, now_ms: int) -> Effects:
         """Record that all batches up to `batch` are synced, and run the actions that waited for
         them.
         """
-        fx = self._begin(now_ms)
+        effects = self._begin(now_ms)
         if batch > self._step.durable:
             self._step.durable = batch
-        return self._end(fx)
+        return self._end(effects)
 
     def bodies_read(
-        self, read: Read, found: tuple[Copy, ...], unreadable: Spans, now_ms: int
+        self, read: ReadRequest, found: tuple[Copy, ...], unreadable: Spans, now_ms: int
     ) -> Effects:
         """Send the result of a `ReadRequest` to the peer that needs it.
 
         `found` holds as many of the requested puts as fit into `max_bytes`, but at least one.
         `unreadable` holds those that failed their checksum, which are withdrawn.
         """
-        fx = self._begin(now_ms)
+        effects = self._begin(now_ms)
         if found or unreadable:
             copies = Copies(read.partition, read.for_epoch, found, unreadable)
             self._step.send(read.to, copies)
         if unreadable:
             self.replicas[read.partition].withdraw(unreadable)
-        return self._end(fx)
+        return self._end(effects)
 
     def damaged(self, partition: int, lost: Spans, now_ms: int) -> Effects:
         """Withdraw records that failed their checksum, so that they are fetched from peers again."""
-        fx = self._begin(now_ms)
+        effects = self._begin(now_ms)
         if partition in self.replicas:
             self.replicas[partition].withdraw(lost)
-        return self._end(fx)
+        return self._end(effects)
 
     def share_leases(self, partition: int, leases: bytes) -> Effects:
         """Send the consumer leases to the followers.
 
         Call this once per heartbeat interval if the leases have changed.
         """
-        fx = self._step.fx = Effects()
+        effects = self._step.effects = Effects()
         replica = self.replicas.get(partition)
         leadership = None if replica is None else replica.leadership
         if leadership is not None and leadership.serving:
             leadership.leases = leases
             for peer in leadership.followers:
                 self._step.send(peer, ConsumerLeases(partition, leadership.epoch, leases))
-        return fx
+        return effects
 
     def paused(self, partition: int, leases: bytes | None, now_ms: int) -> Effects:
         """Respond to `Effects.pausing` with the final consumer leases.
 
         Pass None if they have not changed since the last `share_leases`.
         """
-        fx = self._begin(now_ms)
+        effects = self._begin(now_ms)
         self.replicas[partition].paused(leases)
-        return self._end(fx)
+        return self._end(effects)
 
     def transfer_all(self, now_ms: int) -> Effects:
         """Start handing over all partitions before shutdown.
@@ -311,14 +314,14 @@ class Replicator:
         The handover is complete when `leading()` is empty. The caller waits at most 2 seconds for
         that.
         """
-        fx = self._begin(now_ms)
+        effects = self._begin(now_ms)
         self._step.leaving = True
         for replica in self.replicas.values():
             replica.transfer_away()
-        return self._end(fx)
+        return self._end(effects)
 
     def change_ring(
-        self, asked: Join | Leave, now_ms: int, heard: Mapping[int, Member] = NOBODY
+        self, request: Join | Leave, now_ms: int, announced: Mapping[int, Member] = NO_ANNOUNCEMENTS
     ) -> ChangeOutcome:
         """Propose a join or a leave.
 
@@ -328,11 +331,11 @@ class Replicator:
         """
         if not self.may_serve(RING_PARTITION, now_ms):
             return self._not_leader(RING_PARTITION)
-        fx = self._begin(now_ms)
-        answer = self._ring_changes.change(asked, heard)
-        if isinstance(answer, Declined):
-            return answer
-        return Changed(answer.version, self._end(fx))
+        effects = self._begin(now_ms)
+        result = self._ring_coordinator.change(request, announced)
+        if isinstance(result, ChangeRejected):
+            return result
+        return ChangeAccepted(result.version, self._end(effects))
 
     # Internals
 
@@ -345,54 +348,58 @@ class Replicator:
         if now_ms > step.now_ms:
             step.now_ms = now_ms
             clock.advance(now_ms)
-        if clock.missed_ms > JUMP_MS:
-            others = [peer.full_ms for peer in self.peers.values() if peer.full_ms]
-            clock.agree(others, (len(self.peers) + 1) // 2 + 1)
-        fx = step.fx = Effects()
-        return fx
+        if clock.missed_ms > MIN_JUMP_MS:
+            others = [peer.uncapped_ms for peer in self.peers.values() if peer.uncapped_ms]
+            clock.apply_missed_time(others, (len(self.peers) + 1) // 2 + 1)
+        effects = step.effects = Effects()
+        return effects
 
-    def _end(self, fx: Effects) -> Effects:
+    def _end(self, effects: Effects) -> Effects:
         step = self._step
-        if step.waiting and step.waiting[0][0] <= step.durable:
-            self._release()
-        if fx.gained or fx.lost or (fx.committed and self._ring_changes.pending):
-            self._ring_changes.after(fx)
-        if fx.gained:
-            self._heartbeats.soon()  # Peers need the new route for forwarding.
+        if step.deferred and step.deferred[0][0] <= step.durable:
+            self._run_deferred()
+        if (
+            effects.acquired
+            or effects.lost
+            or (effects.committed and self._ring_coordinator.pending)
+        ):
+            self._ring_coordinator.on_effects(effects)
+        if effects.acquired:
+            self._heartbeats.send_soon()  # Peers need the new route for forwarding.
         if self._clock.jumped_ms:
-            fx.jumped_ms = self._clock.take_jump()
-        return fx
+            effects.jumped_ms = self._clock.take_jump()
+        return effects
 
-    def _release(self) -> None:
+    def _run_deferred(self) -> None:
         """Run the deferred actions whose batches are durable.
 
         Of several `AppendReply` messages for the same peer and partition, only the last is sent.
         """
         step = self._step
-        waiting, send = step.waiting, step.fx.send
-        stored: dict[tuple[int, int], int] = {}
-        while waiting and waiting[0][0] <= step.durable:
-            item = waiting.popleft()[1]
+        deferred, send = step.deferred, step.effects.send
+        reply_indexes: dict[tuple[int, int], int] = {}
+        while deferred and deferred[0][0] <= step.durable:
+            item = deferred.popleft()[1]
             if type(item) is OwnWrite:
-                self.replicas[item.partition].own_durable(item.epoch, item.upto)
+                self.replicas[item.partition].on_own_write(item.epoch, item.upto)
                 continue
             if type(item.message) is AppendReply:
-                at = stored.setdefault((item.to, item.message.partition), len(send))
-                if at < len(send):
-                    send[at] = item.to, item.message
+                index = reply_indexes.setdefault((item.to, item.message.partition), len(send))
+                if index < len(send):
+                    send[index] = item.to, item.message
                     continue
             send.append((item.to, item.message))
 
-    def _keep_clock(self) -> None:
+    def _persist_clock(self) -> None:
         """Write cluster time to the log once per second while any message is held."""
-        if self._clock.ms - self._clock_kept_ms >= CLOCK_RECORD_MS:
-            self._clock_kept_ms = self._clock.ms
+        if self._clock.ms - self._clock_stored_ms >= CLOCK_RECORD_INTERVAL_MS:
+            self._clock_stored_ms = self._clock.ms
             if any(replica.state.held for replica in self.replicas.values()):
                 self._step.persist(ClockRecord(self._clock.ms))
 
     # -- peers -----------------------------------------------------------------------------------
 
-    def _from_a_stranger(self, sender: int, messages: Sequence[PeerMessage]) -> None:
+    def _receive_from_unknown_node(self, sender: int, messages: Sequence[PeerMessage]) -> None:
         """Accept only ring updates from a node that is not a known peer.
 
         All known peers may have been replaced while this node was down or before it lost its disk.
@@ -400,31 +407,31 @@ class Replicator:
         for message in messages:
             if (
                 isinstance(message, RingUpdate)
-                and plausible(sender, message)
+                and is_valid_message(sender, message)
                 and sender in nodes(message.ring)
             ):
                 self._adopt(message.ring)
 
     def _adopt(self, ring: Membership) -> None:
         if RING_PARTITION in self.replicas:
-            self._ring_changes.adopt(ring)
+            self._ring_coordinator.adopt(ring)
 
-    def _leader_gone(self, node: int) -> None:
+    def _on_peer_lost(self, node: int) -> None:
         for replica in self.replicas.values():
             if replica.lease_epoch and leader_of(replica.lease_epoch) == node:
-                replica.leader_gone()
+                replica.on_leader_disconnected()
 
-    def _reborn(self, sender: int, peer: Peer, incarnation: int) -> None:
+    def _on_peer_restarted(self, sender: int, peer: Peer, incarnation: int) -> None:
         """Handle a new incarnation of a peer by ending the leases that its previous one held."""
-        first = peer.incarnation == 0
-        peer.reborn(incarnation)
+        is_first_contact = peer.incarnation == 0
+        peer.reset(incarnation)
         self._heartbeats.send((sender,))
-        if first:
+        if is_first_contact:
             return
         for replica in self.replicas.values():
             if replica.lease_epoch and leader_of(replica.lease_epoch) == sender:
                 replica.lease_until_ms = 0
-        self._leader_gone(sender)
+        self._on_peer_lost(sender)
 
     def _dispatch(self, sender: int, message: PeerMessage) -> None:
         if type(message) is Heartbeat:
@@ -469,7 +476,7 @@ class Replicator:
             case TransferLeadership():
                 replica.on_transfer(message)
             case ReleaseRequest():
-                self._rebalancing.release(replica, sender)
+                self._rebalancer.on_release_request(replica, sender)
             case Release():
                 replica.on_release(message)
             case _:

@@ -36,7 +36,7 @@ from message_queue.core.messages import (
     WithdrawRecord,
     last_seq,
 )
-from message_queue.core.sequence_sets import Intervals, SequenceSet, Span, Spans, joined
+from message_queue.core.sequence_sets import Intervals, SequenceSet, Span, Spans, join_spans
 
 
 class RecordSet:
@@ -53,11 +53,11 @@ class RecordSet:
         self.settings: dict[str, Setting] = {}
 
     @classmethod
-    def of(cls, summary: Summary) -> RecordSet:
+    def from_summary(cls, summary: Summary) -> RecordSet:
         """Build the record set that a summary describes."""
         records = cls()
         records.context = Intervals(summary.context)
-        records.held = SequenceSet.of(summary.held)
+        records.held = SequenceSet.from_chunks(summary.held)
         records.settings = {setting.key: setting for setting in summary.settings}
         return records
 
@@ -66,7 +66,7 @@ class RecordSet:
         sealed: int,
         origin: int,
         replicas: tuple[int, ...] = (),
-        before: tuple[int, ...] = (),
+        old_replicas: tuple[int, ...] = (),
     ) -> Summary:
         """Return a `Summary` of these records with the given seal information."""
         return Summary(
@@ -76,7 +76,7 @@ class RecordSet:
             held=self.held.chunks(),
             settings=tuple(sorted(self.settings.values(), key=lambda s: s.key)),
             replicas=replicas,
-            before=before,
+            old_replicas=old_replicas,
         )
 
     def apply(self, epoch: int, entry: LogEntry) -> Spans:
@@ -100,15 +100,15 @@ class RecordSet:
                 self.held.add(epoch, seq)
                 return ()
             case Ack():
-                gone: list[Span] = []
+                removed: list[Span] = []
                 for target in entry.targets:
                     found = self.held.remove_range(*target)
                     if found != (target,):
                         # The ack may have overtaken its put. Covering the LSN makes the late put a
                         # no-op.
                         self.context.add(*target)
-                    gone.extend(found)
-                return joined(gone)
+                    removed.extend(found)
+                return join_spans(removed)
             case Set(_, key, value):
                 old = self.settings.get(key)
                 if old is None or (old.epoch, old.seq) < (epoch, seq):
@@ -121,7 +121,7 @@ class RecordSet:
             case _:
                 assert_never(entry)
 
-    def tidy(self) -> None:
+    def drop_removed_settings(self) -> None:
         """Drop removed settings. This is safe only when all replicas will start from this state."""
         self.settings = {key: setting for key, setting in self.settings.items() if setting.value}
 
@@ -135,22 +135,22 @@ class RecordSet:
                 del self.settings[key]
 
 
-def merged(parts: Sequence[RecordSet]) -> RecordSet:
+def merge_records(parts: Sequence[RecordSet]) -> RecordSet:
     """Return the union of record sets. A put is held if any set holds it and none has acked it."""
-    out = RecordSet()
+    result = RecordSet()
     for part in parts:
-        out.context.update(part.context)
-        out.held.update(part.held)
+        result.context.update(part.context)
+        result.held.update(part.held)
     for part in parts:
-        for span in out.held.minus(part.held).runs():
+        for span in result.held.difference(part.held).runs():
             for acked in part.context.within(span):
-                out.held.remove_range(*acked)
+                result.held.remove_range(*acked)
     for part in parts:
         for key, setting in part.settings.items():
-            old = out.settings.get(key)
+            old = result.settings.get(key)
             if old is None or (old.epoch, old.seq) < (setting.epoch, setting.seq):
-                out.settings[key] = setting
-    return out
+                result.settings[key] = setting
+    return result
 
 
 class PartitionState:
@@ -160,9 +160,9 @@ class PartitionState:
     """
 
     __slots__ = (
-        "before",
         "copied",
         "current_epoch",
+        "old_replicas",
         "origin",
         "partition",
         "records",
@@ -183,7 +183,7 @@ class PartitionState:
         self.origin = 0
         self.replicas: tuple[int, ...] = ()
         """The replicas named by that seal. Empty means those that the initial ring assigns."""
-        self.before: tuple[int, ...] = ()
+        self.old_replicas: tuple[int, ...] = ()
         self.records = RecordSet()
         self.copied = SequenceSet()
         """Puts fetched for a pending seal.
@@ -199,7 +199,7 @@ class PartitionState:
 
     def summary(self) -> Summary:
         """Return the complete state without the message bodies."""
-        return self.records.summary(self.sealed, self.origin, self.replicas, self.before)
+        return self.records.summary(self.sealed, self.origin, self.replicas, self.old_replicas)
 
     def has_body(self, epoch: int, seq: int) -> bool:
         """Return whether a put is held or copied, in which case the log must keep its body."""
@@ -216,19 +216,19 @@ class PartitionState:
         match record:
             case AppendRecord():
                 epoch = record.epoch
-                gone: list[Span] = []
+                removed: list[Span] = []
                 if epoch == self.sealed:
                     for entry in record.entries:
-                        gone.extend(self.records.apply(epoch, entry))
+                        removed.extend(self.records.apply(epoch, entry))
                         if type(entry) is LeaveJoint:
-                            self.before = ()
-                return tuple(gone)
+                            self.old_replicas = ()
+                return tuple(removed)
             case CopyRecord(_, _, copies):
                 for copy in copies:
                     self.copied.add(copy.epoch, copy.seq)
                 return ()
             case EpochRecord(_, epoch, ring, elected):
-                self._follow(epoch, ring)
+                self._raise_epoch(epoch, ring)
                 if elected and self.status is ReplicaStatus.EMPTY:
                     self.status = ReplicaStatus.RECOVERING
                 return ()
@@ -241,13 +241,13 @@ class PartitionState:
                 self.status = ReplicaStatus.RECOVERING
                 return lost
             case SealRecord() | CheckpointRecord() | ReleaseRecord():
-                before = self.bodies()
+                old_bodies = self.bodies()
                 self._replace(record)
-                return before.minus(self.bodies()).spans()
+                return old_bodies.difference(self.bodies()).spans()
             case _:
                 assert_never(record)
 
-    def _follow(self, epoch: int, ring: int) -> None:
+    def _raise_epoch(self, epoch: int, ring: int) -> None:
         self.current_epoch = max(self.current_epoch, epoch)
         self.ring = max(self.ring, ring)
 
@@ -255,29 +255,32 @@ class PartitionState:
         """Replace the whole state with the one that a record describes."""
         match record:
             case SealRecord(_, epoch, ring, summary):
-                again = epoch == self.sealed
+                same_epoch = epoch == self.sealed
                 # A repeated seal may predate the LeaveJoint entry and must not restore the joint
                 # quorum.
-                settled = again and self.replicas and not self.before
-                records = RecordSet.of(summary)
-                self.records = merged([records, self.records]) if again else records
+                left_joint = same_epoch and self.replicas and not self.old_replicas
+                records = RecordSet.from_summary(summary)
+                self.records = merge_records([records, self.records]) if same_epoch else records
                 self.sealed, self.origin = epoch, summary.origin
-                self.replicas, self.before = summary.replicas, () if settled else summary.before
-                self._follow(epoch, ring)
+                self.replicas, self.old_replicas = (
+                    summary.replicas,
+                    () if left_joint else summary.before,
+                )
+                self._raise_epoch(epoch, ring)
                 self.copied = SequenceSet()
                 self.status = ReplicaStatus.VOTER
             case CheckpointRecord(_, epoch, ring, status, summary, copied):
-                self.records = RecordSet.of(summary)
+                self.records = RecordSet.from_summary(summary)
                 self.sealed, self.origin = summary.sealed, summary.origin
-                self.replicas, self.before = summary.replicas, summary.before
+                self.replicas, self.old_replicas = summary.replicas, summary.before
                 self.current_epoch, self.ring = epoch, ring
-                self.copied = SequenceSet.of(copied)
+                self.copied = SequenceSet.from_chunks(copied)
                 self.status = status
             case ReleaseRecord(_, epoch, ring, replicas):
                 self.records = RecordSet()
                 self.sealed = max(self.sealed, epoch)
-                self.replicas, self.before = replicas, ()
-                self._follow(epoch, ring)
+                self.replicas, self.old_replicas = replicas, ()
+                self._raise_epoch(epoch, ring)
                 self.copied = SequenceSet()
                 self.status = ReplicaStatus.RECOVERING
 

@@ -40,8 +40,8 @@ from message_queue.core.messages import (
     PeerMessage,
 )
 from message_queue.core.placement.membership import (
-    before,
-    changing,
+    before_change,
+    is_changing,
     nodes,
     placement,
 )
@@ -50,10 +50,10 @@ from message_queue.core.replication.state import PartitionState
 from message_queue.core.sequence_sets import Spans
 
 NEVER_MS: Final = 1 << 40
-WORD: Final = (1 << 64) - 1
+UINT64_MASK: Final = (1 << 64) - 1
 
 
-BEATS_KEPT = 64
+MAX_PENDING_HEARTBEATS = 64
 
 
 class ReplicationConfig(Struct, frozen=True):
@@ -76,13 +76,13 @@ class ReplicationConfig(Struct, frozen=True):
     stopped_ms: int = 0  # How long this node was stopped, as far as it can tell.
     heartbeat_ms: int = 200
     lease_ms: int = 600  # After renewing a lease, a follower votes for no other node for this long.
-    patience_ms: int = 900  # A silent but connected leader is replaced after this.
+    election_timeout_ms: int = 900  # A silent but connected leader is replaced after this.
     timeout_ms: int = 300  # Unanswered requests are resent after this.
     slowdown: int = 1  # Scales the head starts in elections, which must exceed a round trip.
     prefer_ms: int = 1_500  # A preferred leader must be up this long before it takes over.
     # A new cluster bootstraps when all nodes are up. After this time a majority suffices, which is
     # safe only if no disk is lost before the remaining nodes start.
-    founding_ms: int = NEVER_MS
+    majority_bootstrap_ms: int = NEVER_MS
     window_bytes: int = 1 << 20  # Recent entries kept per partition for resending.
     pauses: bool = False  # Whether the node responds to `Effects.pausing` with its leases.
     copy_bytes: int = 1 << 20  # The size limit of one `Copies` message.
@@ -153,7 +153,7 @@ class NotLeader(Struct, frozen=True):
 # --- effects --------------------------------------------------------------------------------------
 
 
-class Read(Struct, frozen=True):
+class ReadRequest(Struct, frozen=True):
     """A request to read puts from storage for a peer that is copying a partition."""
 
     to: int
@@ -174,7 +174,7 @@ class Committed(Struct, frozen=True):
     upto: int
 
 
-class Gained(Struct, frozen=True):
+class LeadershipAcquired(Struct, frozen=True):
     """A notice that this node now leads a partition. All that it holds is durable on a majority.
 
     The node must rebuild the delivery machine from the held puts and settings in `PartitionState`.
@@ -186,7 +186,7 @@ class Gained(Struct, frozen=True):
     leases: bytes
 
 
-class Lost(Struct, frozen=True):
+class LeadershipLost(Struct, frozen=True):
     """A notice that this node no longer leads an epoch.
 
     Uncommitted proposals have an unknown outcome (`"definite": false`). If `clean` is set, no
@@ -198,7 +198,7 @@ class Lost(Struct, frozen=True):
     clean: bool
 
 
-class Note(Struct, frozen=True):
+class CoreEvent(Struct, frozen=True):
     """An event for operators, which the node turns into a log line, an /events entry or a counter."""
 
     name: str  # For example "takeover_started", "owner_elected" or "sealed".
@@ -215,14 +215,14 @@ class Effects(Struct):
     persist: list[LogRecord] = []
     send: list[tuple[int, PeerMessage]] = []
     spare: Collection[int] = ()  # Peers that the last commit did not need.
-    reads: list[Read] = []
+    reads: list[ReadRequest] = []
     committed: list[Committed] = []
-    lost: list[Lost] = []
-    gained: list[Gained] = []
+    lost: list[LeadershipLost] = []
+    acquired: list[LeadershipAcquired] = []
     pausing: list[int] = []
     ring: Membership | None = None
     forget: list[tuple[int, Spans]] = []
-    notes: list[Note] = []
+    events: list[CoreEvent] = []
 
 
 # State that all roles share
@@ -242,42 +242,46 @@ class Quorum(Struct, frozen=True):
     """
 
     replicas: tuple[int, ...]
-    before: tuple[int, ...] = ()
+    old_replicas: tuple[int, ...] = ()
 
     @property
     def groups(self) -> tuple[tuple[int, ...], ...]:
         """The replica sets that each need a majority."""
-        return (self.replicas, self.before) if self.before else (self.replicas,)
+        return (self.replicas, self.old_replicas) if self.old_replicas else (self.replicas,)
 
     @property
     def nodes(self) -> tuple[int, ...]:
         """All nodes of both sets, with the current replicas first."""
-        return self.replicas + tuple(node for node in self.before if node not in self.replicas)
+        return self.replicas + tuple(
+            node for node in self.old_replicas if node not in self.replicas
+        )
 
     def others(self, me: int) -> tuple[int, ...]:
         """Return all nodes except `me`."""
         return tuple(node for node in self.nodes if node != me)
 
-    def enough(self, agreed: Collection[int]) -> bool:
+    def has_majority(self, agreed: Collection[int]) -> bool:
         """Return whether `agreed` contains a majority of each group."""
         return all(sum(n in agreed for n in g) > len(g) // 2 for g in self.groups)
 
-    def everybody(self, agreed: Collection[int]) -> bool:
+    def is_unanimous(self, agreed: Collection[int]) -> bool:
         """Return whether `agreed` contains every node."""
         return all(node in agreed for node in self.nodes)
 
-    def hopeless(self, refused: Collection[int]) -> bool:
+    def is_blocked_by(self, refused: Collection[int]) -> bool:
         """Return whether some group cannot reach a majority without the nodes in `refused`."""
         return any(len(g) - sum(n in refused for n in g) <= len(g) // 2 for g in self.groups)
 
-    def reached(self, marks: Mapping[int, int]) -> int:
+    def majority_position(self, positions: Mapping[int, int]) -> int:
         """Return the highest position that a majority of each group has reached."""
-        if not self.before:
-            return sorted(map(marks.__getitem__, self.replicas))[(len(self.replicas) - 1) // 2]
-        return min(sorted((marks[n] for n in g), reverse=True)[len(g) // 2] for g in self.groups)
+        if not self.old_replicas:
+            return sorted(map(positions.__getitem__, self.replicas))[(len(self.replicas) - 1) // 2]
+        return min(
+            sorted((positions[n] for n in g), reverse=True)[len(g) // 2] for g in self.groups
+        )
 
     @property
-    def witnesses(self) -> int:
+    def required_witnesses(self) -> int:
         """The smallest number of replicas that must include a voter of every past election."""
         return len(self.replicas) - len(self.replicas) // 2
 
@@ -295,7 +299,7 @@ class ReplicaPlacement:
         """The partitions that the current ring change assigns to different replicas."""
         self.in_place: dict[int, int] = {}
         """Maps a partition to the ring version for which its leader reported it as in place."""
-        first = config.membership or Membership(
+        ring = config.membership or Membership(
             1,
             config.nodes,
             1,
@@ -303,30 +307,30 @@ class ReplicaPlacement:
             tuple((n, Member("")) for n in range(config.nodes)),
             next_position=config.nodes,
         )
-        self._founders = self._placed(first)
-        founders = {p: member for p, member in nodes(first).items() if p < first.founders}
-        if first.version > 1 and founders:
-            known = next(iter(founders.values()))
-            every = tuple((p, founders.get(p, known)) for p in range(first.founders))
-            self._founders = self._placed(replace(first, members=every))
-        self.adopt(first)
+        self._initial_placement = self._place(ring)
+        founders = {p: member for p, member in nodes(ring).items() if p < ring.founders}
+        if ring.version > 1 and founders:
+            placeholder = next(iter(founders.values()))
+            all_founders = tuple((p, founders.get(p, placeholder)) for p in range(ring.founders))
+            self._initial_placement = self._place(replace(ring, members=all_founders))
+        self.adopt(ring)
 
-    def _placed(self, ring: Membership) -> dict[int, tuple[int, ...]]:
+    def _place(self, ring: Membership) -> dict[int, tuple[int, ...]]:
         config = self._config
         return dict(enumerate(config.preference)) if config.preference else config.place(ring)
 
     def adopt(self, ring: Membership) -> None:
         """Switch to a new ring and compute which partitions must move."""
         self.ring = ring
-        self.preference = self._placed(ring)
+        self.preference = self._place(ring)
         self.moved = frozenset()
-        if changing(ring):
-            old = self._placed(before(ring))
+        if is_changing(ring):
+            old = self._place(before_change(ring))
             self.moved = frozenset(p for p, n in self.preference.items() if set(n) != set(old[p]))
 
-    def viable(self, ring: Membership, up: Collection[int]) -> bool:
+    def is_viable(self, ring: Membership, up: Collection[int]) -> bool:
         """Return whether every partition would have a majority of nodes in `up` under `ring`."""
-        placed = self._placed(ring).values()
+        placed = self._place(ring).values()
         return all(sum(node in up for node in r) > len(r) // 2 for r in placed)
 
     def version(self, state: PartitionState) -> int:
@@ -343,24 +347,24 @@ class ReplicaPlacement:
         """Return the quorum of a partition according to this node's latest seal."""
         if not state.sealed:
             return Quorum(self.preference[state.partition])
-        return self.named(state.partition, state.replicas, state.before)
+        return self.sealed_quorum(state.partition, state.replicas, state.old_replicas)
 
-    def named(
-        self, partition: int, replicas: tuple[int, ...], before: tuple[int, ...] = ()
+    def sealed_quorum(
+        self, partition: int, replicas: tuple[int, ...], old_replicas: tuple[int, ...] = ()
     ) -> Quorum:
         """Return the quorum of a seal that names these replicas, or the initial one if it names
         none.
         """
         if not replicas:
-            return Quorum(self._founders[partition])
-        return Quorum(self.ranked(partition, replicas), before)
+            return Quorum(self._initial_placement[partition])
+        return Quorum(self.ranked(partition, replicas), old_replicas)
 
     def ranked(self, partition: int, replicas: tuple[int, ...]) -> tuple[int, ...]:
         """Sort replicas by the ring's preference, with nodes that the ring does not assign last."""
-        wanted = self.preference[partition]
-        if replicas == wanted:
+        preferred = self.preference[partition]
+        if replicas == preferred:
             return replicas
-        rank = {node: i for i, node in enumerate(wanted)}
+        rank = {node: i for i, node in enumerate(preferred)}
         return tuple(sorted(replicas, key=lambda node: (rank.get(node, len(rank)), node)))
 
     def rank(self, state: PartitionState, node: int) -> int:
@@ -382,39 +386,39 @@ class Peer:
         """The peer's current incarnation. Messages from earlier ones are ignored."""
         self.beat = 0
         """The round number of the peer's latest heartbeat."""
-        self.full_ms = 0
+        self.uncapped_ms = 0
         """The last `ClusterClock.uncapped_ms` that the peer reported."""
-        self.heard_ms: int | None = None
+        self.last_seen_ms: int | None = None
         self.alive_since_ms = 0
-        self.hears_me = False
+        self.knows_my_incarnation = False
         """Whether the peer's last heartbeat named this node's incarnation, which proves that it was
         sent after this node started.
         """
         self.ring = 0
         """The ring version in the peer's last heartbeat."""
-        self.outlived = False
+        self.ignores_me = False
         """Whether the peer knows a later incarnation of this node and therefore ignores this one.
         """
-        self.beats: dict[int, tuple[int, tuple[tuple[int, int], ...]]] = {}
+        self.pending_heartbeats: dict[int, tuple[int, tuple[tuple[int, int], ...]]] = {}
         """Unanswered heartbeats by round: the send time and the (partition, epoch) pairs."""
 
-    def alive(self, now_ms: int, within_ms: int) -> bool:
+    def is_alive(self, now_ms: int, within_ms: int) -> bool:
         """Return whether the peer sent a message within the last `within_ms`."""
-        return self.heard_ms is not None and now_ms - self.heard_ms <= within_ms
+        return self.last_seen_ms is not None and now_ms - self.last_seen_ms <= within_ms
 
-    def reborn(self, incarnation: int) -> None:
+    def reset(self, incarnation: int) -> None:
         """Forget what the peer reported before it restarted."""
         self.incarnation = incarnation
         self.beat = 0
-        self.hears_me = False
+        self.knows_my_incarnation = False
         self.ring = 0
-        self.heard_ms = None
+        self.last_seen_ms = None
 
-    def sent(self, beat: int, named: tuple[tuple[int, int], ...], now_ms: int) -> None:
+    def record_heartbeat(self, beat: int, leases: tuple[tuple[int, int], ...], now_ms: int) -> None:
         """Remember a heartbeat that asks the peer to renew these (partition, epoch) leases."""
-        self.beats[beat] = (now_ms, named)
-        if len(self.beats) > BEATS_KEPT:
-            del self.beats[next(iter(self.beats))]
+        self.pending_heartbeats[beat] = (now_ms, leases)
+        if len(self.pending_heartbeats) > MAX_PENDING_HEARTBEATS:
+            del self.pending_heartbeats[next(iter(self.pending_heartbeats))]
 
 
 class DeferredReply(Struct, frozen=True):
@@ -458,60 +462,60 @@ class Step:
         self.placement = placement
         self.peers = peers
         self.clock = clock
-        self.born_ms = now_ms
+        self.started_ms = now_ms
         self.now_ms = now_ms
-        self.fx = Effects()
+        self.effects = Effects()
         self.batch = 0
         self.durable = 0
         self.beat = 0
         """The number of heartbeat rounds sent."""
         self.leaving = False
         """Whether the node is handing over its partitions and must not run in elections."""
-        self.waiting: deque[tuple[int, DeferredReply | OwnWrite]] = deque()
+        self.deferred: deque[tuple[int, DeferredReply | OwnWrite]] = deque()
         """Deferred actions, each with the batch number that it waits for."""
-        self._chance = config.seed & WORD
+        self._random_state = config.seed & UINT64_MASK
 
     def persist(self, record: LogRecord, state: PartitionState | None = None) -> None:
         """Add a record to this step's batch, and apply it to `state` if one is given."""
-        fx = self.fx
-        if not fx.batch:
+        effects = self.effects
+        if not effects.batch:
             self.batch += 1
-            fx.batch = self.batch
-        fx.persist.append(record)
+            effects.batch = self.batch
+        effects.persist.append(record)
         if state is not None:
-            gone = state.apply(record)
-            if gone:
-                fx.forget.append((state.partition, gone))
+            removed = state.apply(record)
+            if removed:
+                effects.forget.append((state.partition, removed))
 
     def send(self, to: int, message: PeerMessage) -> None:
         """Queue a message that does not need to wait for the disk."""
-        self.fx.send.append((to, message))
+        self.effects.send.append((to, message))
 
-    def later(self, item: DeferredReply | OwnWrite) -> None:
+    def defer(self, item: DeferredReply | OwnWrite) -> None:
         """Hold back an action until everything persisted so far is durable."""
-        self.waiting.append((self.batch, item))
+        self.deferred.append((self.batch, item))
 
-    def note(self, name: str, partition: int, epoch: int, detail: str = "") -> None:
+    def emit(self, name: str, partition: int, epoch: int, detail: str = "") -> None:
         """Report an event for operators."""
-        self.fx.notes.append(Note(name, partition, epoch, detail))
+        self.effects.events.append(CoreEvent(name, partition, epoch, detail))
 
-    def heard(self, node: int, within_ms: int) -> bool:
+    def seen_within(self, node: int, within_ms: int) -> bool:
         """Return whether `node` is a peer that sent a message within the last `within_ms`."""
         peer = self.peers.get(node)
-        return peer is not None and peer.alive(self.now_ms, within_ms)
+        return peer is not None and peer.is_alive(self.now_ms, within_ms)
 
     def is_up(self, node: int) -> bool:
         """Return whether a peer sent a message within the last lease period."""
-        return self.heard(node, self.config.lease_ms)
+        return self.seen_within(node, self.config.lease_ms)
 
-    def word(self) -> int:
+    def random_bits(self) -> int:
         """Return 64 random bits from the seeded splitmix64 generator (Steele, Lea, Flood 2014)."""
-        self._chance = (self._chance + 0x9E3779B97F4A7C15) & WORD
-        z = self._chance
-        z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & WORD
-        z = ((z ^ (z >> 27)) * 0x94D049BB133111EB) & WORD
+        self._random_state = (self._random_state + 0x9E3779B97F4A7C15) & UINT64_MASK
+        z = self._random_state
+        z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & UINT64_MASK
+        z = ((z ^ (z >> 27)) * 0x94D049BB133111EB) & UINT64_MASK
         return z ^ (z >> 31)
 
-    def below(self, limit: int) -> int:
+    def random_below(self, limit: int) -> int:
         """Return an approximately uniform random integer from 0 to `limit` - 1."""
-        return self.word() % limit
+        return self.random_bits() % limit

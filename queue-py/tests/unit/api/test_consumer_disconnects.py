@@ -10,18 +10,18 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from message_queue.core.operations import Answer, Produce, Results
+from message_queue.core.operations import AckStatuses, Produce, Response
 from message_queue.vendor.nodekit.http.server import IDLE_TIMEOUT_S
 from queue_support.fake_node import Served, Wire, connected, serving, until
 from queue_support.http_requests import HEAD, NEXT, PLAIN, WAIT, ack, get, post, produce
 
-STORED = Answer(201, b'{"id":"i","queue":"wait","status":"created"}')
-SETTLED = Answer(200, msgspec.msgpack.encode(Results((200,))))
+STORED = Response(201, b'{"id":"i","queue":"wait","status":"created"}')
+SETTLED = Response(200, msgspec.msgpack.encode(AckStatuses((200,))))
 READY = get(b"/consume?queue=ready")
 POLL = get(b"/consume?queue=wait&wait_ms=20000")
 
 
-async def _begun(served: Served, wire: Wire, request: bytes) -> Callable[[Answer], None]:
+async def _begun(served: Served, wire: Wire, request: bytes) -> Callable[[Response], None]:
     """Send a request that waits; what answers it."""
     wire.writer.write(request)
     async with asyncio.timeout(20):
@@ -92,7 +92,7 @@ async def test_a_message_granted_in_the_moment_of_hanging_up_goes_back(tmp_path:
             answer = await _begun(served, wire, POLL)
             transport = served.clients[0].transport
             assert transport is not None
-            answer(Answer(200))
+            answer(Response(200))
             transport.abort()  # nobody was told yet
             assert served.node.polls == 1
             await until(lambda: not served.node.polls)

@@ -3,9 +3,15 @@ client that fetches ahead says when it does (`Extend.begun`)."""
 
 from __future__ import annotations
 
-from message_queue.core.delivery.in_flight import decode_leases, encode_leases, singly
+from message_queue.core.delivery.in_flight import decode_leases, encode_leases, flatten_entries
 from message_queue.core.delivery.invariants import check
-from message_queue.core.delivery.message import MAX_LEASE_MS, Entry, Receipt, Settings, Verdict
+from message_queue.core.delivery.message import (
+    MAX_LEASE_MS,
+    MessageEntry,
+    Receipt,
+    Settings,
+    Verdict,
+)
 from message_queue.core.delivery.partition_queues import PartitionQueues
 
 EPOCH = 3
@@ -18,11 +24,11 @@ class Bench:
     def __init__(self) -> None:
         self.sut = PartitionQueues(EPOCH)
         self.sut.configure("q", Settings(max_deliveries=3, dead_letter="d"), 0)
-        self.sut.put(Entry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+        self.sut.put(MessageEntry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
         self.now = 0
 
-    def take(self, *, prefetch: bool = True) -> Entry:
-        [entry] = singly(self.sut.take("q", 1, LEASE, self.now, prefetch))
+    def take(self, *, prefetch: bool = True) -> MessageEntry:
+        [entry] = flatten_entries(self.sut.take("q", 1, LEASE, self.now, prefetch))
         check(self.sut)
         return entry
 
@@ -31,7 +37,7 @@ class Bench:
         self.sut.tick(self.now)
         check(self.sut)
 
-    def begin(self, entry: Entry) -> Verdict:
+    def begin(self, entry: MessageEntry) -> Verdict:
         receipt = Receipt(entry.epoch, entry.attempt)
         return self.sut.extend(1, receipt, LEASE, self.now, begun=True)
 
@@ -43,7 +49,7 @@ class Bench:
 def test_what_waited_at_a_client_that_vanished_was_not_attempted() -> None:
     bench = Bench()
     for _ in range(10):
-        assert bench.take().seen == 1
+        assert bench.take().counted_attempts == 1
         bench.lapse()
     assert not bench.dead
 
@@ -52,7 +58,9 @@ def test_work_that_had_begun_when_its_client_vanished_was_an_attempt() -> None:
     bench = Bench()
     for attempt in (1, 2, 3):
         entry = bench.take()
-        assert (entry.seen, entry.suspect) == (attempt, attempt == 3), "the last chance is told"
+        assert (entry.counted_attempts, entry.suspect) == (attempt, attempt == 3), (
+            "the last chance is told"
+        )
         assert bench.begin(entry) is Verdict.DONE
         assert not bench.dead
         bench.lapse()
@@ -71,7 +79,7 @@ def test_work_can_begin_under_the_longest_lease_until_that_is_over() -> None:
 def test_who_does_not_fetch_ahead_has_begun() -> None:
     bench = Bench()
     for attempt in (1, 2, 3):
-        assert bench.take(prefetch=False).seen == attempt
+        assert bench.take(prefetch=False).counted_attempts == attempt
         bench.lapse()
     assert bench.dead
 
@@ -100,7 +108,7 @@ def test_a_lease_that_is_taken_up_again_can_be_released_or_end_again() -> None:
         else:
             bench.lapse()
         check(bench.sut)
-        assert entry.seen == 0
+        assert entry.counted_attempts == 0
 
 
 def test_what_was_given_back_cannot_be_taken_up_again() -> None:
@@ -123,11 +131,11 @@ def test_a_successor_counts_as_its_predecessor_would() -> None:
         leases = decode_leases(encode_leases(bench.sut.delivered.values(), bench.sut.in_flight))
         later = Bench()
         later.sut = PartitionQueues(EPOCH + 1)
-        later.sut.put(Entry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+        later.sut.put(MessageEntry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
         for lease in leases:
             later.sut.restore_lease(lease, 0)
         later.lapse()
-        assert later.take().seen == seen
+        assert later.take().counted_attempts == seen
 
 
 def test_a_successor_that_knows_no_lease_lets_its_holder_go_on() -> None:

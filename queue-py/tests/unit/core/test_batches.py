@@ -9,11 +9,13 @@ from array import array
 import msgspec
 
 from message_queue.core.delivery.backlog import IndexEntry
-from message_queue.core.delivery.in_flight import InFlightBatch, singly
+from message_queue.core.delivery.in_flight import InFlightBatch, flatten_entries
 from message_queue.core.delivery.invariants import check
-from message_queue.core.delivery.machine import SHARED_MS, PartitionMachine
+from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import MessageMeta, decode_meta
-from message_queue.core.delivery.partition_queues import QUEUE_BYTES, PartitionQueues
+from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.delivery.proposals import META_SHARING_MS
+from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.ids import message_id, pack_lsn
 from message_queue.core.operations import ONE_ACKED, NewMessage, Produce, Settle
 from message_queue.core.replication import AckDraft, RunDraft
@@ -34,7 +36,7 @@ def store(
 
 
 def take(sut: PartitionQueues, most: int, now: int = 0) -> list[int]:
-    taken = singly(sut.take("q", most, 100, now))
+    taken = flatten_entries(sut.take("q", most, 100, now))
     check(sut)
     assert [entry.body for entry in taken] == [body(entry.lsn) for entry in taken]
     return [entry.lsn for entry in taken]
@@ -83,7 +85,7 @@ def test_a_purge_of_waiting_messages_gives_their_memory_back() -> None:
     lsns, waiting, _ = sut.purge("q", RUN, 1000)
     assert waiting is not None
     assert not lsns
-    sut.purged(waiting)
+    sut.commit_purged(waiting)
     check(sut)
     assert sut.memory_bytes == QUEUE_BYTES
 
@@ -116,7 +118,7 @@ def test_a_full_memory_keeps_what_only_the_other_disks_have_until_this_one_has_i
     first, *others = sut.take("q", 2 * RUN, 100, 0)
     assert isinstance(first, InFlightBatch)
     assert (first.first, first.count, first.bodies) == (1, RUN, None), "from disk"
-    assert [entry.body for entry in singly(others)] == [body(lsn) for lsn in range(21, 41)]
+    assert [entry.body for entry in flatten_entries(others)] == [body(lsn) for lsn in range(21, 41)]
     index_view.upto = 10 * RUN
     store(sut, 1 + 3 * RUN, keep=False)
     assert list(sut.waiting_batches.lsns()) == []
@@ -136,10 +138,10 @@ def runs_of(machine: PartitionMachine) -> list[int]:
 
 def test_what_many_clients_send_one_by_one_within_milliseconds_becomes_one_run() -> None:
     machine = PartitionMachine(1, 1, lambda _: False)
-    for ms in range(SHARED_MS + 1):
+    for ms in range(META_SHARING_MS + 1):
         produced(machine, 100 + ms, b"%d" % ms)
-    produced(machine, 101 + SHARED_MS, b"the next one")
-    assert runs_of(machine) == [SHARED_MS + 1, 1]
+    produced(machine, 101 + META_SHARING_MS, b"the next one")
+    assert runs_of(machine) == [META_SHARING_MS + 1, 1]
 
 
 def test_a_delay_and_a_lifetime_are_counted_from_the_moment_of_their_own_request() -> None:

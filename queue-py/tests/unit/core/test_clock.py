@@ -5,9 +5,9 @@ from __future__ import annotations
 from message_queue.core.messages import ClockRecord, Heartbeat
 from message_queue.core.replication import ReplicationConfig, Replicator
 from message_queue.core.replication.clock import (
-    GAP_MS,
-    JUMP_MS,
-    SET_MS,
+    MAX_STEP_MS,
+    MIN_JUMP_MS,
+    MIN_VALID_WALL_MS,
     ClusterClock,
     stopped_ms,
 )
@@ -45,7 +45,7 @@ def test_clocks_that_tick_at_different_moments_of_a_millisecond_do_not_push_each
         # Whoever's clock has just ticked tells the others, which is heard at once.
         for clock in clocks:
             for other in clocks:
-                clock.hear(other.ms)
+                clock.observe(other.ms)
     assert all(clock.ms - BORN_MS <= 1_000 for clock in clocks)
 
 
@@ -55,20 +55,20 @@ def test_a_jump_is_told_once_and_small_ones_when_they_add_up() -> None:
     assert sut.tick(10).jumped_ms == 0
     told = [
         sut.receive_all(1, 1, beat(2 + n, BORN_MS + 5_011 + n), 10).jumped_ms
-        for n in range(1, JUMP_MS + 1)
+        for n in range(1, MIN_JUMP_MS + 1)
     ]
-    assert told == [0] * (JUMP_MS - 1) + [JUMP_MS]
+    assert told == [0] * (MIN_JUMP_MS - 1) + [MIN_JUMP_MS]
 
 
 def test_what_a_paused_node_missed_comes_from_its_peers_and_a_first_time_is_no_jump() -> None:
     clock = ClusterClock(0, 0)
-    clock.hear(BORN_MS + 1)
+    clock.observe(BORN_MS + 1)
     assert clock.take_jump() == 0
     clock.advance(10_000)
-    assert clock.ms == BORN_MS + GAP_MS
-    clock.hear(BORN_MS + 10_001)
-    assert clock.take_jump() == 10_000 - GAP_MS
-    clock.hear(BORN_MS)
+    assert clock.ms == BORN_MS + MAX_STEP_MS
+    clock.observe(BORN_MS + 10_001)
+    assert clock.take_jump() == 10_000 - MAX_STEP_MS
+    clock.observe(BORN_MS)
     assert clock.ms == BORN_MS + 10_000
 
 
@@ -86,16 +86,18 @@ def test_time_for_which_all_stood_still_goes_by_and_one_wrong_clock_moves_nothin
     ):
         clocks = [ClusterClock(BORN_MS, 0, missed) for missed in claims]
         for clock in clocks:
-            clock.agree([other.full_ms for other in clocks if other is not clock], 2)
+            clock.apply_missed_time(
+                [other.uncapped_ms for other in clocks if other is not clock], 2
+            )
         latest = max(clock.ms for clock in clocks)
         for clock in clocks:
-            clock.hear(latest)
+            clock.observe(latest)
             assert abs(clock.ms - BORN_MS - agreed) <= 2
 
 
 def test_who_hears_too_few_counts_nothing_that_it_missed() -> None:
     clock = ClusterClock(BORN_MS, 0, HOUR_MS)
-    clock.agree([BORN_MS + HOUR_MS], 3)
+    clock.apply_missed_time([BORN_MS + HOUR_MS], 3)
     assert clock.ms == BORN_MS
 
 
@@ -104,19 +106,19 @@ def test_a_cluster_whose_machines_slept_goes_on_with_the_time_on_the_wall() -> N
     sut = replicator()
     sut.tick(10)
     effects = sut.tick(HOUR_MS)
-    assert sut.cluster_ms(HOUR_MS) == BORN_MS + GAP_MS + 10
-    asleep = Heartbeat(1, 1, BORN_MS + GAP_MS + 10, (), (), 1, (), BORN_MS + HOUR_MS)
+    assert sut.cluster_ms(HOUR_MS) == BORN_MS + MAX_STEP_MS + 10
+    asleep = Heartbeat(1, 1, BORN_MS + MAX_STEP_MS + 10, (), (), 1, (), BORN_MS + HOUR_MS)
     effects = sut.receive_all(1, 1, (asleep,), HOUR_MS)
     effects = sut.tick(HOUR_MS + 10)
     assert sut.cluster_ms(HOUR_MS + 10) - BORN_MS - HOUR_MS in range(-1, 11)
-    assert HOUR_MS - GAP_MS - 30 <= effects.jumped_ms <= HOUR_MS - GAP_MS
+    assert HOUR_MS - MAX_STEP_MS - 30 <= effects.jumped_ms <= HOUR_MS - MAX_STEP_MS
 
 
 def test_how_long_a_node_was_stopped_is_what_its_clocks_agree_on() -> None:
-    kept = ClockRecord(5, monotonic_ms=10 * HOUR_MS, wall_ms=SET_MS + HOUR_MS)
+    kept = ClockRecord(5, monotonic_ms=10 * HOUR_MS, wall_ms=MIN_VALID_WALL_MS + HOUR_MS)
 
     def stopped(monotonic_h: float, wall_h: float, *, alone: bool = False) -> float:
-        now_ms = int(monotonic_h * HOUR_MS), int(SET_MS + wall_h * HOUR_MS)
+        now_ms = int(monotonic_h * HOUR_MS), int(MIN_VALID_WALL_MS + wall_h * HOUR_MS)
         return stopped_ms(kept, *now_ms, alone=alone) / HOUR_MS
 
     assert stopped(12, 3) == 2
@@ -126,6 +128,6 @@ def test_how_long_a_node_was_stopped_is_what_its_clocks_agree_on() -> None:
     # It was started anew: the wall clock alone knows, and the majority's clocks judge.
     assert stopped(0.5, 9) == 8
     assert stopped(0.5, 9, alone=True) == 0.5
-    assert stopped_ms(ClockRecord(5), HOUR_MS, SET_MS + HOUR_MS, alone=False) == 0
+    assert stopped_ms(ClockRecord(5), HOUR_MS, MIN_VALID_WALL_MS + HOUR_MS, alone=False) == 0
     never_set = ClockRecord(5, monotonic_ms=HOUR_MS, wall_ms=HOUR_MS)
-    assert stopped_ms(never_set, 1, SET_MS + HOUR_MS, alone=False) == 0
+    assert stopped_ms(never_set, 1, MIN_VALID_WALL_MS + HOUR_MS, alone=False) == 0

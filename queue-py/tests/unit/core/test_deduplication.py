@@ -3,10 +3,11 @@ queue meanwhile: it stores nothing."""
 
 from __future__ import annotations
 
-from message_queue.core.delivery.machine import PartitionMachine, repeats
+from message_queue.core.delivery.dedupe import is_all_duplicates
+from message_queue.core.delivery.machine import PartitionMachine
 from message_queue.core.delivery.message import DEDUPE_WINDOW_MS
 from message_queue.core.ids import pack_lsn
-from message_queue.core.operations import Answer, Configure, NewMessage, Produce, Purge
+from message_queue.core.operations import Configure, NewMessage, Produce, Purge, Response
 from message_queue.core.replication import AckDraft, RunDraft
 
 EPOCH = 130
@@ -22,7 +23,7 @@ class Bench:
         self.machine = PartitionMachine(5, EPOCH, lambda lsn: lsn <= pack_lsn(EPOCH, self.issued))
         self.acked = 0
 
-    def produce(self, token: int, *ids: str | None, batch: bool = False) -> Answer | None:
+    def produce(self, token: int, *ids: str | None, batch: bool = False) -> Response | None:
         messages = tuple(NewMessage(b"1", dedupe_id=name) for name in ids)
         op = Produce("q", messages, batch or len(ids) > 1)
         return self.machine.produce(token, op, NOW, WALL)
@@ -36,14 +37,14 @@ class Bench:
                 self.acked += sum(last - low + 1 for _, low, last in draft.targets)
         self.machine.proposed(batched, first, NOW)
 
-    def store(self) -> dict[int, Answer | None]:
+    def store(self) -> dict[int, Response | None]:
         self.propose()
         self.machine.committed(self.issued, NOW)
         finished, self.machine.finished = self.machine.finished, []
         return dict(finished)
 
 
-def status(answer: Answer | None) -> int:
+def status(answer: Response | None) -> int:
     assert answer is not None
     return answer.status
 
@@ -88,11 +89,13 @@ def test_only_what_is_new_in_a_batch_needs_room() -> None:
 def test_what_repeats_is_known_without_storing() -> None:
     bench = Bench()
     op = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
-    assert not repeats(op, bench.machine.window, NOW)
+    assert not is_all_duplicates(op, bench.machine.window, NOW)
     bench.produce(1, "k")
-    assert repeats(op, bench.machine.window, NOW)
-    assert not repeats(Produce("q", (*op.messages, NewMessage(b"2"))), bench.machine.window, NOW)
-    assert not repeats(Produce("other", op.messages), bench.machine.window, NOW)
+    assert is_all_duplicates(op, bench.machine.window, NOW)
+    assert not is_all_duplicates(
+        Produce("q", (*op.messages, NewMessage(b"2"))), bench.machine.window, NOW
+    )
+    assert not is_all_duplicates(Produce("other", op.messages), bench.machine.window, NOW)
 
 
 def test_a_purge_leaves_the_dedupe_id_of_a_message_that_it_did_not_reach() -> None:
@@ -120,5 +123,5 @@ def test_a_jump_of_cluster_time_takes_nothing_from_the_window() -> None:
     jump_ms = 10 * DEDUPE_WINDOW_MS
     bench.machine.postpone(jump_ms)
     again = Produce("q", (NewMessage(b"1", dedupe_id="k"),))
-    assert repeats(again, bench.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS - 1)
-    assert not repeats(again, bench.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS)
+    assert is_all_duplicates(again, bench.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS - 1)
+    assert not is_all_duplicates(again, bench.machine.window, NOW + jump_ms + DEDUPE_WINDOW_MS)

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from message_queue.core.delivery.in_flight import singly
+from message_queue.core.delivery.in_flight import flatten_entries
 from message_queue.core.delivery.invariants import check
-from message_queue.core.delivery.message import MAX_LEASE_MS, Entry, Receipt, Settings, Verdict
+from message_queue.core.delivery.message import (
+    MAX_LEASE_MS,
+    MessageEntry,
+    Receipt,
+    Settings,
+    Verdict,
+)
 from message_queue.core.delivery.partition_queues import PartitionQueues
 
 EPOCH = 3
@@ -20,13 +26,13 @@ def machine(*lsns: int, **fields: Any) -> PartitionQueues:
 
 
 def put(sut: PartitionQueues, lsn: int, now: int = 0, **fields: Any) -> None:
-    entry = Entry(lsn=lsn, queue="q", body=b"1", body_bytes=1, enqueued_ms=now, **fields)
+    entry = MessageEntry(lsn=lsn, queue="q", body=b"1", body_bytes=1, enqueued_ms=now, **fields)
     sut.put(entry, now)
     check(sut)
 
 
 def take(sut: PartitionQueues, most: int = 10, lease: int = 100, now: int = 0) -> list[int]:
-    taken = [entry.lsn for entry in singly(sut.take("q", most, lease, now))]
+    taken = [entry.lsn for entry in flatten_entries(sut.take("q", most, lease, now))]
     check(sut)
     return taken
 
@@ -35,7 +41,9 @@ def granted(sut: PartitionQueues) -> dict[int, list[int]]:
     grants, endings = sut.drain()
     assert not endings
     check(sut)
-    return {grant.token: [entry.lsn for entry in singly(grant.entries)] for grant in grants}
+    return {
+        grant.token: [entry.lsn for entry in flatten_entries(grant.entries)] for grant in grants
+    }
 
 
 def test_a_group_waits_while_its_head_is_in_flight_whatever_arrives() -> None:
@@ -46,7 +54,7 @@ def test_a_group_waits_while_its_head_is_in_flight_whatever_arrives() -> None:
     assert take(sut) == [3]
     assert sut.settle(1, None) is Verdict.DONE
     assert take(sut) == [], "the ack is not stored yet"
-    sut.gone_all([(1, 1)], 0)
+    sut.remove_all([(1, 1)], 0)
     assert take(sut) == [2]
 
 
@@ -60,7 +68,7 @@ def test_a_group_waits_for_its_delayed_and_for_its_returned_head() -> None:
     assert take(sut, now=60) == []
     sut.tick(90)
     assert take(sut, now=90) == [1]
-    sut.gone_all([(1, 1)], 90)
+    sut.remove_all([(1, 1)], 90)
     assert take(sut, now=90) == [2]
 
 
@@ -114,7 +122,7 @@ def test_a_delivery_that_reached_nobody_was_no_attempt() -> None:
     take(sut)
     sut.release(1, Receipt(EPOCH, 1), 0)
     check(sut)
-    assert sut.entries[1].seen == 0
+    assert sut.entries[1].counted_attempts == 0
     take(sut)
     sut.release(1, Receipt(EPOCH, 99), 0)
     assert take(sut) == [], "a receipt of another delivery releases nothing"
@@ -131,7 +139,7 @@ def test_a_lease_is_extended_up_to_twelve_hours_in_all() -> None:
 
 def test_a_jump_of_the_clock_ends_no_lease_but_delays() -> None:
     sut = machine(1, 2)
-    assert take(sut, most=1, lease=100) == [1]
+    assert take(sut, limit=1, lease=100) == [1]
     put(sut, 3, ready_at_ms=500)
     sut.postpone(1_000)  # cluster time jumped from 0 to 1000
     sut.tick(1_099)
@@ -170,10 +178,10 @@ def test_without_a_place_for_dead_letters_a_message_is_delivered_on() -> None:
 def test_thousands_of_settled_messages_leave_nothing_behind() -> None:
     sut = machine()
     for lsn in range(1, 5_001):
-        sut.put(Entry(lsn=lsn, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
-        [entry] = singly(sut.take("q", 1, 30_000, 0))
+        sut.put(MessageEntry(lsn=lsn, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+        [entry] = flatten_entries(sut.take("q", 1, 30_000, 0))
         sut.settle(entry.lsn, None)
-        sut.gone_all([(entry.lsn, entry.lsn)], 0)
+        sut.remove_all([(entry.lsn, entry.lsn)], 0)
     check(sut)
     assert sut.length("q") == 0
     assert len(sut.timers.all()) <= 1_100, "stale timers are trimmed"

@@ -7,12 +7,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from message_queue.core.ids import (
-    delivery_text,
+    format_batch_receipt,
     id_bytes,
     ids_of,
     message_id,
     pack_lsn,
-    parse_delivery,
+    parse_batch_receipt,
     parse_id,
     parse_ids,
     unpack_lsn,
@@ -60,7 +60,7 @@ def test_ids_that_lie_far_apart_get_no_tables(
     monkeypatch: pytest.MonkeyPatch, together: int
 ) -> None:
     """A thousand tables would stop the node for 150 ms."""
-    monkeypatch.delattr("message_queue.core.ids._names_in")
+    monkeypatch.delattr("message_queue.core.ids._parse_table")
     names = [(1, pack_lsn(1, 256 * (1 + n // together) + n % together)) for n in range(1000)]
     assert parse_ids([message_id(*name) for name in names]) == names
 
@@ -83,14 +83,14 @@ def test_a_delivery_is_named_and_no_other_text_names_it(
     partition: int, named: list[tuple[tuple[int, int], int, int, int]]
 ) -> None:
     runs = [(pack_lsn(*lsn), count, epoch, attempt) for lsn, count, epoch, attempt in named]
-    text = delivery_text(partition, runs)
-    assert parse_delivery(text) == (partition, runs)
+    text = format_batch_receipt(partition, runs)
+    assert parse_batch_receipt(text) == (partition, runs)
     for at in range(len(text)):
         for other in "0f-.+_ x":
             changed = text[:at] + other + text[at + 1 :]
-            assert changed == text or parse_delivery(changed) is None
-    assert parse_delivery(text.upper()) in (None, (partition, runs))
-    assert parse_delivery(f"{text}.{delivery_text(partition ^ 1, runs)}") is None
+            assert changed == text or parse_batch_receipt(changed) is None
+    assert parse_batch_receipt(text.upper()) in (None, (partition, runs))
+    assert parse_batch_receipt(f"{text}.{format_batch_receipt(partition ^ 1, runs)}") is None
 
 
 def test_a_changed_character_is_noticed() -> None:

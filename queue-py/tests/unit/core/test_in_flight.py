@@ -9,19 +9,20 @@ from message_queue.core.delivery.in_flight import (
     InFlightBatch,
     decode_leases,
     encode_leases,
+    flatten_entries,
     receipts_of,
-    singly,
 )
 from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.message import (
-    Ended,
     MessageMeta,
     Receipt,
+    RemovalReason,
     Settings,
     State,
     Verdict,
 )
-from message_queue.core.delivery.partition_queues import QUEUE_BYTES, PartitionQueues
+from message_queue.core.delivery.partition_queues import PartitionQueues
+from message_queue.core.delivery.queue_table import QUEUE_BYTES
 
 EPOCH = 3
 COUNT = 20
@@ -44,7 +45,7 @@ def machine(epoch: int = EPOCH, first: int = 1, **settings: int) -> PartitionQue
 
 
 def take(sut: PartitionQueues, now: int = 0, most: int = COUNT) -> list[int]:
-    taken = singly(sut.take("q", most, 100, now))
+    taken = flatten_entries(sut.take("q", most, 100, now))
     check(sut)
     assert all(entry.body == body(entry.lsn) for entry in taken)
     return [entry.lsn for entry in taken]
@@ -55,7 +56,7 @@ def test_what_is_in_flight_can_be_read_and_stays_as_it_is() -> None:
     sut.take("q", COUNT - 5, 100, 0)
     sut.settle_span(1, 3, "3.1")
     working = frozenset({State.LEASED, State.SETTLING})
-    seen = singly(sut.browse_held("q", working, 100))
+    seen = flatten_entries(sut.browse_held("q", working, 100))
     assert [entry.lsn for entry in seen] == list(range(1, COUNT - 4))
     assert sut.browse_held("q", frozenset({State.DELAYED}), 100) == []
     assert sut.browse_held("another", working, 100) == []
@@ -72,7 +73,7 @@ def test_what_is_delivered_together_is_one_lease_and_settled_in_one_step() -> No
     assert sut.settle_span(1, COUNT, "3.1") == [(1, COUNT, DONE)]
     assert sut.settle_span(1, COUNT, "3.1") == [(1, COUNT, SETTLING)]
     check(sut)
-    sut.gone_all([(1, COUNT)], 0)
+    sut.remove_all([(1, COUNT)], 0)
     check(sut)
     assert (sut.held, sut.memory_bytes, sut.counts("q").bytes) == (0, QUEUE_BYTES, 0)
 
@@ -82,7 +83,7 @@ def test_an_ack_of_some_leaves_the_others_leased_with_their_own_bodies_and_times
     take(sut)
     assert sut.settle_span(5, 8, "3.1") == [(5, 8, DONE)]
     check(sut)
-    sut.gone_all([(5, 8)], 0)
+    sut.remove_all([(5, 8)], 0)
     check(sut)
     assert take(sut, now=99) == []
     sut.tick(100)
@@ -115,12 +116,12 @@ def test_a_nack_or_an_extend_in_the_middle_takes_one_out() -> None:
     check(sut)
     assert sut.extend(9, Receipt(EPOCH, 1), 500, 0) is DONE
     check(sut)
-    assert take(sut, most=1) == [7]
+    assert take(sut, limit=1) == [7]
     sut.tick(100)
     # 7 is leased anew, 9 for longer.
     assert take(sut, now=100) == [*range(1, 7), 7, 8, *range(10, COUNT + 1)]
     sut.tick(500)
-    assert take(sut, now=500, most=30) == [*range(1, COUNT + 1)]
+    assert take(sut, now=500, limit=30) == [*range(1, COUNT + 1)]
 
 
 def test_a_batch_that_reached_nobody_was_no_attempt_and_its_receipt_is_good_for_nothing() -> None:
@@ -129,9 +130,9 @@ def test_a_batch_that_reached_nobody_was_no_attempt_and_its_receipt_is_good_for_
     sut.settle_span(3, 4, None)
     sut.release_all(spans, 0)
     check(sut)
-    again = singly(sut.take("q", COUNT, 100, 0))
+    again = flatten_entries(sut.take("q", COUNT, 100, 0))
     assert [entry.lsn for entry in again] == [1, 2, *range(5, COUNT + 1)]
-    assert {entry.seen for entry in again} == {1}
+    assert {entry.counted_attempts for entry in again} == {1}
     assert [verdict for *_, verdict in sut.settle_span(1, 2, "3.1")] == [OVERTAKEN] * 2
     assert not sut.drain()[1]
 
@@ -157,7 +158,7 @@ def test_who_waits_for_several_gets_several_when_a_batch_comes_back() -> None:
     sut.wait(7, "q", COUNT, 100)
     sut.tick(100)
     (grant,) = sut.drain()[0]
-    assert [entry.lsn for entry in singly(grant.entries)] == list(range(1, COUNT + 1))
+    assert [entry.lsn for entry in flatten_entries(grant.entries)] == list(range(1, COUNT + 1))
 
 
 def test_the_last_attempt_of_a_batch_ends_with_its_lease() -> None:
@@ -166,7 +167,7 @@ def test_the_last_attempt_of_a_batch_ends_with_its_lease() -> None:
     sut.tick(100)
     endings = sut.drain()[1]
     assert [(e.entry.lsn, e.reason) for e in endings] == [
-        (lsn, Ended.EXHAUSTED) for lsn in range(1, COUNT + 1)
+        (lsn, RemovalReason.EXHAUSTED) for lsn in range(1, COUNT + 1)
     ]
     check(sut)
 
@@ -178,7 +179,7 @@ def test_a_purge_ends_leased_batches_too() -> None:
     assert (spans, waiting) == ([(1, COUNT)], None)
     sut.tick(100)
     assert take(sut, now=100) == []
-    sut.gone_all([(1, COUNT)], 100)
+    sut.remove_all([(1, COUNT)], 100)
     assert sut.held == 0
 
 
@@ -206,7 +207,7 @@ def test_a_successor_honours_a_batch_to_its_end_and_takes_its_receipt() -> None:
     assert take(later, now=10) == [1, 2, 3, 4]
     assert later.settle_span(6, 8, "3.1") == [(6, 8, DONE)]
     later.tick(100)
-    assert take(later, now=100, most=30) == [5, *range(9, COUNT + 1)]
+    assert take(later, now=100, limit=30) == [5, *range(9, COUNT + 1)]
 
 
 def test_a_successor_that_lacks_some_of_a_batch_honours_the_rest() -> None:
@@ -216,7 +217,7 @@ def test_a_successor_that_lacks_some_of_a_batch_honours_the_rest() -> None:
     later = machine(EPOCH + 1, first=8)
     later.restore_lease(leases[0], 10)
     check(later)
-    assert take(later, now=10, most=30) == list(range(21, 28))
+    assert take(later, now=10, limit=30) == list(range(21, 28))
 
 
 def test_leases_of_more_messages_than_a_node_tells_of_are_not_taken_up() -> None:
@@ -233,12 +234,12 @@ def test_bodies_that_were_read_too_late_or_twice_are_not_kept() -> None:
     sut = machine()
     meta, bodies = MessageMeta("q", 0, 7), [body(lsn) for lsn in range(1, COUNT + 1)]
     before = sut.memory_bytes
-    assert not sut.fill("q", 1, meta, bodies), "they are here"
-    assert take(sut, most=16) == list(range(1, 17))
-    assert not sut.fill("q", 1, meta, bodies[:16]), "they were delivered"
-    assert not sut.fill("q", 15, meta, bodies[14:18]), "some of them were"
-    assert not sut.fill("other", 17, meta, bodies[16:])
+    assert not sut.cache_bodies("q", 1, meta, bodies), "they are here"
+    assert take(sut, limit=16) == list(range(1, 17))
+    assert not sut.cache_bodies("q", 1, meta, bodies[:16]), "they were delivered"
+    assert not sut.cache_bodies("q", 15, meta, bodies[14:18]), "some of them were"
+    assert not sut.cache_bodies("other", 17, meta, bodies[16:])
     check(sut)
     assert take(sut) == [17, 18, 19, 20]
-    sut.gone_all([(1, COUNT)], 0)
+    sut.remove_all([(1, COUNT)], 0)
     assert before > sut.memory_bytes == QUEUE_BYTES

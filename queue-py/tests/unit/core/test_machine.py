@@ -8,27 +8,27 @@ from typing import Any
 import msgspec
 import pytest
 
-from message_queue.core.delivery import machine as spans
-from message_queue.core.delivery.in_flight import encode_leases, singly
+from message_queue.core.delivery import proposals
+from message_queue.core.delivery.in_flight import encode_leases, flatten_entries
 from message_queue.core.delivery.invariants import check
+from message_queue.core.delivery.leasing import SLICE_SIZE
 from message_queue.core.delivery.machine import (
-    INTAKE_BYTES,
-    SETTINGS_KEY,
+    MAX_PRODUCE_BATCH_BYTES,
+    SETTINGS_PREFIX,
     PartitionMachine,
 )
-from message_queue.core.delivery.message import Entry, Receipt, dead_letter_queue
-from message_queue.core.delivery.partition_queues import SLICE
+from message_queue.core.delivery.message import MessageEntry, Receipt, dead_letter_queue
 from message_queue.core.ids import message_id, pack_lsn, parse_id
 from message_queue.core.operations import (
-    Answer,
     Configure,
     Extend,
     Nack,
     NewMessage,
     Produce,
     Purge,
+    Response,
     Settle,
-    results_decoder,
+    ack_statuses_decoder,
 )
 from message_queue.core.replication import AckDraft, Draft, PutDraft, RunDraft, SetDraft
 
@@ -54,7 +54,7 @@ class Bench:
         self.issued = 0
         self.now = 1_000
         self.token = 0
-        self.answers: dict[int, Answer | None] = {}
+        self.answers: dict[int, Response | None] = {}
         self.machine = machine or PartitionMachine(PARTITION, EPOCH, self.covers)
         self.proposed: list[tuple[Draft, ...]] = []
 
@@ -114,7 +114,7 @@ class Bench:
     def statuses(self, token: int) -> tuple[int, ...]:
         answer = self.answers[token]
         assert answer is not None
-        return results_decoder.decode(answer.body).statuses
+        return ack_statuses_decoder.decode(answer.body).statuses
 
     def body(self, token: int) -> dict[str, Any]:
         answer = self.answers[token]
@@ -127,8 +127,8 @@ class Bench:
         assert name.partition == PARTITION
         return name.lsn
 
-    def take(self, queue: str, most: int = 1, visibility_ms: int = 100) -> list[Entry]:
-        taken = singly(self.machine.queues.take(queue, most, visibility_ms, self.now))
+    def take(self, queue: str, most: int = 1, visibility_ms: int = 100) -> list[MessageEntry]:
+        taken = flatten_entries(self.machine.queues.take(queue, most, visibility_ms, self.now))
         self.drain()
         return taken
 
@@ -171,8 +171,11 @@ def test_a_produce_is_answered_and_delivered_only_when_stored() -> None:
 
 def test_what_gathers_goes_out_as_one_batch_bounded_in_bytes() -> None:
     bench = Bench()
-    tokens = [bench.produce("q", NewMessage(b'"' + b"x" * INTAKE_BYTES + b'"')) for _ in range(5)]
-    drafts, batched = bench.machine.take_batch(5 * INTAKE_BYTES // 2)
+    tokens = [
+        bench.produce("q", NewMessage(b'"' + b"x" * MAX_PRODUCE_BATCH_BYTES + b'"'))
+        for _ in range(5)
+    ]
+    drafts, batched = bench.machine.take_batch(5 * MAX_PRODUCE_BATCH_BYTES // 2)
     assert (len(drafts), len(batched)) == (2, 2)
     bench.machine.proposed(batched, 1, bench.now)
     bench.issued = 2
@@ -317,7 +320,7 @@ def test_a_refused_batch_asks_elsewhere_and_frees_its_dedupe_ids() -> None:
     bench = Bench()
     token = bench.produce("q", text("a", dedupe_id="d"))
     _, batched = bench.machine.take_batch(1 << 20)
-    bench.machine.refused(batched, bench.now)
+    bench.machine.rejected(batched, bench.now)
     bench.drain()
     assert bench.answers == {token: None}
     again = bench.produce("q", text("a", dedupe_id="d"))
@@ -330,7 +333,7 @@ def test_losing_the_ownership_says_what_is_known_and_no_more() -> None:
     flying = bench.produce("q", text("a"))
     bench.propose()
     waiting = bench.produce("q", text("b"))
-    bench.machine.lost(clean=False)
+    bench.machine.on_leadership_lost(clean=False)
     bench.drain()
     assert bench.answers[waiting] is None
     assert bench.body(flying)["http"] == 503
@@ -368,7 +371,7 @@ def test_settings_survive_a_failover_and_deletion_forgets_them() -> None:
     later.machine.purge(7, Purge("q", delete=True), later.now)
     later.store()
     assert later.body(7) == {"http": 200, "status": "deleted", "queue": "q", "messages": 1}
-    assert later.settings[SETTINGS_KEY + "q"] == b""
+    assert later.settings[SETTINGS_PREFIX + "q"] == b""
     assert not later.machine.queues.exists("q")
 
 
@@ -389,7 +392,7 @@ def test_a_purge_ends_everything_and_opens_the_dedupe_window() -> None:
     assert bench.body(again)["http"] == 201
 
 
-MANY = 5 * SLICE
+MANY = 5 * SLICE_SIZE
 KINDS: dict[str, Callable[[int], dict[str, Any]]] = {
     "mortal": lambda _: {"ttl_ms": 10**6},
     "delayed": lambda _: {"delay_ms": 10**6},
@@ -422,7 +425,11 @@ def test_a_large_purge_goes_in_slices_and_spares_what_comes_meanwhile(kind: str)
         check(bench.machine.queues)
     assert bench.body(77)["messages"] == MANY
     [grant] = bench.machine.grants
-    assert [entry.lsn for entry in singly(grant.entries)] == list(bench.held) == [bench.lsn(late)]
+    assert (
+        [entry.lsn for entry in flatten_entries(grant.entries)]
+        == list(bench.held)
+        == [bench.lsn(late)]
+    )
     assert bench.machine.queues.counts("q").bytes == len(text("new").body)
 
 
@@ -434,7 +441,7 @@ def test_a_purge_that_is_refused_midway_is_in_doubt(kind: str, stored: int) -> N
     for _ in range(stored):
         bench.propose()
         bench.commit()
-    bench.machine.refused(bench.machine.take_batch(1 << 20)[1], bench.now)
+    bench.machine.rejected(bench.machine.take_batch(1 << 20)[1], bench.now)
     bench.drain()
     assert bench.body(77)["definite"] is False if stored else bench.answers[77] is None
     check(bench.machine.queues)
@@ -451,14 +458,14 @@ def test_a_new_retention_ends_a_slice_a_tick_and_delivers_none_of_the_rest(kind:
     bench.store()
     taken = bench.take("q")
     queues.wait(78, "q", 10, None)
-    while bench.machine.due(bench.now):
-        assert queues.counts("q").in_flight < 2 * SLICE
+    while bench.machine.is_due(bench.now):
+        assert queues.counts("q").in_flight < 2 * SLICE_SIZE
         bench.propose()
         bench.commit()
         for _ in range(3):  # the disks are slower than the ticks
             bench.machine.tick(bench.now)
     bench.store()
-    taken += [entry for grant in bench.machine.grants for entry in singly(grant.entries)]
+    taken += [entry for grant in bench.machine.grants for entry in flatten_entries(grant.entries)]
     assert [entry.lsn for entry in taken] == list(bench.held) == [bench.lsn(late)]
     check(queues)
 
@@ -495,7 +502,7 @@ def test_expired_messages_are_removed_for_good() -> None:
     bench = Bench()
     bench.produce("q", text("a", ttl_ms=50))
     bench.store()
-    assert bench.machine.due(bench.now) is False
+    assert bench.machine.is_due(bench.now) is False
     bench.pass_ms(60)
     bench.store()
     assert bench.held == {}
@@ -544,19 +551,19 @@ def test_restore_reports_what_it_cannot_read_and_keeps_the_rest() -> None:
     lsn, (meta, body) = next(iter(bench.held.items()))
     machine = PartitionMachine(PARTITION, EPOCH + 1, lambda _: True)
     held = [(lsn, meta, len(body)), (lsn + 1, b"\xc1", 0)]
-    sentences = machine.restore(held, {SETTINGS_KEY + "q": b"{"}, b"", 0)
+    sentences = machine.restore(held, {SETTINGS_PREFIX + "q": b"{"}, b"", 0)
     assert len(sentences) == 2
     assert machine.queues.length("q") == 1
 
 
 def test_spans_are_sorted_and_joined() -> None:
     lsns = [pack_lsn(2, 5), pack_lsn(1, 2), pack_lsn(1, 1), pack_lsn(2, 6), pack_lsn(1, 9)]
-    assert spans.unpacked(spans.joined((lsn, lsn) for lsn in lsns)) == (
+    assert proposals.unpack_spans(proposals.merge_lsn_spans((lsn, lsn) for lsn in lsns)) == (
         (1, 1, 2),
         (1, 9, 9),
         (2, 5, 6),
     )
-    assert spans.unpacked(spans.joined([])) == ()
+    assert proposals.unpack_spans(proposals.merge_lsn_spans([])) == ()
 
 
 def test_attempts_that_were_passed_on_count_at_the_successor() -> None:

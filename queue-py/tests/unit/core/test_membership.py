@@ -10,28 +10,28 @@ from hypothesis import strategies as st
 
 from message_queue.core.messages import MAX_NODES, RING_PARTITION, Member, Membership
 from message_queue.core.placement.membership import (
-    Declined,
+    ChangeRejected,
     admit,
-    before,
-    changing,
-    departed,
+    before_change,
     dismiss,
     finish,
-    founding,
-    named,
+    has_departed,
+    initial_ring,
+    is_changing,
     nodes,
     placement,
+    with_announced,
 )
 from message_queue.core.placement.ring import PARTITIONS
-from message_queue.core.replication import plausible_ring
+from message_queue.core.replication import is_valid_ring
 from message_queue.core.replication.step import Quorum
 
-THREE = founding(("a:1", "b:1", "c:1"), 128, 3)
+THREE = initial_ring(("a:1", "b:1", "c:1"), 128, 3)
 
 
-def accepted(ring: Membership | Declined) -> Membership:
+def accepted(ring: Membership | ChangeRejected) -> Membership:
     assert isinstance(ring, Membership), ring
-    assert plausible_ring(ring)
+    assert is_valid_ring(ring)
     return ring
 
 
@@ -40,9 +40,9 @@ def test_a_joiner_gets_a_new_position_and_nobody_elses_is_given_twice() -> None:
     assert dict(joining.members)[3] == Member("d:1", "D")
     four = accepted(finish(joining))
     gone = accepted(finish(accepted(dismiss(four, "d:1"))))
-    assert departed(gone, 3)
-    assert not departed(gone, 2)
-    assert not departed(gone, -1)  # a joiner that waits for its position
+    assert has_departed(gone, 3)
+    assert not has_departed(gone, 2)
+    assert not has_departed(gone, -1)  # a joiner that waits for its position
     again = accepted(admit(gone, "d:1", "D"))
     assert again.joining == 4
 
@@ -50,11 +50,11 @@ def test_a_joiner_gets_a_new_position_and_nobody_elses_is_given_twice() -> None:
 def test_one_change_at_a_time_and_a_retry_is_no_other_change() -> None:
     joining = accepted(admit(THREE, "d:1"))
     assert admit(joining, "d:1") is joining
-    assert admit(joining, "e:1") == Declined(409, "Another ring change is in progress")
-    assert dismiss(joining, "a:1") == Declined(409, "Another ring change is in progress")
+    assert admit(joining, "e:1") == ChangeRejected(409, "Another ring change is in progress")
+    assert dismiss(joining, "a:1") == ChangeRejected(409, "Another ring change is in progress")
     leaving = accepted(dismiss(finish(joining), "a:1"))
     assert dismiss(leaving, "a:1") is leaving
-    assert admit(leaving, "e:1") == Declined(409, "Another ring change is in progress")
+    assert admit(leaving, "e:1") == ChangeRejected(409, "Another ring change is in progress")
 
 
 def test_a_change_may_be_turned_round_midway() -> None:
@@ -70,27 +70,27 @@ def test_a_change_may_be_turned_round_midway() -> None:
 
 def test_the_last_majority_may_not_leave() -> None:
     two = finish(accepted(dismiss(THREE, "a:1")))
-    assert dismiss(two, "b:1") == Declined(409, "Too few nodes would be left")
-    assert dismiss(two, "x:1") == Declined(404, "No such node")
-    alone = founding(("a:1",), 128, 1)
-    assert isinstance(dismiss(alone, "a:1"), Declined)
+    assert dismiss(two, "b:1") == ChangeRejected(409, "Too few nodes would be left")
+    assert dismiss(two, "x:1") == ChangeRejected(404, "No such node")
+    alone = initial_ring(("a:1",), 128, 1)
+    assert isinstance(dismiss(alone, "a:1"), ChangeRejected)
 
 
 def test_an_address_is_bound_to_the_id_that_it_was_admitted_with() -> None:
     joining = accepted(admit(THREE, "d:1", "D"))
-    assert admit(joining, "d:1", "X") == Declined(409, "Address belongs to another node")
+    assert admit(joining, "d:1", "X") == ChangeRejected(409, "Address belongs to another node")
     four = finish(joining)
-    assert admit(four, "e:1", "D") == Declined(409, "Id belongs to another node")
+    assert admit(four, "e:1", "D") == ChangeRejected(409, "Id belongs to another node")
 
 
 def test_positions_end_and_members_are_bounded() -> None:
     spent = THREE.__class__(THREE.version, 3, 128, 3, THREE.members, next_position=MAX_NODES)
-    assert admit(spent, "d:1") == Declined(409, "The ring has no position left")
+    assert admit(spent, "d:1") == ChangeRejected(409, "The ring has no position left")
 
 
 def test_what_nodes_say_of_themselves_is_taken_over() -> None:
-    assert named(THREE, {}) is THREE
-    assert dict(named(THREE, {1: Member("b:2", "B")}).members)[1] == Member("b:2", "B")
+    assert with_announced(THREE, {}) is THREE
+    assert dict(with_announced(THREE, {1: Member("b:2", "B")}).members)[1] == Member("b:2", "B")
 
 
 @settings(deadline=None)
@@ -103,13 +103,13 @@ def test_any_sequence_of_requests_gives_rings_that_peers_believe(
     for join, which in asked:
         addr = ("a:1", "b:1", "c:1", "d:1", "e:1", "f:1")[which] if which < 6 else ""
         after = finish(ring) if not addr else (admit if join else dismiss)(ring, addr)
-        if isinstance(after, Declined) or (not addr and not changing(ring)):
+        if isinstance(after, ChangeRejected) or (not addr and not is_changing(ring)):
             continue
         accepted(after)
         assert after is ring or after.version == ring.version + 1
         for position, member in nodes(after).items():
             assert given_out.setdefault(position, member.addr) == member.addr
-        assert nodes(before(after)).keys() <= nodes(after).keys()
+        assert nodes(before_change(after)).keys() <= nodes(after).keys()
         ring = after
 
 
@@ -137,17 +137,21 @@ def test_whoever_hands_over_needs_both_and_neither_set_can_act_alone(
     joint = Quorum(new, old)
     for size in range(len(joint.nodes) + 1):
         for agreed in combinations(joint.nodes, size):
-            enough = joint.enough(agreed)
-            assert enough == (Quorum(old).enough(agreed) and Quorum(new).enough(agreed))
+            enough = joint.has_majority(agreed)
+            assert enough == (Quorum(old).has_majority(agreed) and Quorum(new).has_majority(agreed))
             rest = [n for n in joint.nodes if n not in agreed]
-            assert not (enough and (Quorum(old).enough(rest) or Quorum(new).enough(rest)))
-            assert joint.hopeless(rest) != enough
+            assert not (
+                enough and (Quorum(old).has_majority(rest) or Quorum(new).has_majority(rest))
+            )
+            assert joint.is_blocked_by(rest) != enough
 
 
 @settings(deadline=None)
 @given(st.dictionaries(st.integers(0, 3), st.integers(-1, 5), min_size=4, max_size=4))
 def test_what_both_majorities_have_reached_is_the_lower_of_the_two(marks: dict[int, int]) -> None:
     old, new = (0, 1, 2), (1, 2, 3)
-    reached = Quorum(new, old).reached(marks)
-    assert reached == min(Quorum(old).reached(marks), Quorum(new).reached(marks))
-    assert Quorum(new, old).enough([n for n, mark in marks.items() if mark >= reached])
+    reached = Quorum(new, old).majority_position(marks)
+    assert reached == min(
+        Quorum(old).majority_position(marks), Quorum(new).majority_position(marks)
+    )
+    assert Quorum(new, old).has_majority([n for n, mark in marks.items() if mark >= reached])

@@ -5,7 +5,13 @@ from __future__ import annotations
 
 from message_queue.core.delivery.in_flight import decode_leases, encode_leases
 from message_queue.core.delivery.invariants import check
-from message_queue.core.delivery.message import Entry, Receipt, Settings, Verdict, parse_receipt
+from message_queue.core.delivery.message import (
+    MessageEntry,
+    Receipt,
+    Settings,
+    Verdict,
+    parse_receipt,
+)
 from message_queue.core.delivery.partition_queues import PartitionQueues
 
 EPOCH = 3
@@ -13,16 +19,16 @@ EPOCH = 3
 
 def machine() -> PartitionQueues:
     sut = PartitionQueues(EPOCH)
-    sut.put(Entry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+    sut.put(MessageEntry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
     return sut
 
 
 def take(sut: PartitionQueues, now: int = 0) -> tuple[Receipt, int]:
     """The receipt, and the attempt that the consumer is told."""
     (entry,) = sut.take("q", 1, 100, now)
-    assert isinstance(entry, Entry)
+    assert isinstance(entry, MessageEntry)
     check(sut)
-    return Receipt(entry.epoch, entry.attempt), entry.seen
+    return Receipt(entry.epoch, entry.attempt), entry.counted_attempts
 
 
 def test_the_receipt_of_a_released_delivery_never_names_another_one() -> None:
@@ -60,10 +66,10 @@ def test_a_successor_knows_which_deliveries_were_no_attempts() -> None:
     receipt, _ = take(sut)
     (lease,) = decode_leases(encode_leases(sut.delivered.values(), sut.in_flight))
     successor = PartitionQueues(EPOCH + 1)
-    successor.put(Entry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
+    successor.put(MessageEntry(lsn=1, queue="q", body=b"1", body_bytes=1, enqueued_ms=0), 0)
     successor.restore_lease(lease, 0)
     entry = successor.entries[1]
-    assert (Receipt(entry.epoch, entry.attempt), entry.seen) == (receipt, 1)
+    assert (Receipt(entry.epoch, entry.attempt), entry.counted_attempts) == (receipt, 1)
     check(successor)
 
 

@@ -93,7 +93,7 @@ class Bench:
                 preference=((0, 1, 2),),
                 seed=1,
                 fresh=fresh,
-                founding_ms=founding_ms,
+                majority_bootstrap_ms=founding_ms,
             ),
             {} if state is None else {P: state},
             0,
@@ -141,7 +141,7 @@ class Bench:
         """Node 1 becomes the leader of epoch B, all others consenting."""
         epoch = self.sealed_alone()
         self.hear(0, AppendReply(P, epoch, 0, False))
-        assert [g.epoch for g in self.last.gained] == [epoch]
+        assert [g.epoch for g in self.last.acquired] == [epoch]
         self.epoch = epoch
 
 
@@ -181,10 +181,12 @@ def test_the_leader_itself_ends_that_lease_by_naming_nothing() -> None:
 def test_a_peer_that_comes_is_greeted_at_once_by_the_name_of_its_life() -> None:
     bench = Bench(member())
     bench.did(bench.core.peer_connected(0, bench.now_ms))
-    assert [b.heard for b in bench.sent(Heartbeat, 0)] == [0], "nothing came from it yet"
+    assert [b.peer_incarnation for b in bench.sent(Heartbeat, 0)] == [0], "nothing came from it yet"
     assert not bench.sent(Heartbeat, 2)
     bench.hear(0, Heartbeat(1, 9, 0, (), ()), incarnation=5)
-    assert [b.heard for b in bench.sent(Heartbeat, 0)] == [5], "it need not wait for a round"
+    assert [b.peer_incarnation for b in bench.sent(Heartbeat, 0)] == [5], (
+        "it need not wait for a round"
+    )
     bench.hear(0, Heartbeat(2, 10, 0, (), ()), incarnation=5)
     assert not bench.sent(Heartbeat)
 
@@ -287,14 +289,14 @@ def test_what_is_gained_and_lost_in_one_step_is_told_to_nobody() -> None:
     epoch = bench.sealed_alone()
     later = Seal(P, 3 * MAX_NODES, 1, summary(3 * MAX_NODES))
     done = bench.hear(0, AppendReply(P, epoch, 0, False), later)
-    assert (done.gained, done.lost) == ([], [])
+    assert (done.acquired, done.lost) == ([], [])
     assert not bench.core.may_serve(P, bench.now_ms)
 
 
 def test_a_seal_on_one_disk_does_not_serve() -> None:
     bench = Bench(member())
     bench.sealed_alone()
-    assert not bench.last.gained
+    assert not bench.last.acquired
     assert not bench.core.may_serve(P, bench.now_ms)
 
 
@@ -480,7 +482,7 @@ def test_another_clusters_state_is_refused() -> None:
     bench = Bench(member())
     stranger = Summary(EPOCH_C, ORIGIN + 1, (), (), ())
     fx = bench.hear(2, Seal(P, EPOCH_C, 1, stranger))
-    assert [note.name for note in fx.notes] == ["origin_conflict"]
+    assert [note.name for note in fx.events] == ["origin_conflict"]
     assert not fx.persist
 
 
@@ -514,7 +516,7 @@ def test_hostile_messages_change_nothing() -> None:
         bench.later(700)
         fx = bench.hear(2, message)
         assert not fx.persist, message
-        assert not fx.gained, message
+        assert not fx.acquired, message
 
 
 def test_a_silent_leader_is_replaced_within_two_seconds() -> None:
@@ -531,8 +533,8 @@ def test_a_silent_leader_is_replaced_within_two_seconds() -> None:
 def test_a_node_whose_clock_went_back_with_its_disk_is_told_so() -> None:
     bench = Bench(fresh=True)
     fx = bench.hear(0, Heartbeat(1, 99, 0, (), ()))
-    assert [note.name for note in fx.notes] == ["outlived"]
-    assert not bench.hear(0, Heartbeat(2, 99, 0, (), ())).notes, "once"
+    assert [note.name for note in fx.events] == ["outlived"]
+    assert not bench.hear(0, Heartbeat(2, 99, 0, (), ())).events, "once"
 
 
 def test_a_ring_that_nobody_can_tell_any_more_stops_no_election() -> None:

@@ -12,8 +12,8 @@ import pytest
 from message_queue import config as configuration
 from message_queue.config import Config
 from message_queue.core.messages import Membership
-from message_queue.core.operations import Answer, refusal
-from message_queue.core.placement.membership import admit, dismiss, finish, founding
+from message_queue.core.operations import Response, error_response
+from message_queue.core.placement.membership import admit, dismiss, finish, initial_ring
 from message_queue.metrics import Metrics
 from message_queue.node.bootstrap import (
     JoinRequest,
@@ -34,7 +34,7 @@ from message_queue.vendor.nodekit.http.errors import Headers
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.server import HttpServer
 
-THREE = founding(("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"), 128, 3)
+THREE = initial_ring(("127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"), 128, 3)
 
 
 def made(changed: object) -> Membership:
@@ -123,10 +123,10 @@ def test_without_peers_or_join_nothing_starts(tmp_path: Path) -> None:
 async def test_a_joiner_asks_until_a_member_lets_it_in(tmp_path: Path) -> None:
     asked: list[tuple[str, str]] = []
 
-    async def let_in(request: JoinRequest) -> RingAssignment | Answer:
+    async def let_in(request: JoinRequest) -> RingAssignment | Response:
         asked.append((request.addr, request.id))
         if len(asked) == 1:
-            return refusal(409, "Another ring change is in progress")
+            return error_response(409, "Another ring change is in progress")
         return RingAssignment(3, "c", FOUR)
 
     member = HttpServer("queue")
@@ -161,7 +161,7 @@ async def test_a_joiner_that_is_told_to_stop_gives_up(tmp_path: Path) -> None:
     ],
 )
 async def test_strangers_and_nonsense_are_not_let_in(secret: str, body: bytes, status: int) -> None:
-    async def never(request: JoinRequest) -> RingAssignment | Answer:
+    async def never(request: JoinRequest) -> RingAssignment | Response:
         raise AssertionError(request)
 
     statuses: asyncio.Queue[int] = asyncio.Queue()

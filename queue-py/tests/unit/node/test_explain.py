@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from message_queue.core.replication import Committed, Note
+from message_queue.core.replication import Committed, CoreEvent
 from message_queue.node.explain import ReplicationExplainer
 from message_queue.vendor.nodekit.observability.explain import Explainer
 from message_queue.vendor.nodekit.observability.logs import LECTURE
@@ -49,8 +49,8 @@ def test_a_lecture_hears_of_the_election(caplog: pytest.LogCaptureFixture) -> No
     for now_s in (101.0, 103.2, 103.4, 104.0):
         told.report_silent_leaders(now_s)
     for name in ("takeover_started", "owner_elected", "copied"):
-        told.explain_election_step(Note(name, 11, 2049, ""))
-        told.explain_election_step(Note(name, 13, 2049, ""))
+        told.explain_election_step(CoreEvent(name, 11, 2049, ""))
+        told.explain_election_step(CoreEvent(name, 13, 2049, ""))
     told.explain_commit(Committed(11, 2049, 4))
     patience = "it is replaced after 9 s"
     assert caplog.messages == [

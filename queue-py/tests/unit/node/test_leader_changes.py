@@ -23,15 +23,15 @@ from message_queue.core.messages import (
     last_seq,
     put_entry,
 )
-from message_queue.core.operations import Answer, Consume, NewMessage, Produce
+from message_queue.core.operations import Consume, NewMessage, Produce, Response
 from message_queue.core.placement.ring import partition_of
 from message_queue.core.replication import (
     Accepted,
     Committed,
     Draft,
     Effects,
-    Gained,
-    Lost,
+    LeadershipAcquired,
+    LeadershipLost,
     PartitionState,
     RunDraft,
 )
@@ -69,10 +69,10 @@ class Terms:
     def elect(self, epoch: int) -> Effects:
         self.seal(epoch)
         self.epochs[P] = epoch
-        return Effects(gained=[Gained(P, epoch, b"")])
+        return Effects(acquired=[LeadershipAcquired(P, epoch, b"")])
 
     def oust(self) -> Effects:
-        return Effects(lost=[Lost(P, self.epochs.pop(P), clean=False)])
+        return Effects(lost=[LeadershipLost(P, self.epochs.pop(P), clean=False)])
 
     # what the node asks of it
 
@@ -236,9 +236,9 @@ async def test_lost_and_gained_in_one_step_the_old_machine_ends_and_the_new_one_
     while not terms(node).proposed:  # noqa: ASYNC110 - polls what has no event
         await asyncio.sleep(0)
     over, begun = terms(node).oust(), terms(node).elect(SECOND)
-    node.apply(Effects(lost=over.lost, gained=begun.gained))
+    node.apply(Effects(lost=over.lost, acquired=begun.acquired))
     answer = await produced
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, Response)
     assert answer.status == 503
     assert await poll is None, "ask elsewhere"
     await at_rest(node)
@@ -249,11 +249,13 @@ async def test_lost_and_gained_in_one_step_the_old_machine_ends_and_the_new_one_
     waits = asyncio.create_task(perform(node.leaders[P], Produce(QUEUE, (NewMessage(b"2"),))))
     while len(terms(node).proposed) < 2:  # noqa: ASYNC110 - polls what has no event
         await asyncio.sleep(0)
-    node.apply(Effects(committed=[Committed(P, FIRST, 99)], lost=[Lost(P, FIRST, clean=False)]))
+    node.apply(
+        Effects(committed=[Committed(P, FIRST, 99)], lost=[LeadershipLost(P, FIRST, clean=False)])
+    )
     await asyncio.sleep(0)
     assert not waits.done()
     assert node.leaders[P].machine.epoch == SECOND
     node.apply(Effects(committed=[Committed(P, SECOND, terms(node).proposed[-1])]))
     stored = await waits
-    assert isinstance(stored, Answer)
+    assert isinstance(stored, Response)
     assert stored.status == 201

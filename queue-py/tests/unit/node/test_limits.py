@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from message_queue.core.delivery.backlog import IndexEntry, WaitingBatches
-from message_queue.core.delivery.in_flight import InFlightBatch, Taken
+from message_queue.core.delivery.in_flight import InFlightBatch, Leased
 from message_queue.core.delivery.invariants import check
 from message_queue.core.delivery.message import MessageMeta, Verdict
 from message_queue.core.delivery.partition_queues import MAX_IDLE_QUEUES, PartitionQueues
 from message_queue.core.ids import pack_lsn
-from message_queue.core.operations import MAX_ANSWER_BYTES
+from message_queue.core.operations import MAX_RESPONSE_BYTES
 
 MEGABYTE = 1 << 20
 
@@ -35,7 +35,7 @@ class Disk:
         return array("I", [self.size]) * count
 
 
-def lsns(taken: list[Taken]) -> list[int]:
+def lsns(taken: list[Leased]) -> list[int]:
     found: list[int] = []
     for each in taken:
         found += range(each.first, each.last + 1) if isinstance(each, InFlightBatch) else [each.lsn]
@@ -60,7 +60,7 @@ def test_who_asks_for_a_thousand_large_messages_gets_what_an_answer_can_carry(
     answers = 0
     while taken := sut.take("q", 1000, 60_000, 0):
         answers += 1
-        assert size * len(lsns(taken)) <= MAX_ANSWER_BYTES + MEGABYTE
+        assert size * len(lsns(taken)) <= MAX_RESPONSE_BYTES + MEGABYTE
         seen += lsns(taken)
     assert seen == list(range(first, first + 10 * together)), "all of them, in order, once"
     assert answers in (2, 3)
@@ -70,7 +70,9 @@ def test_who_asks_for_a_thousand_large_messages_gets_what_an_answer_can_carry(
 
 def test_one_message_is_delivered_however_large() -> None:
     sut = PartitionQueues(3)
-    sut.put_run(pack_lsn(3, 1), MessageMeta("q", 0, 0), [bytes(2 * MAX_ANSWER_BYTES)] * 2, True, 0)
+    sut.put_run(
+        pack_lsn(3, 1), MessageMeta("q", 0, 0), [bytes(2 * MAX_RESPONSE_BYTES)] * 2, True, 0
+    )
     for lsn in (pack_lsn(3, 1), pack_lsn(3, 2)):
         assert lsns(sut.take("q", 10, 60_000, 0)) == [lsn]
 
@@ -87,7 +89,7 @@ def test_queues_are_counted_and_those_that_fell_empty_do_not_pile_up() -> None:
         lsn = pack_lsn(3, n + 1)
         sut.put_run(lsn, MessageMeta(f"q{n}", n, n), [b""], True, 0)
         assert sut.settle(lsn, None) is Verdict.DONE
-        sut.gone_all([(lsn, lsn)], 0)
+        sut.remove_all([(lsn, lsn)], 0)
     assert len(sut.queue_names()) <= MAX_IDLE_QUEUES
     assert {f"q{n}" for n in range(900)} <= set(sut.queue_names()), "these hold something"
 
@@ -119,11 +121,11 @@ def test_a_group_forgets_those_that_left_behind_a_head_that_stays() -> None:
         lsn = pack_lsn(3, n)
         sut.put_run(lsn, MessageMeta("q", 0, 0, group="g"), [b""], True, 0)
         assert sut.settle(lsn, None) is Verdict.DONE
-        sut.gone_all([(lsn, lsn)], 0)
+        sut.remove_all([(lsn, lsn)], 0)
     check(sut)
     assert len(sut.by_name["q"].groups["g"].behind) < 200
     sut.settle(pack_lsn(3, 1), None)
-    sut.gone_all([(pack_lsn(3, 1), pack_lsn(3, 1))], 0)
+    sut.remove_all([(pack_lsn(3, 1), pack_lsn(3, 1))], 0)
     assert lsns(sut.take("q", 9, 1_000, 0)) == [kept]
 
 
@@ -144,7 +146,7 @@ def test_what_waits_in_memory_is_counted_with_all_that_hangs_on_it(
     tracemalloc.stop()
     assert takes / 2 < waiting_batches.bytes < takes * 2
     for lsn in list(waiting_batches.lsns()):
-        assert waiting_batches.draw("q", 0, lsn, lsn).bodies is not None
+        assert waiting_batches.take_batch("q", 0, lsn, lsn).bodies is not None
     assert waiting_batches.bytes == 0
 
 

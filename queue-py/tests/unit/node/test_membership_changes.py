@@ -12,13 +12,13 @@ import pytest
 from msgspec.structs import replace
 
 from message_queue.core.messages import Member, Membership
-from message_queue.core.operations import Answer
-from message_queue.core.placement.membership import founding
+from message_queue.core.operations import Response
+from message_queue.core.placement.membership import initial_ring
 from message_queue.node import membership as module
 from message_queue.node.bootstrap import JoinRequest, RingAssignment, read_ring, save_ring
 from message_queue.node.membership import ClusterMembership
 
-FOUNDING = founding(("a:1", "b:1", "c:1"), 8, 3)
+FOUNDING = initial_ring(("a:1", "b:1", "c:1"), 8, 3)
 
 
 class Around(SimpleNamespace):
@@ -56,9 +56,9 @@ async def test_who_was_told_of_a_change_waits_until_its_ring_is_here(tmp_path: P
 
     around.wait_for_change = changes
     membership = ClusterMembership(around, RingAssignment(0, "c", FOUNDING), tmp_path)  # type: ignore[arg-type]  # a part
-    assert await membership.wait_for_ring(Answer(202, b'{"version":4}'))
+    assert await membership.wait_for_ring(Response(202, b'{"version":4}'))
     assert looks == 3
-    assert not await membership.wait_for_ring(Answer(202, b'{"version":5}'), timeout_s=0.0)
+    assert not await membership.wait_for_ring(Response(202, b'{"version":5}'), timeout_s=0.0)
 
 
 async def test_rings_that_come_while_one_is_written_wait_and_the_latest_is_kept(
@@ -122,7 +122,7 @@ async def test_a_member_that_moved_is_told_where_the_others_are(tmp_path: Path) 
     assert dict(place.ring.members) == {0: Member("a:1"), 3: Member("d:2", "d")}
     assert moves == [(3, "http://d:2", "http://d:2")]
     for stranger in (JoinRequest("x", "x:1", 3), JoinRequest("b", "b:1", 1)):
-        assert isinstance(await membership.admit(stranger), Answer)
+        assert isinstance(await membership.admit(stranger), Response)
     around.links.connected = {3}
     await membership.admit(JoinRequest("d", "d:3", 3))
     assert len(moves) == 1, "it is where it was"

@@ -15,7 +15,6 @@ import pytest_asyncio
 from message_queue.core.delivery.queue_table import QUEUE_BYTES
 from message_queue.core.ids import parse_id
 from message_queue.core.operations import (
-    Answer,
     Configure,
     Consume,
     NewMessage,
@@ -23,8 +22,9 @@ from message_queue.core.operations import (
     Produce,
     Purge,
     Redrive,
+    Response,
     Settle,
-    refusal,
+    error_response,
 )
 from message_queue.core.placement.ring import partition_of
 from message_queue.node.memory_budget import MemoryBudget
@@ -62,11 +62,13 @@ async def test_what_is_ready_is_leased_at_once_and_what_lies_on_disk_is_left_to_
     ids = await fill(node, "q", 7)
     delivered = leader.consume_now(Consume("q", 5, True))
     assert delivered is not None
-    assert [m["id"] for m in msgspec.json.decode(delivered.answer.body)["messages"]] == ids[:5]
+    assert [m["id"] for m in msgspec.json.decode(delivered.response.body)["messages"]] == ids[:5]
     delivered.undo()
     again = leader.consume_now(Consume("q", 7))
     assert again is not None
-    assert msgspec.json.decode(again.answer.body)["attempt"] == 1, "what was undone was no attempt"
+    assert msgspec.json.decode(again.response.body)["attempt"] == 1, (
+        "what was undone was no attempt"
+    )
     again.undo()
     leader.machine.keep_bodies = node.memory.keep_bodies = False
     ids = await fill(node, "p", 3)
@@ -84,7 +86,7 @@ async def test_who_stops_waiting_in_the_moment_of_the_grant_leaves_nothing_lease
     node: SoloNode,
 ) -> None:
     leader = await node.leader("q")
-    answers: list[Answer | None] = []
+    answers: list[Response | None] = []
     cancel = leader.begin(Consume("q", 1, False, 10_000), answers.append)
     assert cancel is not None
     await fill(node, "q", 1)
@@ -114,7 +116,7 @@ async def test_a_purge_ends_what_lies_only_on_disk_for_the_next_owner_too(node: 
 async def test_a_consumer_gets_what_lies_behind_a_purge_under_way(
     node: SoloNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("message_queue.core.delivery.machine.SLICE", 2)
+    monkeypatch.setattr("message_queue.core.delivery.machine.SLICE_SIZE", 2)
     monkeypatch.setattr("message_queue.node.partition_leader.PURGE_WAIT_MS", 60_000)
     await fill(node, "q", 50, group_id="g")
     (await node.leader("q")).begin(Purge("q"), lambda _: None)
@@ -125,10 +127,10 @@ async def test_a_consumer_gets_what_lies_behind_a_purge_under_way(
 async def test_a_purge_is_overdue_only_when_its_last_slice_is(
     node: SoloNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("message_queue.core.delivery.machine.SLICE", 2)
+    monkeypatch.setattr("message_queue.core.delivery.machine.SLICE_SIZE", 2)
     await fill(node, "q", 10, group_id="g")
     leader, loop = await node.leader("q"), asyncio.get_running_loop()
-    answers: list[Answer | None] = []
+    answers: list[Response | None] = []
     with monkeypatch.context() as patch:
         patch.setattr(node, "flush_soon", lambda _: None)
         patch.setattr(loop, "time", lambda: 0.0)
@@ -157,10 +159,10 @@ async def test_an_ack_of_what_is_being_purged_waits_for_the_purge(node: SoloNode
 async def test_a_letter_stays_at_its_source_until_its_target_has_it(node: SoloNode) -> None:
     refused = 0
 
-    def refuse_some(operation: Operation) -> Answer | None:
+    def refuse_some(operation: Operation) -> Response | None:
         nonlocal refused
         refused += isinstance(operation, Produce) and operation.queue == "s.dead"
-        return refusal(503, "not now") if 0 < refused <= 2 else None
+        return error_response(503, "not now") if 0 < refused <= 2 else None
 
     node.refuse = refuse_some
     ids = await fill(node, "s", 150)
@@ -182,7 +184,7 @@ async def test_a_move_cut_short_by_a_failover_is_taken_up_and_leaves_one_copy(
     stored = asyncio.Event()
     begun = node.execute
 
-    async def cut(operation: Operation) -> Answer:
+    async def cut(operation: Operation) -> Response:
         answer = await begun(operation)
         if isinstance(operation, Produce) and operation.queue == "s.dead" and not stored.is_set():
             stored.set()
@@ -233,7 +235,7 @@ async def test_a_redrive_cut_short_by_a_failover_is_finished_by_the_next_owner(
     await until(lambda: length(node, "s") == 0)
     begun, sent = node.execute, 0
 
-    async def cut(operation: Operation) -> Answer:
+    async def cut(operation: Operation) -> Response:
         nonlocal sent
         answer = await begun(operation)
         if isinstance(operation, Produce) and operation.queue == "s":
@@ -272,7 +274,7 @@ async def test_letters_whose_note_could_not_be_kept_at_once_are_moved_all_the_sa
 async def test_a_full_dead_letter_queue_keeps_no_other_queue_waiting(node: SoloNode) -> None:
     other = next(name for n in range(999) if partition_of(name := f"o{n}") == partition_of("s"))
     node.refuse = lambda op: (
-        refusal(429, "Queue is full", 1)
+        error_response(429, "Queue is full", 1)
         if isinstance(op, Produce) and op.queue == "s.dead"
         else None
     )
@@ -330,7 +332,7 @@ async def test_retention_ends_messages_that_lie_only_on_disk(node: SoloNode) -> 
     node.now_ms += 4_000
     await fill(node, "q", 10)
     node.now_ms += 1_500
-    while leader.machine.due(node.now_ms):
+    while leader.machine.is_due(node.now_ms):
         leader.machine.tick(node.now_ms)
         leader.process_output()
     await until(lambda: length(node, "q") == 10)

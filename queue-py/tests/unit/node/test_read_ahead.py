@@ -30,10 +30,10 @@ async def test_what_lies_on_disk_is_read_before_its_turn_where_there_is_memory(
     node.memory.keep_bodies = True
     got += await consume(node, "q", 50)
     while len(got) < 900:
-        await until(lambda: leader.machine.queues.at_hand("q"))
+        await until(lambda: leader.machine.queues.is_next_body_cached("q"))
         delivered = leader.consume_now(Consume("q", 50, True))
         assert delivered is not None
-        got += msgspec.json.decode(delivered.answer.body)["messages"]
+        got += msgspec.json.decode(delivered.response.body)["messages"]
     assert [m["id"] for m in got] == ids
     assert all(m["headers"] == {"n": m["body"]} and m["attempt"] == 1 for m in got)
     assert leader.machine.queues.waiting_batches.bytes == 0

@@ -11,17 +11,17 @@ from typing import Any
 import pytest
 
 from message_queue.core.operations import (
-    Answer,
     Cancel,
     Consume,
     Forward,
-    Forwarded,
+    ForwardResponse,
     NewMessage,
     NodeMessage,
-    OnReply,
     Operation,
     Produce,
     Purge,
+    Response,
+    ResponseCallback,
 )
 from message_queue.metrics import Metrics
 from message_queue.node.routing import ForwardHandler, Router
@@ -42,10 +42,10 @@ class Leader:
     def __init__(self, stored: list[int]) -> None:
         self.leased = False
         self.stored = stored
-        self.polls: list[tuple[Consume, OnReply]] = []
+        self.polls: list[tuple[Consume, ResponseCallback]] = []
         self.cancelled: list[Operation] = []
 
-    def begin(self, _: int, op: Operation, done: OnReply) -> Cancel | None:
+    def begin(self, _: int, op: Operation, done: ResponseCallback) -> Cancel | None:
         if not self.leased:
             done(None)
         elif isinstance(op, Consume):
@@ -54,7 +54,7 @@ class Leader:
         else:
             assert isinstance(op, Produce)
             self.stored.append(int(op.messages[0].body))
-            done(Answer(201))
+            done(Response(201))
         return None
 
 
@@ -95,8 +95,8 @@ class Cluster:
             _, message = self.wire.pop(0)
             if isinstance(message, Forward):
                 self.serving.serve(HERE, message)
-            elif isinstance(message, Forwarded):
-                self.router.forwards.on_response(THERE, message.number, message.answer)
+            elif isinstance(message, ForwardResponse):
+                self.router.forwards.on_response(THERE, message.number, message.response)
             else:
                 self.serving.cancel(HERE, message.number)
 
@@ -112,7 +112,7 @@ class Cluster:
         number = self._asked
         op = Produce("q", (NewMessage(b"%d" % number),))
 
-        def answered(answer: Answer) -> None:
+        def answered(answer: Response) -> None:
             assert number not in self.answers, "answered twice"
             self.answers[number] = answer.status
 
@@ -195,7 +195,7 @@ async def test_time_spent_in_waiting_for_a_leader_is_missing_for_the_answer(
 ) -> None:
     monkeypatch.setattr("message_queue.node.routing.RESPONSE_TIMEOUT_S", 0.0)
     cluster = Cluster()
-    late: list[OnReply] = []
+    late: list[ResponseCallback] = []
     cluster.begin = lambda _partition, _op, done: late.append(done)
     cluster.ask()
     cluster.route, cluster.there.leased = route, True
@@ -204,7 +204,7 @@ async def test_time_spent_in_waiting_for_a_leader_is_missing_for_the_answer(
             await asyncio.sleep(0)
     assert len(late) + len(cluster.wire) == 1
     for done in late:
-        done(Answer(201))
+        done(Response(201))
     await turns(cluster)
     assert cluster.answers == {1: 503}, "what comes too late is told to nobody"
 
@@ -232,7 +232,7 @@ async def test_a_consumer_that_goes_away_is_cancelled_at_its_leader(
     await turns(cluster)
     [(op, done)] = leader.polls
     if answered:  # in that very turn
-        done(Answer(200))
+        done(Response(200))
         cluster.deliver(1)
     polling.cancel()
     await turns(cluster)
@@ -250,8 +250,8 @@ async def test_a_long_poll_follows_its_leader_and_holds_no_produce_up() -> None:
     cluster.router.forwards.peer_lost(THERE)
     await turns(cluster)
     [(_, done)] = cluster.here.polls
-    done(Answer(200))
-    assert await polling == Answer(200)
+    done(Response(200))
+    assert await polling == Response(200)
 
 
 async def test_a_consumer_that_went_away_before_there_was_a_leader_is_not_served() -> None:

@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 from message_queue.clock import monotonic_ms
-from message_queue.core.replication import Effects, Lost
+from message_queue.core.replication import Effects, LeadershipLost
 from message_queue.node import node as node_module
 from message_queue.node.node import QueueNode
 from queue_support.isolated_node import lone_node
@@ -82,7 +82,7 @@ async def test_a_link_that_breaks_brings_the_next_tick(idle: tuple[QueueNode, Co
 
 async def test_an_owner_that_goes_brings_the_next_tick(idle: tuple[QueueNode, Core]) -> None:
     node, core = idle
-    node.apply(Effects(lost=[Lost(3, 1025, clean=True)]))
+    node.apply(Effects(lost=[LeadershipLost(3, 1025, clean=True)]))
     await again(core)
 
 
