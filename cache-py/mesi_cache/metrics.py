@@ -1,4 +1,4 @@
-"""Every metric's name in one place. The hot path touches plain integers."""
+"""The node's metrics and their public names. The hot path only increments plain integers."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ _LABELS = {"states": ("state",), "latency_ms": ("of", "quantile")}
 
 @dataclass(slots=True)
 class Metrics:
-    """What the api and the transport count; the core counts its own (`Counts`)."""
+    """Metrics of the API and transport layers. The core has its own `Counters`."""
 
     requests: int = 0
     errors: int = 0
-    peer_frames_sent: int = 0  # these four are the links' own, read when somebody asks
+    peer_frames_sent: int = 0  # This field and the next three are copied from the peer connections.
     peer_messages_sent: int = 0
     peer_messages_dropped: int = 0
     peers_connected: int = 0
@@ -29,6 +29,7 @@ class Metrics:
     write_ms: Latency = field(default_factory=Latency)
 
     def latencies(self) -> dict[str, dict[str, float]]:
+        """Return the latency percentiles of hits, misses and writes."""
         kinds = (("hit", self.hit_ms), ("miss", self.miss_ms), ("write", self.write_ms))
         return {name: latency.percentiles() for name, latency in kinds}
 
@@ -36,7 +37,7 @@ class Metrics:
 def as_json(
     metrics: Metrics, counts: Counters, lines: int, capacity: int, states: dict[str, int]
 ) -> dict[str, object]:
-    """The body of GET /metrics."""
+    """Return the body of `GET /metrics`."""
     latency = metrics.latencies()
     return {
         "hits": counts.hits,
@@ -54,7 +55,7 @@ def as_json(
         "capacity": capacity,
         "states": states,
         "latency_ms": latency,
-        "latency": latency,  # the same by the word that people look for
+        "latency": latency,  # An alias of latency_ms.
         "use_once": counts.use_once,
         "refetches": counts.refetches,
         "lease_waits": counts.lease_waits,
@@ -69,5 +70,5 @@ def as_json(
 
 
 def as_prometheus(values: dict[str, object]) -> bytes:
-    """`as_json`'s values as Prometheus text."""
+    """Format the result of `as_json` as Prometheus text."""
     return format_prometheus("mesi_cache", values, gauges=_GAUGES, labels=_LABELS)

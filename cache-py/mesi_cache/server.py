@@ -1,6 +1,7 @@
-"""Run one node as a program: serve until SIGTERM or Ctrl-C, stop within five seconds, exit code 0.
+"""The standalone server, which runs one node until it receives SIGTERM or Ctrl-C.
 
-Exit code 2 and one line on stderr for everything that is wrong before the node serves.
+The node shuts down within five seconds. A startup error prints one line to stderr and exits with
+status 2.
 """
 
 from __future__ import annotations
@@ -18,11 +19,12 @@ log = logging.getLogger(__name__)
 
 
 def main(argv: Sequence[str]) -> int:
-    """Returns the exit code: 0 stopped when asked, 1 halted by a fault, 2 could not start."""
+    """Run a node. Return 0 after a shutdown, 1 after a fatal error, or 2 if startup failed."""
     return process.run_main(lambda: run(argv))
 
 
 def run(argv: Sequence[str]) -> int:
+    """Parse `argv`, open the node's resources and serve. Return the exit status."""
     config = configuration.read(argv)
     config.check_tokens("--addr", config.addr)
     logs.configure(config.node_id, config.log_format, config.log_level)
@@ -37,6 +39,7 @@ def run(argv: Sequence[str]) -> int:
 
 
 async def serve(opened: Opened, most_connections: int) -> int:
+    """Serve until a stop is requested or a fatal error occurs. Return the exit status."""
     stop, halted = process.stop_requested(), asyncio.Event()
 
     def halt() -> None:
@@ -47,7 +50,7 @@ async def serve(opened: Opened, most_connections: int) -> int:
     process.tune_garbage_collector()
     await stop.wait()
     if halted.is_set():
-        log.error("stopped: a promise could not be kept")
+        log.error("halted after a fatal storage error")
         return 1
     log.info("stopping")
     await member.stop()

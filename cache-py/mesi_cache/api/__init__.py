@@ -1,0 +1,1 @@
+"""The HTTP API: routes, request schemas and response bodies."""

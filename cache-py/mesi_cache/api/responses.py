@@ -1,4 +1,4 @@
-"""What a client is told about one key: the body of a success, or the ApiError that words it."""
+"""Conversion of the core's responses into HTTP bodies and errors."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mesi_cache.vendor.nodekit.http.errors import ApiError
 
 
 class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The answer of GET /read. `ttl_ms`: the time left, if the value has a deadline."""
+    """The body of a `GET /read` response. `ttl_ms` is the remaining time to live, if any."""
 
     key: str
     value: msgspec.Raw
@@ -25,7 +25,7 @@ class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Written(msgspec.Struct, frozen=True):
-    """The answer of POST /write, /cas and /incr."""
+    """The body of a `POST /write`, `/cas` or `/incr` response."""
 
     status: str
     key: str
@@ -35,7 +35,7 @@ class Written(msgspec.Struct, frozen=True):
 
 
 class Deleted(msgspec.Struct, frozen=True):
-    """The answer of POST /delete. `deleted`: there was something to delete."""
+    """The body of a `POST /delete` response. `deleted` is false if the key was absent."""
 
     status: str
     key: str
@@ -46,7 +46,7 @@ Body = Shown | Written | Deleted
 
 
 def shown(key: str, found: Found) -> Shown:
-    """A value, as a read shows it."""
+    """Return the response body for a successful read."""
     source = "cache" if found.hit else "memory"
     value = msgspec.Raw(found.value)
     ttl_ms = max(0, found.expires_ms - int(time.time() * 1000)) if found.expires_ms else None
@@ -54,13 +54,13 @@ def shown(key: str, found: Found) -> Shown:
 
 
 def answer_of(key: str, operation: Operation | None, answer: Response) -> Body:
-    """The answer to a read (`operation` None) or change of `key`. Raises ApiError."""
+    """Return the body for a read (`operation` is None) or a write, or raise `ApiError`."""
     match answer:
         case Found():
             return shown(key, answer)
         case WriteResult():
             if operation is None:
-                raise TypeError("a read was answered as a change")
+                raise TypeError("received a write result for a read")
             return _changed(key, operation, answer)
         case Missing():
             raise ApiError(404, "Key not found")
@@ -91,7 +91,7 @@ def _changed(key: str, operation: Operation, answer: WriteResult) -> Body:
 
 
 def unavailable(answer: Unavailable, key: str) -> ApiError:
-    """503, rather than an old value."""
+    """Return the 503 error for a request that could not be served."""
     return ApiError(
         503,
         "Unavailable",
@@ -105,7 +105,7 @@ def unavailable(answer: Unavailable, key: str) -> ApiError:
 def one_of_many(
     key: str, operation: Operation | None, answer: Response
 ) -> Body | dict[str, object]:
-    """One key's result in a batch: its errors stay its own."""
+    """Return one key's result in a batch. An error is returned instead of being raised."""
     try:
         return answer_of(key, operation, answer)
     except ApiError as e:

@@ -1,7 +1,8 @@
-"""The HTTP table: ten-line handlers that decode, ask the service, encode.
+"""The HTTP routes and their handlers, which decode a request and call the service.
 
-Those of single keys answer in the turn of the loop in which the node knows the answer: a future
-would tell it in the next one, behind whatever came in meanwhile.
+Single-key handlers use a callback instead of a future, so that they respond in the same event loop
+iteration in which the result becomes known. A future would resume in the next iteration, behind any
+work that arrived in the meantime.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Handler, Route
 from mesi_cache.vendor.nodekit.system.offload import is_expensive_to_parse, run_offloaded
 
-CLUSTER_SECRET = "X-Cluster-Secret"  # noqa: S105 - the header's name
-MOST_READ_BYTES = 4 << 20  # of values in one answer to /mread; the last of them may go beyond
-FIRST_READ, MOST_READ_AT_ONCE = 64, 256  # keys: nobody knows how large their values are
+CLUSTER_SECRET = "X-Cluster-Secret"  # noqa: S105 - a header name
+MOST_READ_BYTES = 4 << 20  # Per /mread response. The last value may exceed it.
+FIRST_READ, MOST_READ_AT_ONCE = 64, 256  # In keys. Value sizes are not known in advance.
 PEER_NAME, PEER_JOIN = "/peer/name", "/peer/join"
 _PLAIN_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
 _read_many = msgspec.json.Decoder(schemas.ReadMany)
@@ -37,12 +38,19 @@ _join = msgspec.json.Decoder(schemas.Join)
 _leave = msgspec.json.Decoder(schemas.Leave)
 _encode = msgspec.json.Encoder().encode
 
-Maybe = Coroutine[Any, Any, None] | None  # a handler that may have to wait
+Maybe = Coroutine[Any, Any, None] | None  # None if the handler did not need to await.
 
 
 class Handlers:
-    """What stands under each path. `secret`: what those must present who change the members.
-    `offloads`: a child process may parse large values; in a host program none is started."""
+    """The HTTP handlers of one node.
+
+    Args:
+        service: The node.
+        metrics: Receives request latencies.
+        scheme: "http" or "https", used to complete member addresses.
+        secret: The cluster secret, which is required for membership changes.
+        offload_parsing: Whether a child process may parse large bodies. Embedded nodes disable it.
+    """
 
     def __init__(
         self,
@@ -59,10 +67,11 @@ class Handlers:
         self._scheme = scheme
         self._secret = secret
 
-    # --- single keys ----------------------------------------------------------------------------
+    # --- Single keys ---
 
     def read(self, call: Request) -> None:
-        plain = _PLAIN_READ.fullmatch(call.target)  # nothing to decode, nothing to check
+        """Handle `GET /read`."""
+        plain = _PLAIN_READ.fullmatch(call.target)  # Fast path: no decoding or validation needed.
         key = plain[1] if plain else check_key(convert(call.query(), schemas.KeyQuery).key)
         found = self._service.lookup(key)
         if found is not None:
@@ -71,15 +80,19 @@ class Handlers:
             self._service.begin(key, None, _Waiting(call, key, None, self._metrics))
 
     def write(self, call: Request) -> Maybe:
+        """Handle `POST /write`."""
         return self._change(call, schemas.decode_write)
 
     def cas(self, call: Request) -> Maybe:
+        """Handle `POST /cas`."""
         return self._change(call, schemas.decode_cas)
 
     def delete(self, call: Request) -> Maybe:
+        """Handle `POST /delete`."""
         return self._change(call, schemas.decode_delete)
 
     def incr(self, call: Request) -> Maybe:
+        """Handle `POST /incr`."""
         return self._change(call, schemas.decode_incr)
 
     def _change(self, call: Request, decode: Callable[[bytes], schemas.Asked]) -> Maybe:
@@ -102,9 +115,10 @@ class Handlers:
         answer = await self._service.change(key, operation, name)
         call.respond(_encode(answer_of(key, operation, answer)))
 
-    # --- many keys ------------------------------------------------------------------------------
+    # --- Batches ---
 
     async def mread(self, call: Request) -> None:
+        """Handle `POST /mread`. Read in chunks until the response reaches its size limit."""
         asked = decode_json(call.body, _read_many).keys
         keys = [check_key(key, f"keys[{i}]") for i, key in enumerate(asked)]
         results: list[object] = []
@@ -116,14 +130,15 @@ class Handlers:
                 if size < MOST_READ_BYTES:
                     results.append(one_of_many(key, None, answer))
                     size += len(answer.value) if isinstance(answer, Found) else 0
-            # As many more as fit in, if they are like those before.
+            # Estimate how many more values fit from the average size so far.
             most = (MOST_READ_BYTES - size) * len(results) // max(1, size)
             most = min(max(1, most), MOST_READ_AT_ONCE)
         results += [{"key": key, "error": "Answer is full"} for key in keys[len(results) :]]
         call.respond(_encode({"results": results}))
 
     async def mwrite(self, call: Request) -> None:
-        if schemas.IDEMPOTENCY_KEY in call.headers:  # ignoring it would break what it asks for
+        """Handle `POST /mwrite`."""
+        if schemas.IDEMPOTENCY_KEY in call.headers:  # Ignoring it would make retries unsafe.
             field = schemas.IDEMPOTENCY_KEY
             raise ApiError(400, "Idempotency-Key is for single changes", field=field)
         decode = schemas.decode_write_many
@@ -135,15 +150,17 @@ class Handlers:
         ]
         call.respond(_encode({"results": results}))
 
-    # --- looking inside -------------------------------------------------------------------------
+    # --- Diagnostics ---
 
     async def lines(self, call: Request) -> None:
-        # The first release ignored a query here, so what is unknown in it still is.
+        """Handle `GET /lines`."""
+        # Ignore unknown parameters, for compatibility with the first release.
         query = {name: value for name, value in call.query().items() if name in ("most", "after")}
         asked = convert(query, schemas.LinesQuery)
         call.respond(await self._service.lines(asked.most, asked.after))
 
     async def directory(self, call: Request) -> None:
+        """Handle `GET /directory`."""
         key = check_key(convert(call.query(), schemas.KeyQuery).key)
         entry = await self._service.directory(key)
         if isinstance(entry, Unavailable):
@@ -151,25 +168,30 @@ class Handlers:
         call.respond(_encode(entry))
 
     async def copies(self, call: Request) -> None:
+        """Handle `GET /copies`."""
         asked = convert(call.query(), schemas.CopiesQuery)
         call.respond(_encode(await self._service.copies(asked.search, asked.after)))
 
     def readyz(self, call: Request) -> None:
+        """Handle `GET /readyz`."""
         reason, warnings = self._service.not_ready_reason(), self._service.warnings()
         if reason is not None:
             raise not_ready(reason)
         call.respond(_encode({"status": "ready", **({"warnings": warnings} if warnings else {})}))
 
-    # --- members --------------------------------------------------------------------------------
+    # --- Membership ---
 
     def members(self, call: Request) -> None:
+        """Handle `GET /members`."""
         call.respond(_encode(self._service.members()))
 
     async def join(self, call: Request) -> None:
+        """Handle `POST /admin/join`."""
         addr = decode_json(call.body, _join).addr
         await self._change_members(call, "join", addr, lost=False)
 
     async def leave(self, call: Request) -> None:
+        """Handle `POST /admin/leave`."""
         asked = decode_json(call.body, _leave)
         await self._change_members(call, "leave", asked.addr, lost=asked.lost)
 
@@ -185,25 +207,26 @@ class Handlers:
         call.respond(_encode(body), status)
 
     def peer_name(self, call: Request) -> None:
-        """Who is here, for a member that is asked to let him in."""
+        """Return this node's member name to the coordinator that is admitting it."""
         check_secret(call, self._secret)
         call.respond(_encode({"name": self._service.name}))
 
     async def peer_join(self, call: Request) -> None:
-        """A node that was started with --join asks for itself."""
+        """Handle the join request of a node that was started with `--join`."""
         check_secret(call, self._secret)
         addr = decode_json(call.body, _join).addr
         status, body = await self._service.change_members("join", addr, lost=False)
         call.respond(_encode(body), status)
 
     def peer_routes(self) -> tuple[Route, ...]:
-        """What only members ask, who have the cluster's secret and no token."""
+        """Return the routes for other members, which use the cluster secret instead of a token."""
         return (
             Route("GET", PEER_NAME, self.peer_name, "", None),
             Route("POST", PEER_JOIN, self.peer_join, "", None),
         )
 
     def routes(self) -> tuple[Route, ...]:
+        """Return the routes for clients and operators."""
         return (
             Route(
                 "GET",
@@ -240,7 +263,7 @@ class Handlers:
                 "Delete a key",
                 "write",
                 body=schemas.Delete,
-                responses={200: "Absent now", **_NAMED, **_FAILS},
+                responses={200: "The key no longer exists", **_NAMED, **_FAILS},
                 headers=(schemas.NAME,),
             ),
             Route(
@@ -259,7 +282,7 @@ class Handlers:
                 self.mread,
                 "Read many keys",
                 body=schemas.ReadMany,
-                responses={200: "A result for each", **_FAILS},
+                responses={200: "One result per key", **_FAILS},
             ),
             Route(
                 "POST",
@@ -268,20 +291,20 @@ class Handlers:
                 "Write many keys",
                 "write",
                 body=schemas.WriteMany,
-                responses={200: "A result for each", **_FAILS},
+                responses={200: "One result per item", **_FAILS},
             ),
             Route(
                 "GET",
                 "/lines",
                 self.lines,
-                "The lines that hold a slot, least recently used first",
+                "List the cached lines, least recently used first",
                 query=schemas.LinesQuery,
             ),
             Route(
                 "GET",
                 "/directory",
                 self.directory,
-                "The home's entry of a key",
+                "Get the directory entry of a key",
                 query=schemas.KeyQuery,
                 responses={200: "Home, owner, sharers, version", **_FAILS},
             ),
@@ -289,15 +312,15 @@ class Handlers:
                 "GET",
                 "/copies",
                 self.copies,
-                "The first hundred cached keys by name, and which node holds which copy",
+                "List up to 100 cached keys and their copies on all nodes",
                 query=schemas.CopiesQuery,
             ),
-            Route("GET", "/members", self.members, "The members, and the change under way"),
+            Route("GET", "/members", self.members, "List the members and any change in progress"),
             Route(
                 "POST",
                 "/admin/join",
                 self.join,
-                "Let a new node in",
+                "Add a member",
                 "admin",
                 body=schemas.Join,
                 responses=_CHANGES,
@@ -306,7 +329,7 @@ class Handlers:
                 "POST",
                 "/admin/leave",
                 self.leave,
-                "Take a member out",
+                "Remove a member",
                 "admin",
                 body=schemas.Leave,
                 responses={404: "No such member", **_CHANGES},
@@ -315,23 +338,24 @@ class Handlers:
 
 
 def check_secret(call: Request, secret: bytes | None) -> None:
-    """Who changes the members must have what they present to each other. Raises ApiError 403."""
+    """Raise a 403 `ApiError` unless the request carries the cluster secret."""
     if secret is None:
         return
     given = call.headers.get(CLUSTER_SECRET, "")
-    # Beyond ASCII: curl sends the secret's own bytes, a node one character for each of them.
+    # For a non-ASCII secret, curl sends the raw bytes, whereas a node sends each byte as one
+    # Latin-1 character.
     spellings = given.encode("utf-8", "surrogateescape"), given.encode("latin-1", "replace")
     if not any(hmac.compare_digest(each, secret) for each in spellings):
         raise ApiError(403, "Cluster secret required", header=CLUSTER_SECRET)
 
 
 def _either(handler: Callable[[Request], Maybe]) -> Handler:
-    """It answers at once, or is a coroutine: the nodekit takes both, its type has one of them."""
+    """Cast a handler that is sometimes asynchronous, which `Handler` cannot express."""
     return cast("Handler", handler)
 
 
 class _Waiting:
-    """Hears the answer to one call."""
+    """A `Listener` that sends the result as the HTTP response."""
 
     __slots__ = ("_began_ms", "_call", "_key", "_metrics", "_operation")
 
@@ -357,12 +381,15 @@ class _Waiting:
             self._call.reject(e)
 
 
-_FAILS = {400: "Bad input", 503: "Unavailable; `definite` says whether anything happened"}
+_FAILS = {
+    400: "Invalid request",
+    503: "Unavailable. If `definite` is true, the request had no effect",
+}
 _CHANGES = {
-    200: "It is so already",
-    202: "The change has begun",
+    200: "No change was needed",
+    202: "The change has started",
     403: "Cluster secret required",
-    409: "Not now; `error` says why",
+    409: "The change is not possible now. See `error`",
     **_FAILS,
 }
 _NAMED = {422: "Idempotency-Key was used for another request"}

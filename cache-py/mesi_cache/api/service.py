@@ -1,4 +1,4 @@
-"""The node, as its HTTP handlers know it: the api never imports it."""
+"""The interface through which the HTTP handlers use the node without importing it."""
 
 from __future__ import annotations
 
@@ -11,62 +11,68 @@ from mesi_cache.vendor.nodekit.http.health import MonitoredNode
 
 
 class Listener(Protocol):
-    """Who waits for an answer; a future of asyncio's is one."""
+    """The receiver of one response. An `asyncio.Future` satisfies this protocol."""
 
     def done(self) -> bool:
-        """Nobody waits any longer."""
+        """Return whether the response is no longer needed."""
 
     def set_result(self, answer: Response, /) -> None:
-        """Called at most once, and not if `done`."""
+        """Deliver the response. This is called at most once, and only if `done` is false."""
 
 
 class Service(MonitoredNode, Protocol):
-    """What a handler may ask of the node."""
+    """The operations that HTTP handlers can request from the node."""
 
     @property
     def name(self) -> str:
-        """Of this member."""
+        """This member's name."""
 
     def lookup(self, key: str) -> Found | None:
-        """A hit, at once and without any message; None if the line cannot be shown now."""
+        """Return a cache hit without sending any message, or None on a miss."""
 
     def begin(self, key: str, operation: Operation | None, listener: Listener) -> None:
-        """Start a read (`operation` None) or change that has no name. Its answer is told within
-        5 s, maybe before this returns; it goes on if nobody listens any longer."""
+        """Start a read (if `operation` is None) or a write without an idempotency key.
+
+        `listener` gets the response within 5 s, possibly before this method returns. The operation
+        continues even if the listener is no longer waiting.
+        """
 
     async def read(self, key: str) -> Found | Missing | Unavailable:
-        """The value of `key`, from this cache or its home; answered within 5 s."""
+        """Read `key` from this cache or from its home, within 5 s."""
 
     async def change(
         self, key: str, operation: Operation, name: str | None = None
     ) -> WriteResult | Unavailable:
-        """Do `operation` once; answered within 5 s. It goes on if the caller leaves. Asked for
-        again under the same `name`, on any node, it is answered as before."""
+        """Apply `operation` exactly once, and return within 5 s.
+
+        The write continues if the caller is canceled. A retry with the same idempotency key
+        (`name`) on any node returns the original result.
+        """
 
     async def read_many(self, keys: Sequence[str]) -> list[Found | Missing | Unavailable]:
-        """Like `lookup`, then `read`, of each; one round to each home."""
+        """Read several keys, with one round trip to each home."""
 
     async def change_many(
         self, changes: Sequence[tuple[str, Operation]]
     ) -> list[WriteResult | Unavailable]:
-        """Like `change` of each, in this order where keys are the same; one round to each home."""
+        """Apply several writes, with one round trip to each home, in order for each key."""
 
     async def lines(self, most: int, after: int) -> bytes:
-        """The body of GET /lines: those that hold a slot, least recently used first."""
+        """Return the body of `GET /lines`."""
 
     async def directory(self, key: str) -> dict[str, object] | Unavailable:
-        """The home's entry of `key`, wherever the home is."""
+        """Return the directory entry of `key` from its home."""
 
     async def copies(self, search: str, after: str) -> dict[str, object]:
-        """The body of GET /copies."""
+        """Return the body of `GET /copies`."""
 
     def members(self) -> dict[str, object]:
-        """The body of GET /members."""
+        """Return the body of `GET /members`."""
 
     async def change_members(
         self, kind: Literal["join", "leave"], url: str, *, lost: bool
     ) -> tuple[int, dict[str, object]]:
-        """An operator wants `url` to join or leave: a status and a body."""
+        """Add or remove the member at `url`, and return an HTTP status and body."""
 
     def warnings(self) -> Sequence[str]:
-        """What is not as it should be, though the node serves."""
+        """Return descriptions of problems that do not prevent the node from serving."""

@@ -1,7 +1,8 @@
-"""Where core, storage and peers meet. Begin with node.py.
+"""The layer that connects the core to storage, peers and clients.
 
-commit_queue.py holds the steps that wait for the log, membership.py carries out joins and leaves,
-inspection.py and cluster_view.py answer people's questions about this node and about all.
+Start with `node.py`. `commit_queue.py` holds steps until the log is durable, and `membership.py`
+executes joins and leaves. `inspection.py` and `cluster_view.py` serve the diagnostic routes and the
+dashboard. `member.py` assembles all of this into a running server.
 """
 
 from mesi_cache.node.node import Node

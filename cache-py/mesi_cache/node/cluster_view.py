@@ -1,8 +1,8 @@
-"""What a page shows of the whole cluster, at whichever node it is.
+"""The cluster-wide data that the dashboard shows.
 
-Most of the time nobody looks, and nothing happens here. While somebody does, his node asks the
-others every second to tell it what they do (`Watch`). Each then says four times a second which of
-its lines have changed (`Seen`): of each line only what has become of it, and so many at most.
+This module is idle while no dashboard is open. While one is, its node sends `Watch` to the other
+members once per second. Each of them then reports its line changes four times per second in an
+`Activity` message. A report contains only the net change of each line, and has a limited size.
 """
 
 from __future__ import annotations
@@ -33,41 +33,41 @@ from mesi_cache.vendor.nodekit.observability.metrics import Latency
 
 TELL_S = 0.25
 FIGURES_S = 1.0
-FORGOTTEN_S = 3.0  # after so long without being asked a node tells no more
+FORGOTTEN_S = 3.0  # Stop reporting after this long without a Watch.
 ANSWER_S = 2.0
-MOST_CHANGES = 64  # lines told at once
+MOST_CHANGES = 64  # Per report.
 MOST_ANSWERING = 16
-MOST_KEYS = 100  # in one answer
-# A line that is on its way is what it can be read as.
+MOST_KEYS = 100  # Per response.
+# A transient state is shown as the stable state in which the line can be read.
 _LETTERS = {state.value: letter for state, letter in MESI_LETTER.items()}
 
 
 class Digest:
-    """What has changed since it was last taken."""
+    """A bounded collection of line changes, merged per node and key."""
 
     def __init__(self) -> None:
         self._changes: dict[tuple[str, str], Changed] = {}
         self._more = 0
 
     def note(self, node: str, key: str, before: str, after: str, by: str = "") -> None:
-        """Of each line the first state and the last, and who has taken it away meanwhile."""
+        """Record a change. Keep the line's first and last state, and any invalidating node."""
         known = self._changes.get((node, key))
         if known is not None:
             before = known.before
             by = by or known.by
-        elif len(self._changes) >= MOST_CHANGES:  # (a busy node is here nearly always)
+        elif len(self._changes) >= MOST_CHANGES:  # The usual case on a busy node.
             self._more += 1
             return
         self._changes[node, key] = Changed(node, key, before, after, by)
 
     def import_page(self, seen: Seen) -> None:
-        """What another node has told."""
+        """Add the changes that another node has reported."""
         for each in seen.changes:
             self.note(each.node, each.key, each.before, each.after, each.by)
         self._more += seen.more
 
     def take(self) -> tuple[tuple[Changed, ...], int]:
-        """The changes, and how many more there were."""
+        """Return the changes and the number of omitted ones, and empty the buffer."""
         changes, more = tuple(self._changes.values()), self._more
         self._changes.clear()
         self._more = 0
@@ -75,9 +75,10 @@ class Digest:
 
 
 class ClusterView:
-    """This node as others' pages show it, and all nodes as its own page does.
+    """The source of this node's dashboard events, and of its reports to other dashboards.
 
-    `members()` lists them as GET /members does."""
+    `members` is a function that returns the body of `GET /members`.
+    """
 
     def __init__(
         self,
@@ -92,12 +93,12 @@ class ClusterView:
         self._events = events
         self._members = members
         self._peers: Peers | None = None
-        self._digests: tuple[Digest, ...] = ()  # those that somebody reads
-        self._here = Digest()  # of all nodes, for pages at this one
-        self._closing: asyncio.TimerHandle | None = None  # the last page here may have gone
-        self._figures: dict[str, Figures] = {}  # of the others, by member
-        self._elsewhere = Digest()  # of this node, for others
-        self._onlookers: dict[str, float] = {}  # member -> when it is forgotten
+        self._digests: tuple[Digest, ...] = ()  # Those with a consumer.
+        self._here = Digest()  # Changes on all nodes, for local dashboards.
+        self._closing: asyncio.TimerHandle | None = None  # Fires when no dashboard is open.
+        self._figures: dict[str, Figures] = {}  # By member name.
+        self._elsewhere = Digest()  # Local changes, for other nodes.
+        self._onlookers: dict[str, float] = {}  # Member -> when its Watch expires.
         self._turn = 0
         self._counted = _Counted(counters)
         self._counted_for_others = _Counted(counters)
@@ -105,15 +106,15 @@ class ClusterView:
         self._answering: set[asyncio.Task[None]] = set()
 
     def start(self, peers: Peers) -> None:
-        """Pages can be shown from now on."""
+        """Register the periodic `lines` and `nodes` events."""
         self._peers = peers
         self._events.publish_periodically(TELL_S, "lines", self._tell_lines)
         self._events.publish_periodically(FIGURES_S, "nodes", self._tell_nodes)
 
-    # --- what happens here ------------------------------------------------------------------------
+    # --- Local changes ---
 
     def note(self, changes: Iterable[Transition]) -> None:
-        """Lines of this node have changed."""
+        """Record this node's line transitions, if any dashboard is open."""
         if not self._digests:
             return
         for change in changes:
@@ -123,7 +124,7 @@ class ClusterView:
                 for digest in self._digests:
                     digest.note(self._id, change.key, before, after, by)
 
-    # --- for pages at this node -------------------------------------------------------------------
+    # --- Dashboards on this node ---
 
     def _choose(self) -> None:
         here = (self._here,) if self._closing is not None else ()
@@ -157,15 +158,15 @@ class ClusterView:
         return {"me": self._id, **self._members(), "figures": figures}
 
     def on_seen(self, member: str, seen: Seen) -> None:
-        """Another node has told what happens there."""
+        """Record a report from another node."""
         self._here.import_page(seen)
         if seen.figures is not None:
             self._figures[member] = seen.figures
 
-    # --- for pages at others ----------------------------------------------------------------------
+    # --- Dashboards on other nodes ---
 
     def on_watch(self, member: str) -> None:
-        """Somebody looks at the page of `member`."""
+        """Start or continue reporting to `member`, which has an open dashboard."""
         loop = asyncio.get_running_loop()
         if not self._onlookers:
             self._elsewhere.take()
@@ -208,7 +209,7 @@ class ClusterView:
     # --- GET /copies ------------------------------------------------------------------------------
 
     async def copies(self, search: str, after: str) -> dict[str, object]:
-        """Cached keys in the order of their names, and which node holds which copy."""
+        """Return a page of cached keys in alphabetical order, with their copies on all nodes."""
         links, names = self._links(), self._machine.names
         waiting = {}
         with ExitStack() as expected:
@@ -219,7 +220,7 @@ class ClusterView:
             if waiting:
                 await asyncio.wait(waiting.values(), timeout=ANSWER_S)
         told |= {member: each.result() for member, each in waiting.items() if each.done()}
-        # Each has told its first ones: whatever is among the first of all is among them.
+        # Each node returned its first keys, so the first keys of the cluster are among them.
         keys = nsmallest(MOST_KEYS + 1, {key for each in told.values() for key in each.lines})
         rows = [
             {
@@ -241,7 +242,7 @@ class ClusterView:
         }
 
     def on_ask(self, member: str, ask: AskLines) -> None:
-        """A page at `member` wants to see our lines."""
+        """Reply to a peer that has forwarded `GET /copies`."""
         if len(self._answering) < MOST_ANSWERING:
             task = asyncio.ensure_future(self._answer(member, ask))
             self._answering.add(task)
@@ -251,6 +252,7 @@ class ClusterView:
         self._links().send(member, await self._lines(ask))
 
     def on_tell(self, tell: TellLines) -> None:
+        """Deliver a peer's reply to the waiting `copies` call."""
         self._replies.arrived(tell.request, tell)
 
     async def _lines(self, ask: AskLines) -> TellLines:
@@ -263,7 +265,7 @@ class ClusterView:
         at_home, first = 0, list[str]()
         async for entries in in_turns(list(self._machine.directory.entries.values())):
             at_home += sum(1 for entry in entries if entry.copies and fits(entry.key))
-        async for keys in in_turns(list(dict.keys(lines))):  # quicker than in their order of use
+        async for keys in in_turns(list(dict.keys(lines))):  # Faster than iterating in LRU order.
             first = nsmallest(MOST_KEYS + 1, [*first, *filter(fits, keys)])
         states = {key: MESI_LETTER.get(lines[key].state, "I") for key in first if key in lines}
         return TellLines(ask.request, states, at_home)
@@ -274,12 +276,12 @@ class ClusterView:
 
     def _links(self) -> Peers:
         if self._peers is None:
-            raise RuntimeError("start() comes first")
+            raise RuntimeError("call start() first")
         return self._peers
 
 
 class _Counted:
-    """How many calls had been answered when somebody last looked."""
+    """A reader of the latencies that were recorded since its previous call."""
 
     def __init__(self, counters: Metrics) -> None:
         self._kinds: dict[str, Latency] = {
@@ -290,7 +292,7 @@ class _Counted:
         self._seen = dict.fromkeys(self._kinds, 0)
 
     def latest(self, kind: str) -> Spans | None:
-        """How long those took that were answered since then."""
+        """Return percentiles of the samples since the previous call, or None if there are none."""
         latency = self._kinds[kind]
         new, self._seen[kind] = latency.count - self._seen[kind], latency.count
         if not new:

@@ -1,4 +1,4 @@
-"""Decisions whose effects wait until the log holds them as the flags demand, in order."""
+"""A queue of steps whose effects must wait until the log is sufficiently durable."""
 
 from __future__ import annotations
 
@@ -9,28 +9,32 @@ from mesi_cache.core.messages import BackupAck, Grant, MembershipMessage, Messag
 from mesi_cache.core.step import Found, Missing, Response, Step, Unavailable
 
 MOST = 20_000
-PATIENCE_MS = 800  # the core gives a call 4 s; a client must have heard after 5
-WHY = "Main memory does not answer"
+PATIENCE_MS = 800  # Added to the core's 4 s timeout, this stays below the 5 s guarantee.
+WHY = "Main memory is not responding"
 
 
 class CommitQueue:
-    """A bounded queue of steps. What does not get through in time is answered all the same."""
+    """A bounded FIFO queue of steps, each waiting for a log position."""
 
     def __init__(self) -> None:
         self._steps: deque[tuple[int, float, Step]] = deque()
-        self._keys: dict[str, int] = {}  # whose changes wait, and for which position
+        self._keys: dict[str, int] = {}  # Key -> position of its latest uncommitted write.
 
     def __len__(self) -> int:
         return len(self._steps)
 
     @property
     def last(self) -> int:
-        """The log position that the newest step waits for; 0 if none waits."""
+        """The log position that the newest step is waiting for, or 0 if the queue is empty."""
         return self._steps[-1][0] if self._steps else 0
 
     def add(self, position: int, step: Step) -> bool:
-        """Keep `step` until the log has reached `position`. False: there is no room for what is
-        not logged (which is as if the network had lost it; the caller answers its clients)."""
+        """Queue `step` until the log has reached `position`.
+
+        Returns:
+            False if the queue is full and the step has no log entries. Its messages are then
+            dropped, as the network might drop them, and the caller must respond to its clients.
+        """
         if len(self._steps) >= MOST and not step.log:
             return False
         self._steps.append((position, step.now_ms, step))
@@ -39,7 +43,7 @@ class CommitQueue:
         return True
 
     def committed(self, position: int) -> Iterator[Step]:
-        """Those that need wait no longer, oldest first."""
+        """Remove and yield the steps that were waiting for `position` or less, oldest first."""
         while self._steps and self._steps[0][0] <= position:
             at, _, step = self._steps.popleft()
             for line in step.log:
@@ -48,8 +52,11 @@ class CommitQueue:
             yield step
 
     def overtaking(self, step: Step) -> Step:
-        """What tells of no change that waits, taken out of `step`: any network may reorder. That
-        includes all answers, since a cache knows only what its home has let out."""
+        """Move the effects that reveal no uncommitted write from `step` into a new step.
+
+        Sending them early is safe, because the protocol tolerates reordering. All client responses
+        qualify, because a cache knows only what its home has already released.
+        """
         logged = {line.key for line in step.log}
 
         def waits(message: Message) -> bool:
@@ -65,13 +72,13 @@ class CommitQueue:
         return ahead
 
     def forget(self) -> None:
-        """What has been decided stays logged and is answered, but nothing more is sent of it."""
+        """Drop the messages and loads of all queued steps, but keep their client responses."""
         for _, _, step in self._steps:
             step.send.clear()
             step.load.clear()
 
     def overdue(self, now_ms: float) -> list[tuple[int, Unavailable]]:
-        """Answers to calls that cannot wait for theirs any longer; each is given once."""
+        """Return a failure for each call that has waited too long. Each is returned only once."""
         late: list[tuple[int, Unavailable]] = []
         for _, at_ms, step in self._steps:
             if at_ms > now_ms - PATIENCE_MS:
@@ -81,7 +88,7 @@ class CommitQueue:
 
 
 def tellable(step: Step) -> list[tuple[int, Response]]:
-    """Answers that say nothing of what is being logged, taken out of `step`."""
+    """Remove and return the `Unavailable` responses, which need not wait for the log."""
     tellable = [each for each in step.responses if isinstance(each[1], Unavailable)]
     if tellable:
         step.responses = [each for each in step.responses if not isinstance(each[1], Unavailable)]
@@ -89,8 +96,10 @@ def tellable(step: Step) -> list[tuple[int, Response]]:
 
 
 def instead(step: Step) -> list[tuple[int, Unavailable]]:
-    """What to tell clients whose answers stand in `step` and must not be told; they are taken out
-    of it. A read did nothing; a change may come to be after all."""
+    """Remove the responses from `step`, and return an `Unavailable` for each.
+
+    The failure of a read is definite. The failure of a write is not, because it may still commit.
+    """
     answers, step.responses = step.responses, []
     return [
         (token, Unavailable(isinstance(answer, Found | Missing), WHY)) for token, answer in answers

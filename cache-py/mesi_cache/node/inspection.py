@@ -1,4 +1,4 @@
-"""Looking inside a node, for people: /lines, /directory, /metrics, /status."""
+"""The diagnostic routes of one node: `/lines`, `/directory`, `/metrics` and `/status`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MOST_ANSWERING = 1_000
 
 
 class Inspection:
-    """What one node can tell of itself, and of a key's home wherever that is."""
+    """Read-only views of this node's state, and of directory entries at any home."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Inspection:
         self._answering: set[asyncio.Task[None]] = set()
 
     async def lines(self, most: int, after: int) -> bytes:
-        """A line that goes while the list is made is left out."""
+        """Return the body of `GET /lines`. Lines that are dropped meanwhile are omitted."""
         return await join_chunks(self._lines(most, after))
 
     def _lines(self, most: int, after: int) -> Iterator[bytes]:
@@ -77,6 +77,7 @@ class Inspection:
         yield b"]%b}" % rest
 
     def metrics_json(self) -> dict[str, object]:
+        """Return the body of `GET /metrics`."""
         lines, owned = self._machine.cache.lines, self._machine.cache.owned
         states = {**owned, "S": len(lines) - sum(owned.values())}
         return metrics.as_json(
@@ -84,6 +85,7 @@ class Inspection:
         ) | {"bytes": self._machine.cache.bytes}
 
     def status(self, connected: frozenset[str], *, ready: bool) -> dict[str, object]:
+        """Return the body of `GET /status`."""
         kept = self._memory.members_file.state
         places = {**kept.places, kept.me: self._config.url}
         return {
@@ -107,10 +109,10 @@ class Inspection:
             "version": __version__,
         }
 
-    # --- the directory ------------------------------------------------------------------------
+    # --- Directory entries ---
 
     async def directory(self, key: str) -> dict[str, object] | Unavailable:
-        """The home's entry of `key`."""
+        """Return the directory entry of `key` from its home."""
         home = self._machine.placement.home(key)
         if home == self._machine.settings.me:
             return await self._entry(key)
@@ -124,16 +126,17 @@ class Inspection:
                 return Unavailable(True, str(entry["unavailable"]))
             return entry
         except TimeoutError:
-            return Unavailable(True, f"The key's home {home} does not answer")
+            return Unavailable(True, f"The key's home {home} is not responding")
 
     def on_ask(self, source: str, ask: AskEntry) -> None:
-        """A peer's client wants to see one of our entries."""
+        """Reply to a peer that has forwarded `GET /directory`."""
         if len(self._answering) < MOST_ANSWERING:
             task = asyncio.ensure_future(self._answer(source, ask))
             self._answering.add(task)
             task.add_done_callback(self._answering.discard)
 
     def on_tell(self, tell: TellEntry) -> None:
+        """Deliver a home's reply to the waiting `directory` call."""
         self._replies.arrived(tell.request, tell.entry)
 
     async def _answer(self, source: str, ask: AskEntry) -> None:
@@ -143,14 +146,16 @@ class Inspection:
         self._send(source, TellEntry(ask.request, msgspec.json.encode(entry)))
 
     async def _entry(self, key: str) -> dict[str, object] | Unavailable:
-        """This home's view of `key`: what is in memory, or else what the store has. A deleted or
-        absent key is at version 0, as a client sees it."""
+        """Describe `key` from its directory entry, or from main memory if it is not loaded.
+
+        A deleted or absent key has version 0, as it does for clients.
+        """
         entry = self._machine.directory.entries.get(key)
         if entry is None or entry.state in ("N", "BUSY_LOAD"):
             record = await self._memory.peek(key)
-            entry = self._machine.directory.entries.get(key) or entry  # it may be there by now
+            entry = self._machine.directory.entries.get(key) or entry  # Possibly loaded by now.
             if isinstance(record, StoreUnavailableError):
-                return Unavailable(True, f"The store does not answer: {record}")
+                return Unavailable(True, f"The store is unavailable: {record}")
         else:
             record = entry.record
         return _shown(key, self._name(self._machine.settings.me), entry, record, self._name)

@@ -1,7 +1,8 @@
-"""One member put together and running: socket, data directory, main memory, node, links, HTTP.
+"""Assembly of a running member from its socket, storage, driver, peers and HTTP server.
 
-`server` runs it as a program, `library` inside somebody else's. Nothing here touches what belongs
-to the process: signals, logging, the event loop's policy, the garbage collector.
+`server.py` runs a member as a program, and `embedded/` runs one inside another program. This module
+therefore leaves all process-wide state alone: signals, logging configuration, the event loop policy
+and the garbage collector.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ log = logging.getLogger(__name__)
 HAND_OVER_WITHIN_S = 3.0
 CLOSE_WITHIN_S = 1.5
 BACK_WITHIN_S = 5.0
-NAME = "mesi-cache"  # as `Server` says it
+NAME = "mesi-cache"  # The value of the Server header.
 _PAGES = StaticFiles("mesi_cache.dashboard")
 
 
 class Opened:
-    """What a member holds before its event loop runs. `close` lets go of all of it."""
+    """The socket, data directory and main memory that a member opens before it runs."""
 
     def __init__(
         self, config: Config, listening: socket.socket, data_dir: DataDir, memory: MainMemory
@@ -52,17 +53,19 @@ class Opened:
         self.memory = memory
 
     def close(self) -> None:
-        """After the event loop has stopped using it; waits for work that runs in threads."""
+        """Release everything, after waiting for worker threads. The member must be stopped."""
         self.memory.close()
         self.data_dir.close()
         self.listening.close()
 
 
 def open_member(config: Config) -> Opened:
-    """Take the port, the directory and what is stored in it; blocks for as long as disks do.
+    """Bind the port, lock the data directory and recover its state. This blocks on disk I/O.
 
-    Raises ConfigError. Socket first, directory last: a taken port or a foreign directory leaves no
-    trace.
+    The port is bound first, so that a port conflict leaves no files behind.
+
+    Raises:
+        ConfigError: The port or the directory is unavailable, or the directory is unusable.
     """
     listening = bind(config.addr, "--addr")
     try:
@@ -78,7 +81,7 @@ def open_member(config: Config) -> Opened:
 
 
 class Member:
-    """A running member. `start` returns it serving; `stop` hands over what it holds."""
+    """A running member. Create one with `Member.start`."""
 
     def __init__(
         self, url: str, node: Node, peers: Peers, front: HttpServer, hub: EventHub
@@ -101,10 +104,18 @@ class Member:
         most_connections: int = 1 << 20,
         offloads: bool = False,
     ) -> Member:
-        """Serve on the running event loop. `halted` is called when a promise can no longer be kept:
-        the member must then be stopped and no longer used. `transitions_at`: the level of the log
-        lines about each line's state. `routes`: what else it answers to members. `replaced`: who is
-        away on this machine is back soon, so calls wait for that. `offloads`: see `Handlers`."""
+        """Start serving on the running event loop.
+
+        Args:
+            resources: The result of `open_member`.
+            on_halt: Called after a fatal storage error. The member must then be stopped.
+            transition_log_level: The log level of line transitions.
+            routes: Additional HTTP routes.
+            expect_replacement: Whether unreachable members on this host are likely to be replaced
+                soon. If so, calls wait for them instead of failing immediately.
+            max_connections: The maximum number of HTTP connections.
+            offload_parsing: Whether a child process may parse large request bodies.
+        """
         config, memory = opened.config, opened.memory
         if len(memory.members_file.members.names) > 1:
             await memory.wait_for_epoch()
@@ -128,7 +139,9 @@ class Member:
                         node, hub, _PAGES, own, "Coherent cache", __version__
                     ),
                     *handlers.peer_routes(),
-                    Route("GET", "/readyz", handlers.readyz, "The node can serve", None),
+                    Route(
+                        "GET", "/readyz", handlers.readyz, "Check whether the node is ready", None
+                    ),
                     Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True),
                 ),
                 counted,
@@ -144,23 +157,24 @@ class Member:
 
     @property
     def connected(self) -> frozenset[str]:
-        """Members that it has a link to."""
+        """The names of the members that this member is connected to."""
         return self._peers.connected
 
     async def stop(self) -> None:
-        """Give the lines back, store what is logged, close; within 4.5 s."""
+        """Evict all lines, save logged writes and close all connections, within 4.5 s."""
         try:
             async with asyncio.timeout(HAND_OVER_WITHIN_S):
                 await self.node.stop()
         except TimeoutError:
-            log.warning("stopped before everything was stored: it is in the log")
+            log.warning("stopped before all writes reached the store: they remain in the log")
             await self.node.abandon()
         self._hub.close()
-        await self._peers.links.stop()  # before the front, which waits for its handlers
+        await self._peers.links.stop()  # First, because the server waits for its handlers.
         await self._front.stop(CLOSE_WITHIN_S)
 
 
 def _told_later(peers: Peers, host: str) -> Callable[[str, str], None]:
+    """Wrap `peers.on_unreachable` to give members on `host` time to be replaced."""
     tell = peers.on_out_of_reach
     loop = asyncio.get_running_loop()
 
@@ -176,7 +190,7 @@ def _told_later(peers: Peers, host: str) -> Callable[[str, str], None]:
 
 
 def bind(addr: Address, flag: str) -> socket.socket:
-    """A listening socket on `addr`; raises ConfigError naming `flag` if it cannot be had."""
+    """Return a listening socket, or raise a `ConfigError` that mentions `flag`."""
     try:
         return process.bind(addr, flag)
     except process.PortInUseError as e:
@@ -191,13 +205,13 @@ def _own_directory(config: Config) -> DataDir:
 
 
 class PlaceTaken(ConfigError):
-    """Another process has the port or the data directory, and may leave it soon."""
+    """Another process holds the port or the data directory, and may release it soon."""
 
 
 class PortTaken(PlaceTaken):
-    """Another process listens there."""
+    """Another process is listening on the port."""
 
 
 def identity(config: Config) -> Identity:
-    """Whose data directory it is: this member's, in this cluster."""
+    """Return the identity to store in this member's data directory."""
     return Identity("mesi_cache", f"{config.node_id} at {config.url}", fingerprint(config.members))

@@ -1,7 +1,8 @@
-"""A change of the members as it happens on a node: what takes time between the core's decisions.
+"""The I/O side of membership changes.
 
-The core says what is to be durable, read or stored (`Step.adopt`, `hand_over`, `take_over`); here
-it is done, in tasks, and told back. Operators' wishes go from here to the member that decides.
+The core decides what must be stored, read or sent (`Step.adopt`, `Step.hand_over` and
+`Step.take_over`). This module does that work in background tasks and reports back to the core. It
+also forwards operators' join and leave requests to the coordinator.
 """
 
 from __future__ import annotations
@@ -40,33 +41,37 @@ log = logging.getLogger(__name__)
 
 ASK_S = 4.0
 JOIN_AGAIN_S = 0.5
-LOOK_S = 0.05  # how often for a link
-FAREWELL_S = 5.0  # for so long a member that has left can still ask whether it is over
+LOOK_S = 0.05  # While waiting for a connection.
+FAREWELL_S = 5.0  # How long a departed member can still poll for the final list.
 SAME, BEGUN, BUSY = 200, 202, 409
 
 Answer = tuple[int, dict[str, object]]
 
 
 class Driver(Protocol):
-    """The node, as far as this needs it."""
+    """The part of the node that `MembershipChanges` depends on."""
 
-    def step(self) -> Step: ...
+    def step(self) -> Step:
+        """Create an empty step at the current time."""
 
-    def carry_out(self, step: Step) -> None: ...
+    def carry_out(self, step: Step) -> None:
+        """Execute the effects of `step`."""
 
     def forget_what_waits(self) -> None:
-        """Nothing that was decided before, and not sent yet, may leave any more."""
+        """Discard all messages that were decided earlier and have not been sent yet."""
 
     def load_here(self, keys: Sequence[str]) -> None:
-        """Ask our own main memory."""
+        """Load `keys` from this node's own main memory."""
 
-    def on_conflict(self, reason: str) -> None: ...
+    def on_conflict(self, reason: str) -> None:
+        """Stop serving clients because of a configuration conflict."""
 
-    def halt(self) -> None: ...
+    def halt(self) -> None:
+        """Stop the node after a fatal error."""
 
 
 class MembershipChanges:
-    """This node's members, and how that changes."""
+    """The background work of joining, leaving and handing over keys."""
 
     def __init__(
         self, config: Config, machine: Machine, memory: MainMemory, driver: Driver
@@ -82,15 +87,17 @@ class MembershipChanges:
         self._tasks: set[asyncio.Task[None]] = set()
         self._loads: set[asyncio.Task[None]] = set()
         self._replies = Replies[TellChange]()
-        self._let_in_by = ""  # the cluster of who has told us of a list with us in it
-        self._loss: asyncio.Task[None] | None = None  # notes that an earlier disk was lost
-        # On a disk that knows nobody, nothing is decided before the others were looked for.
+        self._let_in_by = ""  # ID of the cluster that sent us a member list.
+        self._loss: asyncio.Task[None] | None = None
+        # A data directory without known peers may replace a lost one. Grant nothing until every
+        # peer has been dialed.
         self.looking = not memory.members_file.state.met and bool(config.peers)
         self._grants_from_ms = machine.directory.grants_from_ms
         if self.looking:
             machine.directory.pause_grants()
 
     def start(self, peers: Peers) -> None:
+        """Connect to the stored members, and start joining if `--join` was given."""
         self._peers = peers
         peers.met = {**self._memory.members_file.state.met}
         self._introduce(self._machine.membership.members)
@@ -100,11 +107,12 @@ class MembershipChanges:
             self._spawn(self._look_around())
 
     async def stop(self) -> None:
+        """Cancel all background tasks."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    # --- who we are -----------------------------------------------------------------------------
+    # --- Peers and identity ---
 
     @property
     def _me(self) -> str:
@@ -114,21 +122,21 @@ class MembershipChanges:
         peers, kept = self._link(), self._memory.members_file.state
         others = sorted({*members.names, *members.participants, *also} - {self._me})
         peers.me.cluster = self._cluster
-        known = kept.places | peers.places  # who leaves is on the list no longer
+        known = kept.places | peers.places  # Includes members that are leaving.
         places = {name: known.get(name, name) for name in others}
         peers.connect(places, self._config.dial, self._config.peers)
 
     def refusal(self) -> str | None:
-        """Why clients cannot be served; None: as far as the members go, they can."""
+        """Return why this node cannot serve clients as a member, or None if it can."""
         members = self._machine.membership.members
         if self._me in members.names and members.version:
             return None
         if not self._cluster:
-            return f"Waiting to be let in by {', '.join(self._config.join)}"
+            return f"Waiting to join through {', '.join(self._config.join)}"
         return "This node has left the cluster"
 
     def on_up(self, hello: Hello) -> None:
-        """A link is up: who has the newer list tells the other."""
+        """Send the member list to a newly connected peer, and check for a lost disk."""
         self._link().send(hello.name, MemberList(self._machine.membership.members))
         if hello.known and self.may_know_more(hello.name):
             self._loss = self._loss or self._spawn(self._begin_after_a_loss(hello))
@@ -137,12 +145,14 @@ class MembershipChanges:
             self._meet(hello)
 
     def may_know_more(self, name: str) -> bool:
-        """Whether that member may remember a life of ours that this disk does not. Only founders
-        come back under their name without their disk."""
+        """Return whether member `name` may know an incarnation that this disk has no record of.
+
+        Only initial members keep their name after losing their disk.
+        """
         return name not in self._link().met and is_initial_member(self._me)
 
     async def _meet_after(self, loss: asyncio.Task[None], hello: Hello) -> None:
-        await loss  # durable first: a member that was met is not asked again
+        await loss  # Store the version floor first, because known peers are not checked again.
         self._meet(hello)
 
     def _meet(self, hello: Hello) -> None:
@@ -158,21 +168,22 @@ class MembershipChanges:
     ) -> None:
         try:
             await self._memory.update_membership(change)
-        except OSError as e:  # a full disk: they will tell it again
-            log.warning("cannot remember where members are: %s", e.strerror or e)
+        except OSError as e:  # Harmless: peers send this information again.
+            log.warning("cannot store the members' addresses: %s", e.strerror or e)
 
     def on_moved(self, name: str, at: str) -> None:
-        log.info("%s is at %s now", self._machine.names.get(name, name), at)
+        """Store the new address of a member."""
+        log.info("%s has moved to %s", self._machine.names.get(name, name), at)
         self._remember(lambda kept: replace(kept, places={**kept.places, name: at}))
 
     async def _look_around(self) -> None:
-        """They may know that this is not our first disk, or that the members have changed since."""
+        """Resume grants once all peers were dialed. They may report a lost disk or a new list."""
         await self._link().looked_around.wait()
         if self._loss is not None:
             await self._loss
         self.looking = False
         step = self._driver.step()
-        # Copies that the lost disk's life has granted may be alive at a member that is cut off.
+        # A partitioned member may still hold copies that were granted before the disk was lost.
         wait_ms = self._config.lease_ms if self._loss is not None else 0
         self._machine.directory.resume_grants(
             step, max(self._grants_from_ms, step.now_ms + wait_ms)
@@ -181,16 +192,16 @@ class MembershipChanges:
 
     async def _begin_after_a_loss(self, hello: Hello) -> None:
         log.warning(
-            "this data directory is new, but %s knows this node: what it was home of is lost, "
-            "unless --store is elsewhere",
+            "this data directory is new, but %s knows this node: the values that it was the home "
+            "of are lost, unless --store is external",
             hello.node_id,
         )
         await self._memory.set_version_floor(int(time.time() * 1000))
 
-    # --- what the core wants done -----------------------------------------------------------------
+    # --- Effects requested by the core ---
 
     def carry_out(self, step: Step) -> None:
-        """The part of `step` that takes time."""
+        """Start background tasks for the membership effects of `step`."""
         if step.adopt is not None and self._is_next(step.adopt):
             self._adopting = step.adopt
             self._adoption = self._spawn(self._adopt(step.adopt))
@@ -204,12 +215,12 @@ class MembershipChanges:
         return members.version > known.version
 
     async def _adopt(self, members: Members) -> None:
-        """Make the list durable, then live by it."""
+        """Store the member list durably, and then switch to it."""
         memory, machine = self._memory, self._machine
         old = machine.membership.members
         begins = machine.needs_new_epoch(members)
         if begins and self._me in old.names:
-            # What we have been home of is the newest there is; what we had been before may be old.
+            # Delete leftovers from earlier lists. They are stale, and those keys may now return.
             mine = Placement(list(old.names))
             await memory.keep_only(lambda key: mine.home(key) == self._me)
         if members.lost:
@@ -217,7 +228,7 @@ class MembershipChanges:
         cluster = self._cluster or self._let_in_by
         await memory.update_membership(lambda kept: kept.with_members(members, cluster))
         epoch = await memory.next_epoch() if begins else memory.epoch
-        # From here on in one turn: nobody may see half of it.
+        # There is no await below, so the switch is atomic.
         self._adopting, self._cluster = None, cluster
         step = self._driver.step()
         if begins:
@@ -227,34 +238,34 @@ class MembershipChanges:
             self._driver.forget_what_waits()
             self._link().begin_again(epoch)
         machine.adopt(step, members, epoch)
-        self._introduce(members, old.participants)  # who has left has to hear of it
+        self._introduce(members, old.participants)  # Notify departed members too.
         self._driver.carry_out(step)
         self._tell(old, members)
         if not members.previous:
             self._spawn(self._clean_up(members))
 
     def on_list(self, hello: Hello, members: Members) -> None:
-        """Somebody tells of his list: who wants to join takes over the cluster with it."""
+        """Note the sender's cluster while joining, and detect conflicting member lists."""
         if not self._cluster:
             self._let_in_by = hello.cluster
         ours = self._machine.membership.members
         if members.version == ours.version and members.previous != ours.previous:
             self._driver.on_conflict(
-                "Several nodes were written to before --peers was corrected: stop all, and empty "
-                "all data directories but one"
+                "Several nodes accepted writes before --peers was corrected: stop all nodes, and "
+                "empty all data directories except one"
             )
 
     def _tell(self, old: Members, members: Members) -> None:
         names = self._machine.names
         for name in sorted({*members.names} - {*old.names}):
-            log.info("%s joins: list %d", names.get(name, name), members.version)
+            log.info("%s is joining (member list %d)", names.get(name, name), members.version)
         for name in sorted({*old.names} - {*members.names}):
-            log.info("%s leaves: list %d", names.get(name, name), members.version)
+            log.info("%s is leaving (member list %d)", names.get(name, name), members.version)
         if not members.previous:
-            log.info("all keys are where they belong: list %d", members.version)
+            log.info("handover complete (member list %d)", members.version)
 
     async def _clean_up(self, members: Members) -> None:
-        """The change has ended: what is others' now needs no room here."""
+        """After a change, disconnect departed members and delete the keys that moved away."""
         await asyncio.sleep(FAREWELL_S)
         if self._machine.membership.members == members and self._adopting is None:
             self._introduce(members)
@@ -264,7 +275,7 @@ class MembershipChanges:
         if isinstance(ask, RecordRequest):
             record = await self._memory.peek(ask.key)
             if isinstance(record, StoreUnavailableError):
-                return  # it is asked for again
+                return  # The new home will retry.
             self._link().send(target, RecordResponse(ask.version, ask.key, record))
             return
         home = self._machine.placement.home
@@ -282,8 +293,10 @@ class MembershipChanges:
         self._driver.carry_out(step)
 
     def load(self, keys: Sequence[str]) -> list[str]:
-        """Main memory is asked for `keys`. Those of them that it can answer for: the others may
-        still be at their old homes."""
+        """Return the keys that local main memory can load.
+
+        The other keys may still be at their old home, and are loaded in background tasks.
+        """
         membership = self._machine.membership
         if not membership.pending_sources:
             return list(keys)
@@ -300,10 +313,10 @@ class MembershipChanges:
         self._machine.fetch_from_old_home(step, key)
         self._driver.carry_out(step)
 
-    # --- what operators want ----------------------------------------------------------------------
+    # --- Operator requests ---
 
     def shown(self) -> dict[str, object]:
-        """The body of GET /members."""
+        """Return the body of `GET /members`."""
         membership, connected = self._machine.membership, self._link().connected
         members, names = membership.members, self._machine.names
         places = {**self._memory.members_file.state.places, self._me: self._config.url}
@@ -328,7 +341,7 @@ class MembershipChanges:
         }
 
     async def ask(self, kind: Literal["join", "leave"], url: str, *, lost: bool) -> Answer:
-        """An operator's wish; the member that decides answers it."""
+        """Handle a join or leave request, forwarding it to the coordinator if necessary."""
         members = self._machine.membership.members
         decider = members.coordinator_without(*(self._all_named(url) if lost else ()))
         if decider == self._me:
@@ -343,13 +356,15 @@ class MembershipChanges:
             return 503, {
                 "error": "Unavailable",
                 "definite": False,
-                "reason": f"{decider}, which decides, does not answer",
+                "reason": f"The coordinator {decider} is not responding",
             }
 
     def on_ask(self, source: str, ask: AskChange) -> None:
+        """Handle a join or leave request that a peer has forwarded."""
         self._spawn(self._answer(source, ask))
 
     def on_tell(self, tell: TellChange) -> None:
+        """Deliver the coordinator's reply to the waiting `request_change` call."""
         self._replies.arrived(tell.request, tell)
 
     async def _answer(self, source: str, ask: AskChange) -> None:
@@ -358,7 +373,7 @@ class MembershipChanges:
         await self._send_soon(source, answer)
 
     async def _send_soon(self, name: str, message: Wire) -> None:
-        """As soon as there is a link: nobody asks for these again."""
+        """Wait for a connection before sending, because these messages are not retried."""
         for _ in range(int(ASK_S / LOOK_S)):
             if name in self._link().connected:
                 break
@@ -366,12 +381,12 @@ class MembershipChanges:
         self._link().send(name, message)
 
     def _all_named(self, urls: str) -> list[str]:
-        """The members of a list with commas; none unless all are."""
+        """Resolve comma-separated URLs or IDs to member names. Return [] if any is unknown."""
         names = {self._named(url) or "" for url in urls.split(",")}
         return [] if "" in names else sorted(names)
 
     def _named(self, url: str) -> str | None:
-        """The member at `url`, or of that id."""
+        """Return the name of the member with the given URL or node ID, or None."""
         places = {**self._memory.members_file.state.places, self._me: self._config.url}
         for name in self._machine.membership.members.names:
             if url in (places.get(name, name), self._machine.names.get(name)):
@@ -392,7 +407,7 @@ class MembershipChanges:
             if there in (*names, self._me):
                 return SAME, {"status": "joined", **addr, "version": membership.members.version}
             if names:
-                detail = "Let that one leave first (with lost=true, if its data is gone)"
+                detail = "Remove that member first, with lost=true if its data is gone"
                 return BUSY, {"error": "A member has that address", "detail": detail, **addr}
             names = [there]
         absent = [
@@ -404,8 +419,8 @@ class MembershipChanges:
         if absent and self._adopting is None and not membership.members.previous:
             return BUSY, {
                 "error": "A member is absent",
-                "detail": "It has to hand over or take over keys. "
-                "Start it, or let it leave with lost=true (several at once: a,b)",
+                "detail": "Every member must take part in the handover. Start the absent member, "
+                "or remove it with lost=true (separate several addresses with commas)",
                 "absent": absent,
             }
         step = self._driver.step()
@@ -418,7 +433,7 @@ class MembershipChanges:
         version = step.adopt.version if step.adopt else membership.members.version
         self._driver.carry_out(step)
         if verdict == "begun" and self._adoption is not None:
-            await asyncio.wait((self._adoption,))  # from here on it happens, whoever dies
+            await asyncio.wait((self._adoption,))  # Respond only once the change is durable.
         match verdict:
             case "begun" | "done":
                 status = {"join": "joining", "leave": "leaving"}[kind]
@@ -433,13 +448,13 @@ class MembershipChanges:
                 return BUSY, {"error": "Another change is in progress", **addr}
 
     async def _who_is(self, url: str) -> str:
-        """The name of the node at `url`. Raises OSError, ClientError …"""
+        """Request the member name of the node at `url`."""
         async with self._session() as session, session.get(f"{url}{PEER_NAME}") as answer:
             answer.raise_for_status()
             return msgspec.json.decode(await answer.read(), type=_Named).name
 
     async def _ask_to_join(self) -> None:
-        """Ask those of --join, again and again, until one of them has let us in."""
+        """Send join requests to the `--join` URLs until this node has been admitted."""
         said = ""
         async with self._session() as session:
             while not self._cluster:
@@ -454,7 +469,7 @@ class MembershipChanges:
                         text = str(e) or type(e).__name__
                     if text != said:
                         said = text
-                        log.warning("%s does not let this node in yet: %s", url, text)
+                        log.warning("cannot join through %s yet: %s", url, text)
                 await asyncio.sleep(JOIN_AGAIN_S)
 
     def _session(self) -> aiohttp.ClientSession:
@@ -466,7 +481,7 @@ class MembershipChanges:
             timeout=aiohttp.ClientTimeout(ASK_S + 1),
         )
 
-    # --- small parts ------------------------------------------------------------------------------
+    # --- Helpers ---
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
@@ -478,16 +493,16 @@ class MembershipChanges:
         self._tasks.discard(task)
         self._loads.discard(task)
         if not task.cancelled() and task.exception() is not None:
-            log.error("a change of the members failed", exc_info=task.exception())
+            log.error("a membership change failed", exc_info=task.exception())
             self._driver.halt()
 
     def _link(self) -> Peers:
         if self._peers is None:
-            raise RuntimeError("start() comes first")
+            raise RuntimeError("call start() first")
         return self._peers
 
 
 class _Named(msgspec.Struct):
-    """What /peer/name answers."""
+    """The body of a `/peer/name` response."""
 
     name: str

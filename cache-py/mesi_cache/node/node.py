@@ -1,7 +1,8 @@
-"""The only file where the rooms meet: event -> core -> persist -> send -> answer.
+"""The driver of the core: it feeds events to the state machine and executes the effects.
 
-Everything here runs on one event loop and nothing between an input and its effects awaits, so a
-client that hangs up, or a handler that is cancelled, can stop nothing half-way.
+Every input follows the same path: run the core, append to the log, send messages, and respond to
+clients. All of this runs on one event loop with no `await` between an input and its effects, so a
+client disconnect or a canceled handler cannot interrupt it halfway.
 """
 
 from __future__ import annotations
@@ -62,19 +63,23 @@ log = logging.getLogger(__name__)
 MAX_CALLS = 20_000
 NAMED_S = 4.5
 CLAIM_PREFIX = RESERVED_PREFIX + "once" + RESERVED_PREFIX
-CLAIM_MS = 3_600_000  # how long an Idempotency-Key is remembered: an hour
+CLAIM_MS = 3_600_000  # Idempotency keys are retained for one hour.
 MEMBERS_DIFFER_S = 2.0
-OTHER_PEERS = "Started with other --peers than"
+OTHER_PEERS = "Started with different --peers than"
 HAND_OVER = 10_000
-HIT_SAMPLE = 7  # a hit is so quick that timing each would double it: one in eight
+HIT_SAMPLE = 7  # Time one hit in eight. Timing every hit would double its cost.
 STARTUP_GRACE_MS = 20
 TICK_S = 0.005
-RESEND_IN_CLASS_MS = 3_000  # later than any answer
-CALL_IN_CLASS_MS = 12_000  # longer than any lease
+RESEND_IN_CLASS_MS = 3_000  # Longer than any round trip.
+CALL_IN_CLASS_MS = 12_000  # Longer than any lease.
 
 
 class Node:
-    """One member: `api.service.Service` for the handlers, callbacks for the links and the store."""
+    """One member's runtime.
+
+    It implements `api.service.Service` for the HTTP handlers, `PeerListener` for the peer
+    connections, and the callbacks of main memory.
+    """
 
     def __init__(
         self,
@@ -115,17 +120,17 @@ class Node:
         self._cache = self.machine.cache
         self._peers: Peers | None = None
         self._calls: dict[int, Listener] = {}
-        self._drained: asyncio.Future[None] | None = None  # somebody waits until no call is left
+        self._drained: asyncio.Future[None] | None = None  # Resolved when `_calls` is empty.
         self._commit_queue = CommitQueue()
         self._hurry: asyncio.TimerHandle | None = None
-        self._own: list[Message] = []  # messages to this member itself
+        self._own: list[Message] = []  # Messages addressed to this member.
         self._ready_records: list[tuple[str, LoadResult]] = []
         self._running_own = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_ms = float("inf")
         self._ids = self.machine.names
         self._ids[self._me] = config.node_id
-        self.differ: dict[str, float] = {}  # why it must not serve -> when that was last seen
+        self.differ: dict[str, float] = {}  # Reason not to serve -> when it was last seen.
         self._watchers: dict[str, list[asyncio.Future[None]]] = {}
         self._stopping = False
         self._narrator = Narrator(events.publish, transitions_at, self._name)
@@ -138,7 +143,7 @@ class Node:
         )
 
     def start(self, peers: Peers) -> None:
-        """Begin to serve, and to dial the others."""
+        """Start the background tasks and connect to the other members."""
         self._peers = peers
         self._memory.start(
             on_committed=self._settled,
@@ -153,33 +158,35 @@ class Node:
         self._arm()
 
     def _wait_for_leases(self) -> None:
-        """Those that were granted before the restart. It ends early if nobody holds any."""
-        if self._stopping:  # it never grants again
+        """Poll until the leases from before the restart have expired or been recalled."""
+        if self._stopping:  # A stopping node never grants again.
             return
         if now_ms() >= self.machine.directory.grants_from_ms:
             self._leases_over()
         else:
             asyncio.get_running_loop().call_later(0.01, self._wait_for_leases)
 
-    # --- what the api asks ----------------------------------------------------------------------
+    # --- Service interface ---
 
     def lookup(self, key: str) -> Found | None:
+        """Return a cache hit for `key`, or None if the read must go through `begin`."""
         began = now_ms()
         line = self._cache.lookup(key, began)
         if line is None or self.differ:
             return None
         record = line.record
         if record.value is None:
-            return None  # cannot be: a slot never holds an absent value
+            return None  # Unreachable: a cached line always has a value.
         if self.machine.counts.hits & HIT_SAMPLE == 1:
             self.timed_hit(began)
         return Found(record.value, record.version, MESI_LETTER[line.state], True, record.expires_ms)
 
     def timed_hit(self, began_ms: float) -> None:
-        """Take note of how long one hit took that began at `began_ms`."""
+        """Record the latency of a hit that started at `started_ms`."""
         self._metrics.hit_ms.observe(now_ms() - began_ms)
 
     def begin(self, key: str, operation: Operation | None, listener: Listener) -> None:
+        """Start a read or write, and report its response to `listener`."""
         reason = self._refusal(1) or self._no_room_for(key, operation)
         if reason:
             listener.set_result(Unavailable(True, reason))
@@ -189,6 +196,7 @@ class Node:
         self.carry_out(step)
 
     async def read(self, key: str) -> Found | Missing | Unavailable:
+        """Read `key`, from its home if necessary."""
         began = now_ms()
         answer = await self._ask(key, None)
         self._metrics.miss_ms.observe(now_ms() - began)
@@ -197,6 +205,7 @@ class Node:
     async def change(
         self, key: str, operation: Operation, name: str | None = None
     ) -> WriteResult | Unavailable:
+        """Apply `operation` to `key`. `name` is an optional idempotency key."""
         began = now_ms()
         if name is None:
             answer = await self._ask(key, operation)
@@ -207,25 +216,29 @@ class Node:
                         key, operation, IdempotencyKey.for_operation(name, key, operation)
                     )
             except TimeoutError:
-                answer = Unavailable(False, "The key's home does not answer")
+                answer = Unavailable(False, "The key's home is not responding")
         self._metrics.write_ms.observe(now_ms() - began)
         return _as_change(answer)
 
     async def _change_once(self, key: str, operation: Operation, once: IdempotencyKey) -> Response:
-        """The name's own home sees to it that it means one change, the key's home that this change
-        happens once."""
+        """Claim the idempotency key at its own home, and then apply the write.
+
+        The claim ensures that the idempotency key identifies only one write. The cache key's home
+        ensures that this write is applied only once.
+        """
         claim = Claim(once.fingerprint.encode(), CLAIM_MS)
         (answer,) = await self._ask_many(((CLAIM_PREFIX + once.name, claim),))
         if not isinstance(answer, WriteResult):
-            return Unavailable(True, "The home of the Idempotency-Key does not answer")
+            return Unavailable(True, "The home of the Idempotency-Key is not responding")
         if answer.outcome.value != claim.value:
             return WriteResult(REUSED)
         (answer,) = await self._ask_many(((key, operation),), once)
         if isinstance(answer, WriteResult) and answer.outcome == FULL:
-            return Unavailable(True, "The key's home remembers too many Idempotency-Keys")
+            return Unavailable(True, "The key's home has too many Idempotency-Keys")
         return answer
 
     async def read_many(self, keys: Sequence[str]) -> list[Found | Missing | Unavailable]:
+        """Read several keys, with one round trip to each home."""
         found = [self.lookup(key) for key in keys]
         began = now_ms()
         wanted = [(key, None) for key, hit in zip(keys, found, strict=True) if hit is None]
@@ -236,6 +249,7 @@ class Node:
     async def change_many(
         self, changes: Sequence[tuple[str, Operation]]
     ) -> list[WriteResult | Unavailable]:
+        """Apply several writes, with one round trip to each home."""
         began = now_ms()
         answers = await self._ask_many(changes)
         self._metrics.write_ms.observe(now_ms() - began)
@@ -249,7 +263,7 @@ class Node:
     async def _ask_many(
         self, asked: Sequence[tuple[str, Operation | None]], once: IdempotencyKey | None = None
     ) -> list[Response]:
-        """All in one turn, so that what goes to one home leaves in one frame."""
+        """Submit all requests in one step, so that each home receives them in one frame."""
         reason = self._refusal(len(asked))
         if reason is not None:
             return [Unavailable(True, reason)] * len(asked)
@@ -266,8 +280,10 @@ class Node:
         return [await future for future in futures]
 
     def watch(self, key: str) -> asyncio.Future[None]:
-        """Done when the line of `key` next changes its state on this node, which may be never: wait
-        with a deadline, and cancel it."""
+        """Return a future that completes when the line of `key` next changes state.
+
+        That may never happen, so the caller must use a timeout and cancel the future.
+        """
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         watchers = self._watchers.setdefault(key, [])
         watchers.append(future)
@@ -285,25 +301,29 @@ class Node:
         if self._stopping:
             return "This node is stopping"
         if len(self._calls) + calls > MAX_CALLS:
-            return "Too many requests under way"
+            return "Too many requests in flight"
         return self.membership.refusal() or self._members_differ()
 
     def _no_room_for(self, key: str, operation: Operation | None) -> str:
-        """Why this home does not take a change of `key`, if it is its."""
+        """Return why a write must be rejected if this node is the key's home, or else ""."""
         if operation is None or not (why := self._memory.write_block_reason):
             return ""
         return why if self.machine.placement.home(key) == self._me else ""
 
     async def lines(self, most: int, after: int) -> bytes:
+        """Return the body of `GET /lines`."""
         return await self._inspection.lines(most, after)
 
     async def directory(self, key: str) -> dict[str, object] | Unavailable:
+        """Return the body of `GET /directory`."""
         return await self._inspection.directory(key)
 
     async def copies(self, search: str, after: str) -> dict[str, object]:
+        """Return the body of `GET /copies`."""
         return await self._cluster_view.copies(search, after)
 
     def metrics_json(self) -> dict[str, object]:
+        """Return the body of `GET /metrics`."""
         links, counted = self._link().links, self._metrics
         counted.peer_frames_sent, counted.peer_messages_sent = (
             links.frames_sent,
@@ -313,25 +333,31 @@ class Node:
         return self._inspection.metrics_json()
 
     def metrics_prometheus(self) -> bytes:
+        """Return the metrics in the Prometheus text format."""
         return metrics.as_prometheus(self.metrics_json())
 
     @property
     def name(self) -> str:
+        """This member's name."""
         return self._me
 
     def members(self) -> dict[str, object]:
+        """Return the body of `GET /members`."""
         return self.membership.shown()
 
     async def change_members(
         self, kind: Literal["join", "leave"], url: str, *, lost: bool
     ) -> tuple[int, dict[str, object]]:
+        """Handle a join or leave request, and return an HTTP status and body."""
         return await self.membership.ask(kind, url, lost=lost)
 
     def status(self) -> dict[str, object]:
+        """Return the body of `GET /status`."""
         connected = self._peers.connected if self._peers is not None else frozenset[str]()
         return self._inspection.status(connected, ready=self.not_ready_reason() is None)
 
     def not_ready_reason(self) -> str | None:
+        """Return the reason why the node is not ready, or None if it is."""
         if self._stopping:
             return "This node is stopping"
         if refusal := self.membership.refusal():
@@ -342,13 +368,13 @@ class Node:
         if left_ms > 0:
             return f"Waiting {left_ms:.0f} ms for leases from before the restart"
         if not self._memory.store_checked:
-            return "Asking the store"
+            return "Connecting to the store"
         if self._memory.outage_reason:
-            return f"The store does not answer: {self._memory.outage_reason}"
+            return f"The store is unavailable: {self._memory.outage_reason}"
         return self._members_differ()
 
     def warnings(self) -> Sequence[str]:
-        """What is not as it should be, though the node serves."""
+        """Return descriptions of problems that do not prevent the node from serving."""
         return self._memory.warnings
 
     def _members_differ(self) -> str | None:
@@ -359,9 +385,10 @@ class Node:
             del self.differ[reason]
         return ", ".join(sorted(self.differ)).replace(f", {OTHER_PEERS}", ",") or None
 
-    # --- what the links tell --------------------------------------------------------------------
+    # --- Peer callbacks ---
 
     def on_batch(self, hello: Hello, messages: Sequence[Wire]) -> None:
+        """Dispatch a batch of messages from one peer, and execute the resulting step."""
         self._ids[hello.name] = hello.node_id
         step, unmet = self.step(), self.membership.may_know_more(hello.name)
         self.machine.directory.write_block_reason = self._memory.write_block_reason
@@ -386,7 +413,7 @@ class Node:
                 case TellLines():
                     self._cluster_view.on_tell(message)
                 case GetS() | GetM() | Recalled() if unmet:
-                    pass  # as if lost: it may yet tell us that this is not our first disk
+                    pass  # Drop it. This peer may yet reveal that we have lost a disk.
                 case MemberList(members):
                     self.membership.on_list(hello, members)
                     self.machine.receive(step, hello.name, hello.incarnation, message)
@@ -395,6 +422,7 @@ class Node:
         self.carry_out(step)
 
     def on_up(self, hello: Hello) -> None:
+        """Handle a new connection to a peer."""
         self._ids[hello.name] = hello.node_id
         self.differ.clear()
         self._events.publish("peer_up", url=hello.at, id=hello.node_id)
@@ -405,33 +433,42 @@ class Node:
         self.carry_out(step)
 
     def on_down(self, name: str) -> None:
+        """Publish the loss of a connection."""
         self._events.publish("peer_down", url=self._link().places.get(name, name))
 
     def on_out_of_reach(self, url: str, why: str) -> None:
+        """Fail the calls that need an unreachable member."""
         step = self.step()
         self._cache.mark_home_unreachable(step, url, why)
         self.carry_out(step)
 
     def on_in_reach(self, name: str) -> None:
+        """Resume sending requests to a member."""
         self._cache.mark_home_reachable(name)
 
     def on_moved(self, name: str, at: str) -> None:
+        """Store a member's new address."""
         self.membership.on_moved(name, at)
 
     def on_conflict(self, reason: str) -> None:
-        """Its keys may have another home as well, so it serves nobody while that is said."""
+        """Stop serving while `reason` is reported, because our keys may have a second home."""
         self.differ[reason] = now_ms()
 
     def latest_epoch(self, name: str) -> int:
+        """Return the latest known epoch of a member, or 0."""
         return self.machine.incarnations.get(name, 0)
 
     def on_other_members(self, url: str) -> None:
-        """Who has met his members serves on: the stranger has the wrong list. Of two that have met
-        nobody, neither knows, and neither serves."""
+        """Handle a node that was started with a different member list.
+
+        A node that has connected to its peers before keeps serving, because the other node must be
+        the misconfigured one. If neither node has, they cannot tell which list is right, and both
+        stop.
+        """
         if not self._link().met and len(self.machine.placement.members) > 1:
             self.on_conflict(f"{OTHER_PEERS} {url}")
 
-    # --- what the store tells -------------------------------------------------------------------
+    # --- Storage callbacks ---
 
     def _settled(self) -> None:
         for step in self._commit_queue.committed(self._memory.committed):
@@ -446,13 +483,13 @@ class Node:
         for key, record in records:
             if isinstance(record, StoreUnavailableError):
                 self._metrics.store_failures += 1
-                self.machine.load_failed(step, key, f"The store does not answer: {record}")
+                self.machine.load_failed(step, key, f"The store is unavailable: {record}")
             else:
                 self.machine.loaded(step, key, record)
 
     def _leases_over(self) -> None:
-        log.info("leases from before the restart are over: this home grants again")
-        if self._timer is not None:  # else nobody could cancel it any more
+        log.info("leases from before the restart have expired: granting copies again")
+        if self._timer is not None:  # `_tick` drops the only reference to the timer.
             self._timer.cancel()
         self._tick()
         task = asyncio.ensure_future(self._memory.reset_longest_lease())
@@ -463,27 +500,28 @@ class Node:
             log.error("cannot write to the data directory: %s", task.exception())
             self.halt()
 
-    # --- carrying out what the core decided -----------------------------------------------------
+    # --- Executing effects ---
 
     def step(self) -> Step:
+        """Create an empty step at the current time."""
         return Step(now_ms(), time.time() * 1000)
 
     def carry_out(self, step: Step) -> None:
-        """Log; then, once the log holds it as the flags demand, everything else, in order."""
+        """Append the step's log entries, and release its other effects once they are durable."""
         if step.log:
             try:
                 position = self._memory.append(step.log)
             except OSError:
-                log.exception("cannot write the log: nothing may be told any more")
+                log.exception("cannot write to the log: halting")
                 self.halt()
                 return
         else:
-            position = self._commit_queue.last  # it may tell of what is not durable yet
+            position = self._commit_queue.last  # It may reveal an earlier, uncommitted write.
         if position <= self._memory.committed:
             self._release(step)
             return
         self._answer(tellable(step))
-        if self._memory.is_stalled:  # perhaps for long: reads must go on
+        if self._memory.is_stalled:  # The stall may be long, and reads must continue.
             self._overtake(position, step)
             return
         if not self._commit_queue.add(position, step):
@@ -501,7 +539,7 @@ class Node:
         self._release(ahead)
 
     def _hurry_up(self) -> None:
-        """Nobody waits longer than 5 s, whatever the disk or the store does."""
+        """Fail calls that are stuck behind the log, so that each gets a response within 5 s."""
         self._hurry = None
         self._answer(self._commit_queue.overdue(now_ms()))
         if len(self._commit_queue):
@@ -519,7 +557,7 @@ class Node:
         self._answer(step.responses)
         if step.transitions:
             self._wake_watchers(step.transitions)
-            # People are told when what was sent in this turn has left.
+            # Log the transitions after this iteration's messages have been sent.
             asyncio.get_running_loop().call_soon(self._narrate, step.transitions)
         self._load(step)
         if step.adopt is not None or step.hand_over or step.take_over:
@@ -551,21 +589,23 @@ class Node:
         if step.load:
             self._ready_records.extend(self._memory.load(self.membership.load(step.load)))
 
-    # --- what `membership` needs ------------------------------------------------------------------
+    # --- Interface for MembershipChanges ---
 
     def load_here(self, keys: Sequence[str]) -> None:
+        """Load `keys` from this node's own main memory."""
         self._ready_records.extend(self._memory.load(keys))
         self._run_own()
 
     def forget_what_waits(self) -> None:
+        """Discard all messages and loads that are still queued."""
         self._commit_queue.forget()
         self._own.clear()
         self._ready_records.clear()
 
     def _run_own(self) -> None:
-        """What this member tells itself comes back in, after it was logged like everything else."""
+        """Feed this member's messages to itself, and any loaded records, back into the core."""
         if self._running_own:
-            return  # further up the stack
+            return  # A caller further up the stack is already draining.
         self._running_own = True
         try:
             while self._own or self._ready_records:
@@ -586,7 +626,7 @@ class Node:
         if at_ms < self._timer_at_ms:
             if self._timer is not None:
                 self._timer.cancel()
-            # Nothing that is timed here needs milliseconds, and a busy node is due all the time.
+            # No timer needs millisecond precision, and a busy node always has one due.
             delay_s = max(TICK_S, (at_ms - now_ms()) / 1000)
             self._timer_at_ms = at_ms
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._tick)
@@ -598,15 +638,18 @@ class Node:
         self.carry_out(step)
 
     def halt(self) -> None:
-        """A promise cannot be kept: stop at once, as after a crash."""
+        """Stop immediately, as in a crash, because durability can no longer be guaranteed."""
         self._stopping = True
         self._halted()
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- Shutdown ---
 
     async def stop(self) -> None:
-        """Refuse new requests, finish those under way, give the lines back, store what is logged.
-        Peers that are down are not waited for."""
+        """Shut down gracefully, without waiting for peers that are down.
+
+        The node rejects new requests, finishes those in flight, evicts its lines and saves all
+        logged writes to the store.
+        """
         self._stopping = True
         if self._calls:
             self._drained = asyncio.get_running_loop().create_future()
@@ -618,11 +661,14 @@ class Node:
         earlier_leases_over = now_ms() >= self.machine.directory.grants_from_ms
         self.machine.directory.pause_grants()
         if earlier_leases_over and not self.machine.directory.has_remote_copies():
-            await self._memory.reset_longest_lease(0)  # the next start need not wait for any
+            await self._memory.reset_longest_lease(0)  # The next start need not wait.
         await self._memory.stop()
 
     async def abandon(self) -> None:
-        """`stop` was cut short. The log is closed next, while a host program's loop goes on."""
+        """Cancel all background work after `stop` has timed out.
+
+        The log is closed next, and an embedding program's event loop may keep running after that.
+        """
         await self._fall_silent()
         await self._memory.cancel_tasks()
 
@@ -640,17 +686,17 @@ class Node:
 
     def _link(self) -> Peers:
         if self._peers is None:
-            raise RuntimeError("start() comes first")
+            raise RuntimeError("call start() first")
         return self._peers
 
 
 def _as_read(answer: Response) -> Found | Missing | Unavailable:
     if isinstance(answer, WriteResult):
-        raise TypeError("a read was answered as a change")
+        raise TypeError("received a write result for a read")
     return answer
 
 
 def _as_change(answer: Response) -> WriteResult | Unavailable:
     if isinstance(answer, Found | Missing):
-        raise TypeError("a change was answered as a read")
+        raise TypeError("received a read result for a write")
     return answer

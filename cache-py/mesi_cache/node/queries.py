@@ -1,4 +1,4 @@
-"""What operators' requests have in common: they ask other members, and look through many lines."""
+"""Helpers for administrative requests, which query other members and scan many lines."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 class Replies(Generic[T]):
-    """Questions to other members that wait for their answers, by request number."""
+    """Futures for the replies to requests sent to other members, indexed by request ID."""
 
     def __init__(self) -> None:
         self._waiting: dict[int, asyncio.Future[T]] = {}
@@ -22,7 +22,7 @@ class Replies(Generic[T]):
 
     @contextmanager
     def expect(self) -> Iterator[tuple[int, asyncio.Future[T]]]:
-        """The number to ask under, and the answer, which may never come."""
+        """Yield a new request ID and a future for its reply, which may never arrive."""
         number = next(self._numbers)
         self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
@@ -31,13 +31,14 @@ class Replies(Generic[T]):
             del self._waiting[number]
 
     def arrived(self, number: int, answer: T) -> None:
+        """Deliver `reply` if its request is still waiting."""
         future = self._waiting.get(number)
         if future is not None and not future.done():
             future.set_result(answer)
 
 
 async def in_turns(rows: Sequence[T]) -> AsyncIterator[Sequence[T]]:
-    """Some at a time, with a turn of the loop for clients in between."""
+    """Yield `rows` in chunks, and let the event loop serve clients in between."""
     for start in range(0, len(rows), ROWS_A_TURN):
         if start:
             await asyncio.sleep(0)

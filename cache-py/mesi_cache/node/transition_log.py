@@ -1,4 +1,4 @@
-"""Log lines about the lines of the cache, as a person wants to follow them."""
+"""Logging of cache line transitions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mesi_cache.vendor.nodekit.observability.explain import Explainer
 
 TRANSITIONS_PER_S = 50
 
-# Which transitions a person wants to see, and under which word.
+# The events that are logged, and their labels.
 _WORDS = {
     "inv": "INVALIDATE",
     "fetch_drop": "INVALIDATE",
@@ -31,10 +31,11 @@ _WORDS = {
 
 
 class Narrator:
-    """Tells what happens to the lines: `INVALIDATE key=city S->I from=nodeA`.
+    """A logger for lines such as `INVALIDATE key=city S->I from=nodeA`.
 
-    At most TRANSITIONS_PER_S lines a second: logging must not be what a busy node does. In a
-    lecture all of them, as sentences, and what is said between nodes.
+    It writes at most `TRANSITIONS_PER_S` lines per second, so that logging cannot slow down a busy
+    node. At the `lecture` log level, it explains every transition and message in a sentence
+    instead.
     """
 
     def __init__(
@@ -43,7 +44,13 @@ class Narrator:
         level: int = logging.INFO,
         name: Callable[[str], str] = str,
     ) -> None:
-        """`publish` feeds the event stream; `name` gives a member's."""
+        """Initialize the logger.
+
+        Args:
+            publish: Publishes an event to `GET /events`.
+            level: The log level of transitions.
+            name: Maps a member name to its node ID.
+        """
         self._publish = publish
         self._level = level
         self._name = name
@@ -55,6 +62,7 @@ class Narrator:
         self._skipped = 0
 
     def tell(self, note: Transition) -> None:
+        """Publish and log one transition, unless it is an internal one."""
         word = _WORDS.get(note.event)
         if word is None and note.event == "store" and note.before == "S":
             word = "UPGRADE"
@@ -71,7 +79,7 @@ class Narrator:
             self._log.log(self._level, "%s key=%s %s->%s%s", word, note.key, before, after, came)
 
     def sent(self, member: str, message: Message) -> None:
-        """A message leaves; only for a lecture."""
+        """Explain an outgoing message. This is used only at the `lecture` log level."""
         if (text := explain.message(member, message, self._name)) is not None:
             self._lecture.step(text)
 

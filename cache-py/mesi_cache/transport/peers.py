@@ -1,7 +1,8 @@
-"""The links to the other members: who may have one, where they are, and who cannot be reached.
+"""Connections to the other members: admission, addresses and reachability.
 
-Members are known by names that stay (the URL at which a founder began), so a member may move: it
-tells where it is when it dials us, or is met at an address that was given at the start.
+Members are identified by names that never change, so a member can move to another address. Its new
+address is learned when it connects to this node, or when it is found at one of the addresses given
+in `--peers`.
 """
 
 from __future__ import annotations
@@ -17,53 +18,63 @@ from mesi_cache.transport.wire import Anew, Wire
 from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
 
 LINK_PATH = "/peer/link"
+# Peers match on these rejection texts, so they are part of the protocol and must not change.
 OTHER_MEMBERS = "was started with other --peers than this node"
 TAKEN = "is another process, at"
 BEHIND = "has a new data directory and a clock that is behind: set the clock, and restart it"
-PROTOCOL = (1, 2)  # releases of what members tell each other that this one speaks
-WATCHES = 2  # from this one on they know Watch, Seen, AskLines and TellLines
+PROTOCOL = (1, 2)  # Versions of the peer protocol that this node supports.
+WATCHES = 2  # The first version that has the dashboard's messages.
 
 PeerLink = Link[str, "Hello", Wire]
 
 
 class Hello(msgspec.Struct):
-    """Who speaks. Ours is changed in place, and is told anew to whoever links up."""
+    """The identity that a node presents in the handshake.
 
-    name: str  # as a member
+    The node's own instance is updated in place, so each new connection gets the current values.
+    """
+
+    name: str  # The member name.
     node_id: str
-    cluster: str  # by its founders: two clusters never mix. "": it wants to join one
-    incarnation: int  # grows with every start of the sender, and when it begins again
-    at: str  # where it is to be had
-    known: bool = False  # in an answer: the other side was met in an earlier life
+    cluster: str  # The cluster ID. Empty while the node is waiting to join.
+    incarnation: int  # Increases with every restart and membership change.
+    at: str  # The URL at which the sender can be reached.
+    known: bool = False  # In a response: the sender knows an earlier incarnation of the receiver.
 
 
 class Node(Protocol):
-    """Who wants to know."""
+    """The callbacks through which `Peers` reports to the node."""
 
-    def on_batch(self, hello: Hello, messages: Sequence[Wire]) -> None: ...
+    def on_batch(self, hello: Hello, messages: Sequence[Wire]) -> None:
+        """Handle messages from a peer."""
 
-    def on_up(self, hello: Hello) -> None: ...
+    def on_up(self, hello: Hello) -> None:
+        """Handle a new outgoing connection."""
 
-    def on_down(self, name: str) -> None: ...
+    def on_down(self, name: str) -> None:
+        """Handle the loss of an outgoing connection."""
 
     def on_out_of_reach(self, name: str, why: str) -> None:
-        """No link can be had, until `on_in_reach` or `on_up`."""
+        """Handle a failure to connect. It lasts until `on_reachable` or `on_up` is called."""
 
-    def on_in_reach(self, name: str) -> None: ...
+    def on_in_reach(self, name: str) -> None:
+        """Handle an incoming connection from a member that was unreachable."""
 
-    def on_moved(self, name: str, at: str) -> None: ...
+    def on_moved(self, name: str, at: str) -> None:
+        """Handle a change of a member's address."""
 
     def on_other_members(self, name: str) -> None:
-        """A node has another list of members than ours."""
+        """Handle a node that was started with a different member list."""
 
     def on_conflict(self, reason: str) -> None:
-        """Others do not take this process for the member that it believes to be."""
+        """Handle a peer's rejection of this node's identity."""
 
-    def latest_epoch(self, name: str) -> int: ...
+    def latest_epoch(self, name: str) -> int:
+        """Return the latest known epoch of a member, or 0."""
 
 
 class Peers:
-    """All links of one node, by members' names."""
+    """All peer connections of one node, addressed by member name."""
 
     def __init__(
         self,
@@ -76,9 +87,10 @@ class Peers:
     ) -> None:
         self.me = me
         self.client_ssl = client_ssl
-        self.met: dict[str, int] = {}  # whom we were ever linked with, and in which life of his
+        # Every peer that has ever connected -> its first incarnation.
+        self.met: dict[str, int] = {}
         self.places: dict[str, str] = {}
-        self.looked_around = asyncio.Event()  # every member has been dialled once
+        self.looked_around = asyncio.Event()  # Set once every member has been dialed.
         self.on_out_of_reach: Callable[[str, str], None] = node.on_out_of_reach
         self.links: PeerLinks[str, Hello, Wire] = PeerLinks(
             "mesi-cache",
@@ -106,12 +118,17 @@ class Peers:
     def connect(
         self, places: Mapping[str, str], fixed: Mapping[str, str], hints: Collection[str]
     ) -> None:
-        """These are the other members, name -> URL, and only they are let in. `fixed`: those that
-        are reached through a proxy. `hints`: where others may be found that have moved."""
+        """Set the other members, connect to them, and reject connections from anyone else.
+
+        Args:
+            addresses: The URL of each member, by name.
+            proxied: The proxy URLs of members that are reached through a proxy.
+            hints: Additional URLs at which to look for members that have moved.
+        """
         self._untried |= {*places} - {*self.places}
         self._untried &= {*places}
         self.places, self._fixed = dict(places), fixed
-        for name, link in self.links.incoming.items():  # let in before it was known as a member
+        for name, link in self.links.incoming.items():  # These may predate the member list.
             if places.get(name, link.hello.at) != link.hello.at and name not in fixed:
                 self._moved(name, link.hello.at)
         self._hints = [url for url in dict.fromkeys(hints) if url not in places.values()]
@@ -124,47 +141,49 @@ class Peers:
         )
 
     def send(self, name: str, message: Wire) -> None:
-        """Dropped (and counted) while the link is down or full: the core asks anew."""
+        """Send `message`, or drop it if the connection is down or congested. The core retries."""
         self.links.send(name, message)
 
     def begin_again(self, incarnation: int) -> None:
-        """What is sent from here on is of another life, on the links that are there as well."""
+        """Announce a new incarnation on all open connections and in future handshakes."""
         self.me.incarnation = incarnation
         for name in self.links.outgoing:
             self.links.send(name, Anew(incarnation))
 
     @property
     def connected(self) -> frozenset[str]:
-        """Members to whom there is a link."""
+        """The members to which this node has an outgoing connection."""
         return frozenset(self.links.outgoing)
 
     @property
     def watchable(self) -> list[str]:
-        """Those of them that can be asked what they do (a release before could not read that)."""
+        """The connected members whose protocol version supports the dashboard's messages."""
         return [name for name, link in self.links.outgoing.items() if link.version >= WATCHES]
 
     @property
     def settled(self) -> bool:
+        """Whether every member has been dialed at least once."""
         return not self._untried
 
-    # --- who may have one -----------------------------------------------------------------------
+    # --- Admission ---
 
     def _refusal(self, hello: Hello) -> str | None:
-        """Why `hello` gets no link with us; what is said of us in the answer is set as well."""
+        """Return the reason to reject `hello`, or None. Also set `me.known` for the response."""
         self.me.known = self.met.get(hello.name, hello.incarnation) < hello.incarnation
         if not self.me.cluster and hello.cluster:
-            return None  # we want to be let in, by whoever does
+            return None  # This node is joining, so it accepts any cluster.
         if hello.cluster and hello.cluster != self.me.cluster:
             self._node.on_other_members(hello.name)
             return f"{hello.at} {OTHER_MEMBERS} ({self.me.at})"
         if hello.name not in self.places:
-            # Who has met nobody may have lost its disk, and with it the list that names this one.
-            return None if hello.cluster and not self.met else f"{hello.at} is no member"
+            # A node that knows no peers may have lost its disk, and with it the member list that
+            # includes this peer.
+            return None if hello.cluster and not self.met else f"{hello.at} is not a member"
         place = self.places[hello.name]
         if hello.name in self._fixed or hello.at == place:
             latest = max(self.met.get(hello.name, 0), self._node.latest_epoch(hello.name))
             return f"{hello.node_id} {BEHIND}" if hello.incarnation < latest else None
-        if hello.name in self.links.outgoing:  # it may have a copy of his data directory
+        if hello.name in self.links.outgoing:  # Probably started from a copied data directory.
             return f"{hello.node_id} {TAKEN} {place}"
         self._moved(hello.name, hello.at)
         return None
@@ -172,9 +191,9 @@ class Peers:
     def _moved(self, name: str, at: str) -> None:
         self.places[name] = at
         self._node.on_moved(name, at)
-        asyncio.get_running_loop().call_soon(self._dial)  # not within a greeting
+        asyncio.get_running_loop().call_soon(self._dial)  # Not during the handshake.
 
-    # --- what the links tell --------------------------------------------------------------------
+    # --- Connection callbacks ---
 
     def _batch(self, link: PeerLink, messages: Sequence[Wire]) -> None:
         self._node.on_batch(link.hello, messages)
@@ -182,7 +201,7 @@ class Peers:
     def _up(self, link: PeerLink) -> None:
         name = link.key
         if not link.is_outgoing:
-            # It has come by itself, so it is there.
+            # An incoming connection shows that the peer is running.
             if self._out_of_reach.pop(name, None) is not None:
                 self._node.on_in_reach(name)
             return
@@ -198,7 +217,7 @@ class Peers:
         if TAKEN in reason:
             at = reason.rpartition(" ")[2]
             self._node.on_conflict(
-                f"{self.me.node_id} is at {at} already: this is a copy of its data"
+                f"{self.me.node_id} is already running at {at}: this is a copy of its data"
             )
         elif reason == f"{self.me.node_id} {BEHIND}" and name not in self.met:
             self._node.on_conflict(reason)

@@ -1,4 +1,4 @@
-"""What travels on a link: the core's messages, and what only people ask."""
+"""Everything that is sent between peers: the core's messages and administrative ones."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ from mesi_cache.core.messages import Message
 
 
 class AskEntry(msgspec.Struct, frozen=True, array_like=True, tag="AskEntry"):
-    """GET /directory, passed on to the key's home."""
+    """A `GET /directory` request, forwarded to the key's home."""
 
     key: str
     request: int
 
 
 class TellEntry(msgspec.Struct, frozen=True, array_like=True, tag="TellEntry"):
-    """The home's entry as JSON."""
+    """The home's directory entry as JSON."""
 
     request: int
     entry: bytes
 
 
 class Anew(msgspec.Struct, frozen=True, array_like=True, tag="Anew"):
-    """What follows on this link is of the sender's next life, which began without a restart."""
+    """A notice that all further messages on this connection belong to a new incarnation."""
 
     incarnation: int
 
 
 class AskChange(msgspec.Struct, frozen=True, array_like=True, tag="AskChange"):
-    """POST /admin/join or /admin/leave, passed on to the member that decides."""
+    """A `POST /admin/join` or `/admin/leave` request, forwarded to the coordinator."""
 
     kind: Literal["join", "leave"]
     url: str
@@ -39,7 +39,7 @@ class AskChange(msgspec.Struct, frozen=True, array_like=True, tag="AskChange"):
 
 
 class TellChange(msgspec.Struct, frozen=True, array_like=True, tag="TellChange"):
-    """Its answer: a status and a body."""
+    """The coordinator's HTTP status and body."""
 
     request: int
     status: int
@@ -47,11 +47,11 @@ class TellChange(msgspec.Struct, frozen=True, array_like=True, tag="TellChange")
 
 
 class Watch(msgspec.Struct, frozen=True, array_like=True, tag="Watch"):
-    """Somebody looks at the sender's page: tell him what happens here, for the next seconds."""
+    """A request to send `Activity` for the next few seconds, because a dashboard is open."""
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """What has become of a node's line: M, E, S or I. `by`: the node that has taken it away."""
+    """A change of a line's MESI state. `by` is the node whose write invalidated the line."""
 
     node: str
     key: str
@@ -61,15 +61,17 @@ class Changed(msgspec.Struct, frozen=True):
 
 
 class Spans(msgspec.Struct, frozen=True):
-    """How long calls took that were answered in the last second, in milliseconds."""
+    """Latency percentiles of the last second, in milliseconds."""
 
     p50: float
     p99: float
 
 
 class Figures(msgspec.Struct, frozen=True):
-    """What a node counts since its start, and its latest latencies (null: there were no calls).
-    With another `epoch` it holds none of the lines that it had before."""
+    """A node's counters since it started, and its recent latencies (null without requests).
+
+    A change of `epoch` means that the node has dropped all of its lines.
+    """
 
     epoch: int
     lines: int
@@ -85,7 +87,7 @@ class Figures(msgspec.Struct, frozen=True):
 
 
 class Seen(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):
-    """What has happened at the sender. `more`: lines that have changed and are not told."""
+    """Recent line changes at the sender. `more` counts the changes that were omitted."""
 
     changes: tuple[Changed, ...]
     more: int
@@ -93,7 +95,7 @@ class Seen(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):
 
 
 class AskLines(msgspec.Struct, frozen=True, array_like=True, tag="AskLines"):
-    """GET /copies, passed on to every member."""
+    """A `GET /copies` request, forwarded to every member."""
 
     search: str
     after: str
@@ -101,7 +103,10 @@ class AskLines(msgspec.Struct, frozen=True, array_like=True, tag="AskLines"):
 
 
 class TellLines(msgspec.Struct, frozen=True, array_like=True, tag="TellLines"):
-    """The sender's first lines of those, and how many such keys of which it is home have copies."""
+    """The sender's first matching lines.
+
+    `at_home` counts the matching keys that have the sender as their home and are cached anywhere.
+    """
 
     request: int
     lines: dict[str, str]  # key -> M, E or S
