@@ -46,7 +46,7 @@ def findings() -> list[dict[str, Any]]:
         "pyproject.toml",
         *SHIPPED,
     ]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, stdin=True, check=False)  # noqa: S603 - our own words
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)  # noqa: S603 - our own words
     report = json.loads(done.stdout)
     if report["errors"]:
         raise SystemExit(f"bandit could not read: {report['errors']}")

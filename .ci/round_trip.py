@@ -33,7 +33,7 @@ def clusters(verb: str) -> str:
     begun = time.monotonic()
     command = [sys.executable, str(SCRIPTS / "clusters.py"), verb, "all"]
     done = subprocess.run(  # noqa: S603 - our own script
-        command, stdout=subprocess.PIPE, stdin=True, errors="replace", check=False
+        command, stdout=subprocess.PIPE, text=True, errors="replace", check=False
     )
     if done.returncode != 0:
         raise SystemExit(f"{verb} failed:\n{done.stdout}")

@@ -42,7 +42,7 @@ def audit(requirements: list[str]) -> tuple[list[str], list[str], str]:
         path.write_text("\n".join(requirements) + "\n")
         options = ["--no-deps", "--disable-pip", "--progress-spinner=off", "--timeout=15"]
         command = [sys.executable, "-m", "pip_audit", *options, "-f", "json", "-r", str(path)]
-        done = subprocess.run(command, capture_output=True, stdin=True, check=False)  # noqa: S603 - our own words
+        done = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - our own words
     try:
         dependencies = json.loads(done.stdout)["dependencies"]
     except (ValueError, KeyError):

@@ -146,7 +146,7 @@ def test_a_private_file_is_the_owners_and_never_replaced(tmp_path: Path) -> None
     assert [p.name for p in folder.iterdir()] == ["key.pem"]
     assert key.read_bytes() == b"secret"
     if sys.platform == "win32":
-        listed = subprocess.run(["icacls", str(key)], capture_output=True, stdin=True, check=True)
+        listed = subprocess.run(["icacls", str(key)], capture_output=True, text=True, check=True)
         assert "(I)" not in listed.stdout  # nothing inherited
     else:
         assert folder.stat().st_mode & 0o777 == 0o700

@@ -24,7 +24,7 @@ def unpacked(commit: str, main: str, root: Path) -> Path:
         pytest.skip("the history cannot be read without git")
     folder = main.partition("/")[0]
     command = ["git", "-C", ROOT, "archive", "--format=zip", "-o", root / "old.zip", commit, folder]
-    done = subprocess.run(command, capture_output=True, stdin=True, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         pytest.skip(f"the history is not here: {done.stderr.strip()}")
     shutil.unpack_archive(root / "old.zip", root / "released")

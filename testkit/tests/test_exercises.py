@@ -79,6 +79,6 @@ def test_a_mistyped_word_plants_nothing() -> None:
 @pytest.mark.parametrize("words", ["7", "7 check", "7 solution", "7 -- --solution"])
 def test_make_passes_the_words_on_and_runs_no_other_verb(words: str) -> None:
     command = ["make", "-n", "exercise", *words.split()]
-    done = subprocess.run(command, cwd=mutations.ROOT, capture_output=True, stdin=True, check=True)
+    done = subprocess.run(command, cwd=mutations.ROOT, capture_output=True, text=True, check=True)
     assert f"testkit.exercise {words.replace('-- ', '')}\n" in done.stdout
     assert "ruff" not in done.stdout

@@ -88,7 +88,7 @@ def test_a_suite_has_real_clusters_and_sees_their_logs_when_it_fails(tmp_path: P
         env={**inherited, "PYTHONPATH": os.pathsep.join(map(str, folders))},
         stdin=subprocess.DEVNULL,
         capture_output=True,
-        stdin=True,
+        text=True,
         timeout=110 * TIMEOUT_SCALE,
         check=False,
     )

@@ -89,7 +89,7 @@ def test_redis_without_its_library_is_one_line_and_exit_code_2(tmp_path: Path) -
             f"--data_dir={tmp_path / 'data'}",
         ],
         capture_output=True,
-        stdin=True,
+        text=True,
         env={"PYTHONPATH": str(tmp_path)},
         timeout=60,
         check=False,

@@ -18,7 +18,7 @@ RUNNER, CLASSIC = HERE / "litmus.py", HERE / "classic.json"
 
 def run(*arguments: object) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(RUNNER), *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, stdin=True, timeout=110 * TIMEOUT_SCALE)
+    return subprocess.run(command, capture_output=True, text=True, timeout=110 * TIMEOUT_SCALE)
 
 
 def test_no_forbidden_outcome_is_seen_in_the_simulation() -> None:

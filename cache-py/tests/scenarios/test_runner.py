@@ -15,7 +15,7 @@ RUNNER, RACES = HERE / "run.py", HERE / "races.json"
 
 def run(*arguments: object) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(RUNNER), *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, stdin=True, timeout=60)
+    return subprocess.run(command, capture_output=True, text=True, timeout=60)
 
 
 def test_every_race_that_has_broken_caches_ends_well() -> None:

@@ -16,7 +16,7 @@ def play(*paths: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, str(HERE / "run.py"), *map(str, paths)],
         capture_output=True,
-        stdin=True,
+        text=True,
         timeout=100 * TIMEOUT_SCALE,
         check=False,
     )

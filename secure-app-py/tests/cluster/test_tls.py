@@ -126,7 +126,7 @@ async def test_sslscan_finds_nothing_to_say(tmp_path: Path, least: str) -> None:
         host, port = address(cluster, 0)
         words = ["sslscan", "--no-colour", f"{host}:{port}"]
         scan = await asyncio.to_thread(
-            subprocess.run, words, capture_output=True, stdin=True, timeout=90, check=True
+            subprocess.run, words, capture_output=True, text=True, timeout=90, check=True
         )
         found = scan.stdout
         for old in ("SSLv2", "SSLv3", "TLSv1.0", "TLSv1.1"):

@@ -141,7 +141,7 @@ def run_command(root: Path, *words: str, **environment: str) -> subprocess.Compl
             [sys.executable, str(MAIN), *words],
             cwd=root,
             capture_output=True,
-            stdin=True,
+            text=True,
             timeout=3 * DEADLINE_S,
             check=False,
         )
@@ -174,7 +174,7 @@ def make_openssl_certificate(path: Path) -> None:
         ["openssl", *words.split()],
         cwd=path,
         input="\n" * 7,
-        stdin=True,
+        text=True,
         check=True,
         capture_output=True,
     )
