@@ -1,1 +1,1 @@
-"""The replicated lock machine (machine.py), its commands, answers and views."""
+"""The replicated lock state machine, with its commands, replies and read-only views."""

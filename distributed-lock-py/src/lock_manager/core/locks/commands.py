@@ -1,9 +1,11 @@
-"""What the log carries: one `Batch` an entry, each with the commands that gathered while the last
-one was in flight.
+"""The commands that the lock state machine applies.
 
-A command holds everything that applying it needs and a node could see differently: the time stamp
-and the lock delay stand in the batch, ids and durations in the command. Applying never looks at a
-clock, a flag or a random number.
+Each log entry contains one `Batch`, with the commands that arrived while the previous batch was in
+flight.
+
+Applying a batch must give the same result on every node, so it never reads a clock, a flag or a
+random number. The timestamp and the lock delay are stored in the batch, and IDs and durations are
+stored in the commands.
 """
 
 from __future__ import annotations
@@ -15,13 +17,15 @@ import msgspec
 
 
 class LockType(StrEnum):
+    """The mode in which a lock is held or requested."""
+
     EXCLUSIVE = "exclusive"
     SHARED = "shared"
     SEMAPHORE = "semaphore"
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One lock that an acquire wants. `permits` and `limit` are for semaphores only (else 0)."""
+    """One lock in an acquire command. `permits` and `limit` are 0 unless it is a semaphore."""
 
     lock_name: str
     lock_type: LockType = LockType.EXCLUSIVE
@@ -30,10 +34,15 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Acquire(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Take all of `asks` or none. `wait_ms` 0: do not queue. `ttl_ms` 0: held until released.
+    """A command to acquire one or more locks atomically.
 
-    `request_id` empty: a retry is not recognised by id. `fingerprint` is that of the whole request
-    body, so that the same id with another body can be told apart.
+    Attributes:
+        client_id: The client that will hold the locks.
+        lock_requests: The locks to acquire.
+        wait_ms: How long to wait in the queue. With 0, the command fails instead of waiting.
+        ttl_ms: The duration of the lease. With 0, the locks are held until they are released.
+        request_id: The idempotency key. If it is empty, retries are not deduplicated.
+        fingerprint: A hash of the request, used to detect a reused `request_id`.
     """
 
     client_id: str
@@ -45,7 +54,7 @@ class Acquire(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """`fencing_token` 0: whatever hold the client has; else only that very one."""
+    """A command to release a lock. A nonzero `fencing_token` must match the hold's token."""
 
     client_id: str
     lock_name: str
@@ -55,14 +64,20 @@ class Release(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class ReleaseAll(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """A command to release all locks of a client."""
+
     client_id: str
 
 
 class Keepalive(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Count all leases of the client anew; `ttl_ms` 0: each by its own length.
+    """A command to renew a client's leases.
 
-    `fencing_tokens`: what the client believes to hold, by lock name. Then the answer is about
-    exactly that: those are renewed, and whatever of it is gone is lost, whenever that was.
+    Attributes:
+        client_id: The client whose leases are renewed.
+        ttl_ms: The new duration. With 0, each lease keeps its own duration.
+        fencing_tokens: The holds that the client expects to have, by lock name. If given, only
+            these are renewed. Any that no longer exist are reported as lost, however long ago they
+            ended.
     """
 
     client_id: str
@@ -71,20 +86,26 @@ class Keepalive(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """The leader saw the connection close on which this ticket waits."""
+    """A command to cancel a waiting request whose client has disconnected."""
 
     ticket: int
 
 
 class Undelivered(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """The leader could not tell the client of this grant (once per grant or claim)."""
+    """A report that a response with a grant did not reach the client.
+
+    The leader proposes at most one for each grant, or for each retry that claimed the grant.
+    """
 
     client_id: str
-    fencing_tokens: dict[str, int]  # lock name -> the token that was to be told
+    fencing_tokens: dict[str, int]  # The tokens in the lost response, by lock name.
 
 
 class ForceRelease(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """An operator frees a lock from `client_id`, or from every holder if that is empty."""
+    """An operator's command to release a lock from one client.
+
+    If `client_id` is empty, all holders are released.
+    """
 
     lock_name: str
     reason: str
@@ -92,7 +113,7 @@ class ForceRelease(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class LeaderStarted(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """First command of a term: connections of whoever waits went to another leader."""
+    """The first command of each term. It marks all existing waiters as disconnected."""
 
 
 Command = (
@@ -101,17 +122,20 @@ Command = (
 
 
 RULES = 1
-"""What a leader of this version puts into its batches. Where the machine does otherwise than it did
-before, that begins with a number of rules: an old log gives the state that it always gave."""
+"""The version of the state machine's behavior, which the leader records in each batch.
+
+Any change in behavior must be conditional on this number, so that replaying an old log still
+produces the same state.
+"""
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):
-    """One log entry. Without commands it is a stamp: it only lets cluster time pass."""
+    """The payload of one log entry. An empty batch only advances cluster time."""
 
-    at_ms: int  # cluster time at the leader; the machine's time never goes back
+    at_ms: int  # The leader's cluster time. An earlier value does not move time backward.
     commands: list[Command] = []
-    lock_delay_ms: int = 0  # for leases that expire while this batch is applied
-    rules: int = 0  # 0: those of the first release
+    lock_delay_ms: int = 0  # Applies to leases that expire during this batch.
+    rules: int = 0  # See RULES_VERSION. Batches from the first release have 0.
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -119,27 +143,31 @@ _decoder = msgspec.msgpack.Decoder(Batch)
 
 
 def encode_batch(batch: Batch) -> bytes:
+    """Encode a batch as the payload of a log entry."""
     return _encoder.encode(batch)
 
 
 def decode_batch(payload: bytes) -> Batch:
-    """Raises msgspec.DecodeError (ValidationError) for anything that is not a batch."""
+    """Decode the payload of a log entry. Raise `msgspec.DecodeError` if it is not a batch."""
     return _decoder.decode(payload)
 
 
 def why_malformed(asks: tuple[Ask, ...]) -> str:
-    """Why no correct api would have proposed these; empty if all is well."""
+    """Return a description of what is invalid in the requests, or an empty string."""
     if len(asks) == 1 and asks[0].lock_type is not LockType.SEMAPHORE and not asks[0].limit:
         return ""
     if not asks or len({ask.lock_name for ask in asks}) < len(asks):
-        return "each lock must be asked for once"
+        return "each lock must be requested exactly once"
     for ask in asks:
         semaphore = ask.lock_type is LockType.SEMAPHORE
         if semaphore != (ask.limit > 0) or not (0 < ask.permits <= ask.limit or not semaphore):
-            return "permits and limit do not fit the lock type"
+            return "permits and limit are not valid for the lock type"
     return ""
 
 
 def fingerprint(command: Acquire | Release) -> bytes:
-    """Eight bytes that stand for a request's body; collisions only matter within one request id."""
+    """Return a short hash of a command.
+
+    Eight bytes are enough, because hashes are compared only between requests with the same ID.
+    """
     return hashlib.blake2b(_encoder.encode(command), digest_size=8).digest()

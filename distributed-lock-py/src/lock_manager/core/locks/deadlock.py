@@ -1,18 +1,17 @@
-"""Would this wait never end? (guarantee 7)
+"""Deadlock detection by resource graph reduction (guarantee 7; Holt 1972).
 
-A client can go on when each of its waits fits beside what is left: the holders and the waiters
-before it that cannot go on themselves. So: take away, again and again, every client that can go
-on, with all it holds and waits for. There is a deadlock if the client that asks remains. (This is
-the reduction of a resource graph, Holt 1972; following single edges is not enough for semaphores,
-where it suffices that *some* holder goes.)
+A client can make progress if each of its waiting requests fits alongside the remaining holders and
+the remaining waiters ahead of it. The algorithm repeatedly removes such a client from the graph,
+with all its holds and waits. If the requester is never removed, it is deadlocked. A plain cycle
+search would be wrong for semaphores, where a release by any one holder may be enough.
 
-Before the request everything could be taken away, because every wait was checked when it began and
-releases only help. What the new wait adds leads to or from the requester, hence every deadlock
-contains it, each remaining client is blocked by a remaining one, and following these blockers from
-the requester leads back to it: the cycle that is named.
+The graph was fully reducible before the request, because every wait is checked when it starts and
+releases cannot cause a deadlock. All new edges start or end at the requester, so any deadlock
+includes the requester. Each remaining client is blocked by another remaining client, and following
+these blockers leads back to the requester. That path is reported as the cycle.
 
-Cost: nothing for a client that holds and awaits nothing else, which nobody can be waiting for; else
-linear in the holders and waiters that are reachable.
+The check is free for a client that has no other holds or waits, since no other client can be
+waiting for it. Otherwise its cost is linear in the number of reachable holders and waiters.
 """
 
 from __future__ import annotations
@@ -23,12 +22,16 @@ from collections.abc import Iterator
 from lock_manager.core.locks.state import Hold, Lock
 from lock_manager.core.locks.table import LockTable
 
-_LOOK_AT = 64  # holds looked at for the short cut; with more, the search decides
+# The fast path inspects at most this many holds before it falls back to the full search.
+_LOOK_AT = 64
 
 
 def find_cycle(table: LockTable, requester: str) -> tuple[str, ...]:
-    """The cycle that the waits of `requester` close: client ids, the requester first, each waiting
-    for the next; empty if there is none. The requester must be in its queues already."""
+    """Return the deadlock cycle that the requester's waits create, or an empty tuple.
+
+    The cycle is a tuple of client IDs that starts with the requester. Each client waits for the
+    next. The requester must already be enqueued.
+    """
     if not _may_block_others(table, requester):
         return ()
     graph = _Graph(table, requester)
@@ -49,9 +52,10 @@ def _may_block_others(table: LockTable, requester: str) -> bool:
 
 
 class _Line:
-    """One lock as the reduction sees it: a queue whose satisfied part grows from the front.
+    """A working copy of one lock's queue, in which the satisfied prefix grows during reduction.
 
-    Invariant: load == weights of the remaining holders + of the remaining places before `reached`.
+    Invariant: `load` is the total weight of the remaining holders and of the remaining entries
+    before `satisfied_count`.
     """
 
     __slots__ = ("capacity", "clients", "extras", "gone", "load", "lock", "reached", "weights")
@@ -68,8 +72,10 @@ class _Line:
         self.reached = 0
 
     def advance(self) -> Iterator[str]:
-        """Clients whose wait for this lock is satisfied by now and was not before. (A place that
-        adds nothing to the client's hold never has to wait and is not reported.)"""
+        """Extend the satisfied prefix, and yield the clients whose requests now fit.
+
+        An entry that adds no weight to its client's hold never has to wait and is not yielded.
+        """
         while self.reached < len(self.clients):
             at = self.reached
             if not self.gone[at] and self.extras[at]:
@@ -86,6 +92,8 @@ class _Line:
 
 
 class _Graph:
+    """The part of the resource graph that is reachable from the requester."""
+
     def __init__(self, table: LockTable, requester: str) -> None:
         self._table = table
         self.gone: set[str] = set()
@@ -96,7 +104,7 @@ class _Graph:
         self._explore(requester)
 
     def _explore(self, requester: str) -> None:
-        """Everybody for whom the requester waits, directly or not."""
+        """Add every client for which the requester waits, directly or indirectly."""
         found = deque((requester,))
         known = {requester}
         while found:
@@ -122,6 +130,7 @@ class _Graph:
         return (hold.client_id for hold in line.lock.each_hold())
 
     def reduce(self) -> None:
+        """Remove clients that can make progress until none is left."""
         for line in self._lines.values():
             for client, extra in zip(line.clients, line.extras, strict=True):
                 if not extra:
@@ -149,7 +158,7 @@ class _Graph:
                 ready.append(client)
 
     def cycle(self, requester: str) -> tuple[str, ...]:
-        """The shortest way from the requester over remaining blockers back to it."""
+        """Return the shortest path from the requester through remaining blockers back to itself."""
         came_from: dict[str, str] = {}
         search = deque((requester,))
         while search:
@@ -163,14 +172,13 @@ class _Graph:
                 if blocker not in came_from:
                     came_from[blocker] = client
                     search.append(blocker)
-        raise AssertionError("a requester that cannot go on waits for itself in the end")
+        raise AssertionError("the requester is blocked but is not part of a cycle")
 
     def _blockers(self, client: str) -> Iterator[str]:
-        """Remaining clients that this one must wait for: holders and earlier waiters that do not
-        fit beside its request."""
+        """Yield the remaining holders and earlier waiters that conflict with a client's requests."""
         for line, place in self._places.get(client, ()):
             if place < line.reached or not line.extras[place]:
-                continue  # satisfied here
+                continue  # The request for this lock is satisfied.
             mine = line.weights[place]
             for hold in line.lock.each_hold():
                 other = hold.client_id
@@ -185,5 +193,5 @@ class _Graph:
 
     @staticmethod
     def _clash(line: _Line, mine: int, other: int) -> bool:
-        """In a semaphore everybody before is in the way of somebody who does not fit."""
+        """Return whether two weights conflict. On a semaphore, any other client is a blocker."""
         return bool(line.lock.limit) or mine + other > line.capacity

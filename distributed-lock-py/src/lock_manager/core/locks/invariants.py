@@ -1,6 +1,6 @@
-"""What must be true of the lock machine after every batch, executable.
+"""Executable invariants of the lock state machine, which must hold after every batch.
 
-`check` costs as much as the whole state: tests, simulations and scenarios run it, a node does not.
+`check` inspects the entire state, so only tests and simulations call it.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ from lock_manager.core.locks.state import Lock, weight_of
 
 
 def check(machine: LockMachine, *, lagging: bool = False) -> None:
-    """Raises AssertionError naming the first broken invariant. `lagging`: the last entry ended as
-    many holds as one entry may, so that some may have outlived their time."""
+    """Raise `AssertionError` for the first invariant that is violated.
+
+    Set `lagging` if the last batch hit the limit on expirations. Overdue holds are then allowed.
+    """
     for name, lock in machine.table.locks.items():
         assert lock.name == name
         _check_exclusion(lock)
@@ -24,9 +26,9 @@ def check(machine: LockMachine, *, lagging: bool = False) -> None:
 
 
 def _check_exclusion(lock: Lock) -> None:
-    """Guarantee 1: one exclusive holder, or any number of shared, or permits within the limit."""
+    """Check guarantee 1: one exclusive holder, only shared holders, or permits within the limit."""
     holds = list(lock.each_hold())
-    assert not lock.idle, f"{lock.name} exists for nothing"
+    assert not lock.idle, f"{lock.name}: an idle lock was not deleted"
     assert len({hold.client_id for hold in holds}) == len(holds)
     assert all(hold.weight > 0 and hold.lock_name == lock.name for hold in holds)
     assert lock.load == sum(hold.weight for hold in holds), f"{lock.name}: load is wrong"
@@ -38,11 +40,15 @@ def _check_exclusion(lock: Lock) -> None:
 
 
 def _check_queue(machine: LockMachine, lock: Lock) -> None:
-    """A conversion stands on a hold, a plain waiter has none; both are known by their id."""
+    """Check that the client of a conversion holds the lock and that other waiters do not."""
     for place in (lock.conversions or {}).values():
-        assert lock.hold_of(place.waiter.client_id) is not None, f"{lock.name}: nothing to convert"
+        assert lock.hold_of(place.waiter.client_id) is not None, (
+            f"{lock.name}: conversion without a hold"
+        )
     for place in (lock.queue or {}).values():
-        assert lock.hold_of(place.waiter.client_id) is None, f"{lock.name}: waits for what it has"
+        assert lock.hold_of(place.waiter.client_id) is None, (
+            f"{lock.name}: a holder is in the normal queue"
+        )
     for place in lock.places():
         waiter = place.waiter
         assert machine.table.waiters.get(waiter.waiter_id) is waiter
@@ -53,7 +59,7 @@ def _check_queue(machine: LockMachine, lock: Lock) -> None:
 
 
 def _check_index(machine: LockMachine, *, lagging: bool) -> None:
-    """Holds are the same seen from locks and from clients; tokens were given out (guarantee 2)."""
+    """Check that locks and clients index the same holds, with valid tokens (guarantee 2)."""
     table = machine.table
     by_lock = {
         (hold.lock_name, hold.client_id): hold
@@ -68,7 +74,7 @@ def _check_index(machine: LockMachine, *, lagging: bool) -> None:
     assert by_lock.keys() == by_client.keys()
     assert all(by_client[key] is hold for key, hold in by_lock.items())
     for client in table.clients.values():
-        assert not client.idle, f"{client.client_id} is kept for nothing"
+        assert not client.idle, f"{client.client_id}: an idle client was not deleted"
         for name, waiter in (client.waits or {}).items():
             assert table.waiters[waiter.waiter_id] is waiter
             assert any(ask.lock_name == name for ask in waiter.asks)
@@ -78,11 +84,13 @@ def _check_index(machine: LockMachine, *, lagging: bool) -> None:
         assert hold.due_ms == (min(due) if due else 0)
         assert lagging or not table.is_over(hold), f"{hold.lock_name}: a hold outlived its lease"
         assert bool(hold.ttl_ms) == bool(hold.expires_ms)
-        assert bool(hold.reap_ms) == (hold.told == 0), "a grant nobody knows of is not reaped"
+        assert bool(hold.reap_ms) == (hold.told == 0), (
+            "exactly the undelivered grants must be scheduled for reaping"
+        )
 
 
 def _check_tickets(machine: LockMachine) -> None:
-    """Every place has a ticket and every ticket a place; none outlived its wait (guarantee 9)."""
+    """Check that waiters and tickets match and that no ticket is overdue (guarantee 9)."""
     waiting = {t for waiter in machine.table.waiters.values() for t in waiter.tickets}
     assert waiting == machine.tickets.keys()
     for number, ticket in machine.tickets.items():
@@ -95,19 +103,19 @@ def _check_tickets(machine: LockMachine) -> None:
             assert known is not None
             assert known.ticket == number
     epochs = [ticket.epoch for ticket in machine.tickets.values()]
-    assert epochs == sorted(epochs), "tickets are not in the order of their last sign of life"
+    assert epochs == sorted(epochs), "tickets are not ordered by epoch"
 
 
 def _check_nobody_forgotten(machine: LockMachine) -> None:
-    """Guarantee 6: whoever may be let in has been let in."""
+    """Check guarantee 6: no waiter that could be granted its locks is still waiting."""
     table = machine.table
     for lock in table.locks.values():
         ready = table.first_ready(lock)
-        assert ready is None, f"{lock.name}: {ready.client_id} waits though it may enter"
+        assert ready is None, f"{lock.name}: {ready.client_id} is waiting although its request fits"
 
 
 def _check_no_deadlock(machine: LockMachine) -> None:
-    """Guarantee 7: no deadlock survives its birth."""
+    """Check guarantee 7: no waiter is part of a deadlock."""
     for waiter in machine.table.waiters.values():
         cycle = find_cycle(machine.table, waiter.client_id)
         assert not cycle, f"deadlock: {cycle}"

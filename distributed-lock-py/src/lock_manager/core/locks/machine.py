@@ -1,12 +1,13 @@
-"""The replicated lock machine: the same batches in the same order give the same state and the same
-answers on every node.
+"""The replicated lock state machine.
 
-`apply(index, batch)` is the only way to change it. First cluster time moves to the batch's stamp
-and everything that this ends is ended: waits before leases, so that nobody is let in after its
-`wait_ms`. Then come the commands, and after each one whoever may now be let in is let in, within
-the same log entry: handing a lock over costs no second entry and no polling.
+Applying the same batches in the same order produces the same state and replies on every node.
 
-The guarantees that are numbered in comments are those of docs/guarantees.md.
+`LockMachine.apply` is the only method that changes the state. It first advances cluster time to the
+batch's timestamp. It times out waiters before it expires leases, so that no waiter is granted a
+lock after its `wait_ms`. It then runs the commands. After each command, it grants locks to any
+waiters that now fit, so a handoff needs neither a second log entry nor polling.
+
+Guarantee numbers refer to docs/guarantees.md.
 """
 
 from __future__ import annotations
@@ -57,38 +58,43 @@ from lock_manager.core.locks.state import Hold, Ticket, Waiter, shown, weight_of
 from lock_manager.core.locks.table import GRACE_MS, LockTable
 from lock_manager.core.locks.timers import MANY, Timers
 
-# Leases that one log entry ends (some 7 µs each), and remembered answers that it forgets. What is
-# over beyond that follows with the next entries, so that a mass that ends together stops nobody.
+# Limits on the work done for one log entry. Expiring a lease takes about 7 µs. The excess is left
+# to later entries, so that a mass expiry does not block the event loop.
 ENDS_AT_ONCE = 1_000
 FORGET_AT_ONCE = 20_000
 
 
 class LockMachine:
+    """The state of all locks, waiting requests and cached replies."""
+
     def __init__(self) -> None:
         self.applied_index = 0
         self.table = LockTable()
         self.requests = Requests()
         self.next_ticket = 1
-        self.epoch = 0  # leaders so far
-        # Every request that waits; those whose connection was known longest ago come first.
+        self.epoch = 0  # The number of leaders so far.
+        # All waiting requests, ordered by the epoch in which their client was last connected.
         self.tickets: OrderedDict[int, Ticket] = OrderedDict()
         self.deadlines: Timers[Ticket] = Timers()
-        # (when, epoch): tickets of earlier epochs are given up then.
+        # (time, epoch): at that time, tickets from earlier epochs are canceled.
         self.sweeps: deque[tuple[int, int]] = deque()
-        # (until, client, lock): what `keepalive` reports as lost; oldest first.
+        # (expiry time, client, lock) for each lost hold that keepalives report, oldest first.
         self.lost: deque[tuple[int, str, str]] = deque()
         self._out = Outcomes([], [], [])
-        self._lock_delay_ms = 0  # of the batch that is being applied
-        self._rules = 0  # the same
+        # These two values come from the batch that is being applied.
+        self._lock_delay_ms = 0
+        self._rules = 0
 
     @property
     def now_ms(self) -> int:
-        """Cluster time of the last applied batch."""
+        """The cluster time of the last applied batch."""
         return self.table.now_ms
 
     def next_due_ms(self) -> int | None:
-        """Cluster time before which nothing ends by itself; None: nothing will. A leader proposes
-        a stamp when it is reached."""
+        """Return the earliest cluster time at which a deadline may expire, or `None`.
+
+        An idle leader proposes an empty batch at that time.
+        """
         dues = (
             self.deadlines.next_ms(),
             self.table.ends.next_ms(),
@@ -98,7 +104,10 @@ class LockMachine:
         return min((due for due in dues if due is not None), default=None)
 
     def apply(self, index: int, batch: Batch) -> Outcomes:
-        """Apply the log's entry `index` (each once, in order). Total: no batch makes it fail."""
+        """Apply the log entry at `index`.
+
+        Each entry must be applied exactly once, in order. No batch makes this method raise.
+        """
         self._out = out = Outcomes([], [], [])
         self._lock_delay_ms = batch.lock_delay_ms
         self._rules = batch.rules
@@ -133,12 +142,14 @@ class LockMachine:
             case _:
                 assert_never(command)
 
-    # --------------------------------------------------------------------------------------- time
+    # Time
 
     @property
     def _lagging(self) -> bool:
-        """Whether there are holds whose time is over and that were not ended yet: too many are over
-        at once. Who touches one finds it gone all the same."""
+        """Whether some holds are overdue because too many expired at once.
+
+        A command that touches such a hold expires it first, so clients never observe it.
+        """
         due = self.table.ends.next_ms()
         return due is not None and due <= self.now_ms
 
@@ -163,7 +174,7 @@ class LockMachine:
         self._let_in()
 
     def _end(self, hold: Hold) -> None:
-        """The hold's time is over: its lease, or the wait for somebody who claims it."""
+        """End a hold whose lease has expired, or whose undelivered grant was not claimed in time."""
         reaped = not 0 < hold.expires_ms <= self.now_ms
         self._out.expired.append(Expired(hold.lock_name, hold.client_id, hold.token, reaped))
         if reaped:
@@ -172,7 +183,7 @@ class LockMachine:
             self._lose(hold, self._lock_delay_ms)
 
     def _end_what_is_over(self, command: Command) -> None:
-        """Before a command looks at them: holds of its client, and on the locks that it names."""
+        """Expire the overdue holds of the command's client and of the locks that it names."""
         match command:
             case Acquire(client_id=client_id, asks=asks):
                 self._end_over((client_id,), [ask.lock_name for ask in asks])
@@ -188,7 +199,7 @@ class LockMachine:
                 assert_never(command)
 
     def _end_over(self, clients: Iterable[str], locks: Iterable[str] = ()) -> bool:
-        """Ends what is over of these clients and locks; whether there was anything."""
+        """Expire the overdue holds of these clients and locks, and return whether there were any."""
         table = self.table
         ended = False
         for one in (*map(table.clients.get, clients), *map(table.locks.get, locks)):
@@ -206,7 +217,7 @@ class LockMachine:
             self._end_ticket(ticket, None)
 
     def _lose(self, hold: Hold, delay_ms: int = 0) -> None:
-        """The client's hold ends without its doing: `keepalive` will tell."""
+        """End a hold that its client did not release, and record the loss for its keepalives."""
         until = self.table.now_ms + RETAIN_MS
         client = self.table.client(hold.client_id)
         if client.lost is None:
@@ -220,13 +231,15 @@ class LockMachine:
             until, client_id, lock_name = self.lost.popleft()
             client = self.table.clients.get(client_id)
             if client is not None and client.lost and client.lost.get(lock_name) == until:
-                most -= 1  # rows that mean nothing any more do not count: no snapshot has them
+                # Stale records do not count toward the limit. Snapshots omit them, so counting them
+                # would make a restored node diverge.
+                most -= 1
                 del client.lost[lock_name]
                 if not client.lost:
                     client.lost = None
                     self.table.tidy_client(client_id)
 
-    # ------------------------------------------------------------------------------------ acquire
+    # Acquiring
 
     def _acquire(self, command: Acquire) -> Reply | Queued:
         key = request_key(command.client_id, command.request_id)
@@ -253,7 +266,8 @@ class LockMachine:
 
     def _decide(self, command: Acquire, key: str) -> Reply | Queued:
         table, client_id, asks = self.table, command.client_id, command.asks
-        if len(asks) == 1 and asks[0].lock_name not in table.locks:  # nearly every request
+        # The common case: one free lock.
+        if len(asks) == 1 and asks[0].lock_name not in table.locks:
             granted_one = table.grant_free(client_id, asks[0], command.ttl_ms)
             token = granted_one.fencing_token
             return Acquired(client_id, (granted_one,), token, command.ttl_ms or None)
@@ -273,7 +287,8 @@ class LockMachine:
                     return self._wait_too(command, key, waiter, ask.lock_name)
             if not all(table.fits_now(client_id, ask) for ask in asks):
                 return self._wait(command, key)
-        # Free, or held already: then the same tokens are told again (and a lease counted anew).
+        # The locks are free or already held by this client. In the latter case, the client gets the
+        # same tokens again and its lease is renewed.
         granted = table.grant(client_id, asks, command.ttl_ms, told=1)
         return self._acquired(client_id, granted)
 
@@ -308,7 +323,7 @@ class LockMachine:
     def _wait_too(
         self, command: Acquire, key: str, waiter: Waiter, lock_name: str
     ) -> Reply | Queued:
-        """Two waits of one client for one lock are one (guarantee 6)."""
+        """Attach a request to the client's existing queue entry for the same locks (guarantee 6)."""
         if not command.wait_ms:
             return self._held(command)
         if waiter.asks != command.asks:
@@ -330,11 +345,11 @@ class LockMachine:
             if not table.fits_now(command.client_id, ask):
                 lock = table.locks[ask.lock_name]
                 return Held(ask.lock_name, tuple(shown(lock, lock.each_hold(), self.now_ms)))
-        # Every lock would do, but the client already waits for one of them.
+        # All the locks are available, but the client is already waiting for one of them.
         return Held(command.asks[0].lock_name)
 
     def _again(self, command: Acquire, known: Remembered) -> Reply | Queued:
-        """A retry gets the first answer and changes nothing (guarantee 5)."""
+        """Handle a retried acquire without executing it again (guarantee 5)."""
         if known.fingerprint != command.fingerprint:
             return RequestReused(command.request_id)
         if known.reply is None:
@@ -358,12 +373,12 @@ class LockMachine:
                 self.table.claim(hold)
         return self._acquired(reply.client_id, reply.locks)
 
-    # ------------------------------------------------------------------------------------ waiting
+    # Waiting
 
     def _let_in(self) -> None:
         while (waiter := self.table.take_grantable()) is not None:
             if self._rules >= 1 and self._lagging and self._end_over((waiter.client_id,)):
-                continue  # a conversion of a hold that is over is lost with it
+                continue  # Check again: expiring a hold also ends a conversion that depends on it.
             tickets = [self.tickets[number] for number in waiter.tickets]
             heard = any(ticket.epoch == self.epoch for ticket in tickets)
             self.table.dequeue(waiter)
@@ -382,8 +397,10 @@ class LockMachine:
         )
 
     def _end_ticket(self, ticket: Ticket, reply: Reply | None) -> None:
-        """One request waits no longer; with it goes the place, if nobody else has it. Without a
-        reply, the request is forgotten (guarantee 9)."""
+        """End one waiting request, and dequeue its waiter if it has no other requests.
+
+        If `reply` is `None`, the request is also removed from the reply cache (guarantee 9).
+        """
         waiter = self.table.waiters[ticket.waiter_id]
         del waiter.tickets[ticket.ticket_id]
         if reply is not None:
@@ -400,7 +417,7 @@ class LockMachine:
         self.deadlines.forget(ticket)
 
     def _drop(self, hold: Hold, delay_ms: int = 0) -> None:
-        """End a hold. A conversion that waited on it has nothing to convert any more."""
+        """Remove a hold, and fail any pending conversion of it with `LeaseLost`."""
         waiter = self.table.waiter_of(hold.client_id, hold.lock_name)
         if waiter is not None:
             self.table.dequeue(waiter)
@@ -408,7 +425,7 @@ class LockMachine:
             self._resolve(tickets, LeaseLost((hold.lock_name,)))
         self.table.drop(hold, delay_ms)
 
-    # ------------------------------------------------------------------------- the other commands
+    # Other commands
 
     def _release(self, command: Release) -> Reply:
         key = request_key(command.client_id, command.request_id)
@@ -433,14 +450,17 @@ class LockMachine:
 
     def _release_all(self, command: ReleaseAll) -> Reply:
         client = self.table.clients.get(command.client_id)
-        # By age, because the order of the client's own index does not survive a snapshot.
+        # Sort the holds, because snapshots do not preserve the order of the client's index.
         holds = sorted(client.each_hold(), key=lambda hold: hold.order) if client else []
         for hold in holds:
             self._drop(hold)
         return ReleasedMany(len(holds))
 
     def _keepalive(self, command: Keepalive) -> Reply:
-        """A lease that ended is gone already: time moved before this command (guarantee 8)."""
+        """Renew a client's leases.
+
+        Time advances before commands run, so an expired lease cannot be renewed (guarantee 8).
+        """
         if command.fencing_tokens:
             return self._keep_named(command)
         client = self.table.clients.get(command.client_id)
@@ -450,8 +470,11 @@ class LockMachine:
         return Renewed(renewed, tuple(client.lost or ()))
 
     def _keep_named(self, command: Keepalive) -> Reply:
-        """A loss cannot be hidden from who names its tokens: neither by another acquire nor by a
-        later hold, and however long ago it was."""
+        """Renew the holds listed by fencing token, and report those that no longer exist.
+
+        Comparing tokens detects a loss however old it is, even if the client has acquired the same
+        lock again since.
+        """
         kept: list[Hold] = []
         lost: list[str] = []
         for lock_name, token in command.fencing_tokens.items():
@@ -461,7 +484,7 @@ class LockMachine:
                 continue
             kept.append(hold)
             if not hold.told:
-                self.table.claim(hold)  # it was told after all
+                self.table.claim(hold)  # The client knows the token, so the grant did arrive.
         return Renewed(self.table.renew(kept, command.ttl_ms), tuple(lost))
 
     def _cancel(self, command: Cancel) -> Reply:

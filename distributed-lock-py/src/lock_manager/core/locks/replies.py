@@ -1,4 +1,7 @@
-"""What the machine answers. The api turns these into HTTP; snapshots keep them for retries."""
+"""The results of applying commands.
+
+The API converts replies to HTTP responses. Cached replies are also stored in snapshots.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from lock_manager.core.locks.commands import LockType
 
 
 class HolderView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """One holder as clients see it; `expires_in_ms` None: held until released."""
+    """A holder as shown to clients. `expires_in_ms` is `None` if the hold has no lease."""
 
     client_id: str
     lock_type: LockType
@@ -18,8 +21,11 @@ class HolderView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class Granted(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One lock of a grant. `origin` is the token of the client's first hold on it since it was
-    free: it survives conversions and tells a retry whether that hold is still the same."""
+    """One lock in an `Acquired` reply.
+
+    `origin` is the token with which the hold began. Conversions do not change it, so a retry can
+    use it to check that the same hold still exists.
+    """
 
     lock_name: str
     lock_type: LockType
@@ -30,90 +36,110 @@ class Granted(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Acquired(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
+    """All requested locks were granted."""
+
     client_id: str
     locks: tuple[Granted, ...]
     fencing_token: int
-    expires_in_ms: int | None = None  # the soonest of its locks; of a remembered answer: not kept
+    # The time until the first lease expires. It is recomputed for a retry.
+    expires_in_ms: int | None = None
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """A try found the lock taken, or not free yet (then there may be no holder)."""
+    """The lock is unavailable and the request chose not to wait.
+
+    `holders` may be empty, for example during a lock delay.
+    """
 
     lock_name: str
     holders: tuple[HolderView, ...] = ()
 
 
 class TimedOut(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
+    """The request was not granted within its `wait_ms`."""
+
     lock_name: str
 
 
 class Deadlock(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """`cycle`: client ids, the requester first; each waits for the next, the last for the first."""
+    """Waiting would cause a deadlock.
+
+    `cycle` lists client IDs, starting with the requester. Each client waits for the next, and the
+    last waits for the first.
+    """
 
     cycle: tuple[str, ...]
 
 
 class LeaseLost(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """The grant asked about, or the hold that was to be converted, is gone."""
+    """The hold that a retry or a conversion refers to no longer exists."""
 
     lost: tuple[str, ...]
 
 
 class KindMismatch(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """The name is in use as another kind (`limit` 0: a plain lock) or with another limit."""
+    """The name is in use with a different `limit`. A limit of 0 means a plain lock."""
 
     lock_name: str
     limit: int
 
 
 class AlreadyWaiting(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """The client already waits for this lock in another way."""
+    """The client is already waiting for this lock with a different request."""
 
     lock_name: str
 
 
 class RequestReused(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """The request id was used for another body."""
+    """The request ID was already used for a different request."""
 
     request_id: str
 
 
 class Released(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
+    """The lock was released."""
+
     lock_name: str
     client_id: str
 
 
 class NotHeld(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
+    """The client does not hold the lock, or holds it with a different fencing token."""
+
     lock_name: str
     client_id: str
 
 
 class ReleasedMany(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """Answer to ReleaseAll and ForceRelease."""
+    """The reply to `ReleaseAll` and `ForceRelease`."""
 
     count: int
 
 
 class Renewed(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """`lost`: leases that ended since the client's last acquire, or those of the holds it named
-    that are gone (the others were renewed)."""
+    """The reply to `Keepalive`.
+
+    `locks` is the number of renewed leases. If the command listed fencing tokens, `lost` names the
+    listed holds that no longer exist. Otherwise it names the holds lost since the client's last
+    acquire.
+    """
 
     locks: int
     lost: tuple[str, ...] = ()
 
 
 class Malformed(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """A command that no correct api proposes; it changed nothing."""
+    """The command is invalid and had no effect. The API never proposes such a command."""
 
     what: str
 
 
 class TooManyRequests(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
-    """No more request ids can be remembered; the request changed nothing."""
+    """The reply cache is full, so the request had no effect."""
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
-    """Answer to a command that only the leader itself sends."""
+    """The reply to a command that the leader proposes on its own behalf."""
 
 
 Reply = (
@@ -136,20 +162,20 @@ Reply = (
 
 
 class Queued(msgspec.Struct, frozen=True, gc=False):
-    """No answer yet: a `Resolution` will name this ticket."""
+    """The request is waiting. A later `Resolution` with this ticket will contain its reply."""
 
     ticket: int
 
 
 class Resolution(msgspec.Struct, frozen=True, gc=False):
-    """The answer to everybody who waits on one of these tickets (all of one place in a queue)."""
+    """The reply to the waiting requests with these tickets, which all belong to one waiter."""
 
     tickets: tuple[int, ...]
     reply: Reply
 
 
 class Expired(msgspec.Struct, frozen=True, gc=False):
-    """A hold ended by itself. `reaped`: not its lease; nobody could be told of the grant."""
+    """A hold expired. `reaped` is true if the cause was an undelivered grant, not the lease."""
 
     lock_name: str
     client_id: str
@@ -158,7 +184,7 @@ class Expired(msgspec.Struct, frozen=True, gc=False):
 
 
 class Outcomes(msgspec.Struct):
-    """`answers` has one element for each command of the batch, in order."""
+    """The results of one batch. `replies` has one element per command, in order."""
 
     answers: list[Reply | Queued]
     resolutions: list[Resolution]

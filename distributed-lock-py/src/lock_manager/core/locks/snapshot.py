@@ -1,13 +1,15 @@
-"""The whole machine as bytes and back. `restore(encode(m))` behaves like `m` for ever after.
+"""Serialization of the lock state machine.
 
-To encode a million locks takes seconds, and so does reading them, so both go in small steps. A
-`SnapshotWriter` works while the machine goes on. It sees the state of the moment when it was made:
-what may change meanwhile is either copied then (what is never much), or encoded just before it
-changes (locks). A `SnapshotReader` makes a new machine beside the present one.
+`restore(encode(machine))` behaves exactly like `machine` for all later batches.
 
-Rows name each other as the state does. What can be derived is not written: clients' indexes,
-loads, timers. Rows are ordered, because order is state here: holders by grant, queues by turn,
-tickets by their last sign of life.
+Encoding or decoding a million locks takes seconds, so both are done in small steps. A
+`SnapshotWriter` captures the state at the time of its creation, while the machine keeps applying
+entries. It copies the small parts of the state up front and copies each lock just before the lock
+changes. A `SnapshotReader` builds a new machine alongside the current one.
+
+Rows refer to each other by name or ID. Derived data, such as client indexes, loads and timers, is
+not stored. The order of rows is significant: holders are in grant order, waiters in queue order and
+tickets in epoch order.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ FORMAT = 1
 
 
 class SnapshotError(ValueError):
-    """These bytes are not a snapshot of a lock machine, or of a version that is not known."""
+    """The data is not a lock machine snapshot, or its format version is unknown."""
 
 
 class _HoldRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -45,7 +47,7 @@ class _LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     limit: int
     free_from_ms: int
     holds: list[_HoldRow]
-    conversions: list[int]  # waiter ids
+    conversions: list[int]  # Waiter IDs, as in `queue`.
     queue: list[int]
 
 
@@ -73,10 +75,10 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     token: int
     next_ticket: int
     epoch: int
-    locks: list[memoryview]  # each a list of _LockRow
+    locks: list[memoryview]  # Each chunk is an encoded list of _LockRow.
     waiters: list[_WaiterRow]
     tickets: list[_TicketRow]
-    requests: list[memoryview]  # each a list of (forget at, key, Remembered)
+    requests: list[memoryview]  # Each chunk is an encoded list of CacheRow.
     sweeps: list[tuple[int, int]]
     lost: list[tuple[int, str, str]]
 
@@ -90,9 +92,13 @@ STEP_ROWS = 500
 
 
 class SnapshotWriter:
-    """`while writer.step(): ...` and then `writer.data()`; between steps the machine may go on.
+    """An incremental encoder for a snapshot of a running machine.
 
-    One at a time for a machine. `index` is the last entry that the snapshot contains.
+    Call `step` until it returns false, and then call `data`. The machine may apply entries between
+    steps. A machine can have only one writer at a time.
+
+    Attributes:
+        index: The last log entry that the snapshot includes.
     """
 
     def __init__(self, machine: LockMachine) -> None:
@@ -100,7 +106,7 @@ class SnapshotWriter:
         self.index = machine.applied_index
         self._machine = machine
         self._locks = list(table.locks.values())
-        self._before: dict[Lock, _LockRow] = {}  # as they were when they were about to change
+        self._before: dict[Lock, _LockRow] = {}  # Copies of locks made just before they changed.
         self._answered, self._requests = machine.requests.freeze()
         self._lock_chunks: list[bytes] = []
         waiting = [t.request_key for t in machine.tickets.values() if t.request_key]
@@ -112,7 +118,7 @@ class SnapshotWriter:
             table.token,
             machine.next_ticket,
             machine.epoch,
-            [],  # locks: _lock_chunks
+            [],  # Filled in from _lock_chunks.
             [
                 _WaiterRow(w.waiter_id, w.client_id, w.asks, w.since_ms, w.ttl_ms, list(w.tickets))
                 for w in table.waiters.values()
@@ -121,13 +127,14 @@ class SnapshotWriter:
                 _TicketRow(t.ticket_id, t.waiter_id, t.request_key, t.due_ms, t.epoch)
                 for t in machine.tickets.values()
             ],
-            [],  # requests: _request_chunks
+            [],  # Filled in from _request_chunks.
             list(machine.sweeps),
             [row for row in machine.lost if _still_lost(machine, row)],
         )
         self._at = 0
-        # Leases as they were before their first renewal: a client may renew masses of them at once,
-        # and encoding all of their locks then would take most of a second.
+        # Leases as they were before their first renewal. They are preserved separately because one
+        # keepalive can renew a very large number, and copying all those locks would take most of a
+        # second.
         self._leases: dict[Hold, tuple[int, int]] = {}
         table.before_change = self._preserve
         table.before_renewal = self._preserve_lease
@@ -141,7 +148,7 @@ class SnapshotWriter:
             self._leases[hold] = (hold.ttl_ms, hold.expires_ms)
 
     def step(self) -> bool:
-        """Encode some rows; False when there are no more."""
+        """Encode the next chunk of rows. Return false if there was nothing left to encode."""
         at, self._at = self._at, self._at + STEP_ROWS
         if at < len(self._locks):
             before, leases = self._before, self._leases
@@ -162,36 +169,39 @@ class SnapshotWriter:
         return False
 
     def close(self) -> None:
-        """Stop watching the machine (also to give up)."""
+        """Detach from the machine. Call this to abandon an unfinished snapshot."""
         table = self._machine.table
         table.before_change = table.before_renewal = None
 
     def data(self) -> bytes:
-        """The snapshot, after the last step."""
+        """Return the encoded snapshot. Call this only after the last step."""
         return b"".join(self.parts())
 
     def parts(self) -> list[bytes]:
-        """The same in pieces: joined, they are `_Snapshot` in MessagePack. To copy all of it takes
-        long enough to be done elsewhere."""
+        """Return the snapshot as parts whose concatenation is a MessagePack `_Snapshot`.
+
+        Joining a large snapshot is slow, so the caller may want to do it in another thread.
+        """
         parts = [_array_header(len(_Snapshot.__struct_fields__))]
         chunked = {"locks": self._lock_chunks, "requests": self._request_chunks}
         for name in _Snapshot.__struct_fields__:
             if name in chunked:
                 parts.append(_array_header(len(chunked[name])))
                 for chunk in chunked[name]:
-                    parts += (b"\xc6" + len(chunk).to_bytes(4, "big"), chunk)  # bin 32
+                    # The MessagePack "bin 32" format.
+                    parts += (b"\xc6" + len(chunk).to_bytes(4, "big"), chunk)
             else:
                 parts.append(_encoder.encode(getattr(self._rest, name)))
         return parts
 
 
 def _array_header(length: int) -> bytes:
-    """MessagePack's array 32."""
+    """Return a MessagePack "array 32" header."""
     return b"\xdd" + length.to_bytes(4, "big")
 
 
 def encode(machine: LockMachine) -> bytes:
-    """The whole snapshot at once."""
+    """Encode a snapshot in one call."""
     writer = SnapshotWriter(machine)
     while writer.step():
         pass
@@ -199,24 +209,30 @@ def encode(machine: LockMachine) -> bytes:
 
 
 class SnapshotReader:
-    """`while reader.step(): ...` and then `reader.machine`, which is of no use before."""
+    """An incremental decoder for a snapshot.
+
+    Call `step` until it returns false. Only then is `machine` complete.
+    """
 
     def __init__(self, data: bytes) -> None:
-        """Raises SnapshotError, as `step` does, if `data` cannot be one."""
         self.machine = LockMachine()
         self._steps = self._rebuild(data)
 
     def step(self) -> bool:
-        """Rebuild some rows; False when all are there."""
+        """Decode the next chunk of rows. Return false once the machine is complete.
+
+        Raises:
+            SnapshotError: The data is not a valid snapshot.
+        """
         try:
             return next(self._steps, False)
         except (msgspec.DecodeError, KeyError) as e:
-            raise SnapshotError(f"not a snapshot of the lock machine: {e}") from e
+            raise SnapshotError(f"cannot decode the lock machine snapshot: {e}") from e
 
     def _rebuild(self, data: bytes) -> Iterator[bool]:
         rows = _decoder.decode(data)
         if rows.format != FORMAT:
-            raise SnapshotError(f"snapshot of format {rows.format}, expected {FORMAT}")
+            raise SnapshotError(f"the snapshot has format {rows.format}, expected {FORMAT}")
         machine, table = self.machine, self.machine.table
         machine.applied_index = rows.applied_index
         machine.next_ticket, machine.epoch = rows.next_ticket, rows.epoch
@@ -228,8 +244,9 @@ class SnapshotReader:
         for chunk in rows.locks:
             rebuilt = [_rebuild_lock(machine, row) for row in _lock_rows.decode(chunk)]
             yield True
-            # In a step of their own: if one client holds everything, its index outgrows its room
-            # with the same row as that of the locks, and to move either takes 25 ms at a million.
+            # Update the client indexes in a separate step. If one client holds every lock, its dict
+            # is resized at the same row as the dict of locks, and each resize takes 25 ms at a
+            # million entries.
             for lock in rebuilt:
                 for hold in lock.each_hold():
                     table.clients[hold.client_id].add(hold)
@@ -254,8 +271,11 @@ class SnapshotReader:
 
 
 def restore(data: bytes) -> LockMachine:
-    """The whole machine at once. Raises SnapshotError if `data` cannot be one; a node with such a
-    store must not start."""
+    """Decode a snapshot in one call.
+
+    Raises:
+        SnapshotError: The data is not a valid snapshot. A node with such a store must not start.
+    """
     reader = SnapshotReader(data)
     while reader.step():
         pass
@@ -263,8 +283,10 @@ def restore(data: bytes) -> LockMachine:
 
 
 def scrap(machine: LockMachine) -> Iterator[None]:
-    """Take a machine that nobody needs any more to pieces: to free a million locks at once would
-    stop the process for a third of a second."""
+    """Free a discarded machine incrementally, yielding between steps.
+
+    Freeing a million locks at once would block the process for a third of a second.
+    """
     table = machine.table
     while table.locks:
         for _ in range(min(STEP_ROWS, len(table.locks))):
@@ -277,7 +299,7 @@ def scrap(machine: LockMachine) -> Iterator[None]:
 
 
 def _lock_row(lock: Lock, leases: Mapping[Hold, tuple[int, int]]) -> _LockRow:
-    """`leases`: those that were renewed meanwhile, as (ttl_ms, expires_ms) before that."""
+    """Build the row for a lock, using the earlier `(ttl_ms, expires_ms)` of holds in `leases`."""
     holds = [
         _HoldRow(
             h.client_id,
@@ -301,7 +323,7 @@ def _still_lost(machine: LockMachine, row: tuple[int, str, str]) -> bool:
 
 
 def _rebuild_lock(machine: LockMachine, row: _LockRow) -> Lock:
-    """All of a lock, but for its holds' places in their clients' indices."""
+    """Rebuild a lock. The caller must still add its holds to their clients' indexes."""
     table = machine.table
     lock = table.locks[row.name] = Lock(row.name, row.limit, free_from_ms=row.free_from_ms)
     for h in row.holds:

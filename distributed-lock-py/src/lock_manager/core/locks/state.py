@@ -1,17 +1,19 @@
-"""The nouns of the lock machine: locks, holds, places in a queue, tickets, clients.
+"""The records of the lock state machine: locks, holds, waiters, tickets and clients.
 
-One idea carries every lock type: a lock has a *capacity*, and each hold or wait on it a *weight*.
+All lock types use one model. A lock has a capacity, and each hold or request has a weight:
 
-    plain lock   capacity WHOLE   exclusive weighs WHOLE, shared weighs 1
-    semaphore    capacity limit   a request weighs its permits
+* A plain lock has the capacity `FULL_WEIGHT`. An exclusive request weighs `FULL_WEIGHT`, and a
+  shared request weighs 1.
+* A semaphore's capacity is its limit. A request weighs as much as its permits.
 
-Holders are compatible if their weights fit into the capacity together. A waiter may be granted if
-it fits together with the holders *and every waiter before it*; that is FIFO, it lets neighbouring
-sharers in together, and a later sharer cannot overtake a waiting exclusive. A conversion counts
-only what it adds to the client's own hold, and stands before all plain waiters.
+Holders are compatible if their total weight fits within the capacity. A waiter is granted the lock
+if it fits together with the holders and with every waiter ahead of it. This gives FIFO order,
+grants adjacent shared requests together, and prevents a shared request from overtaking an exclusive
+one. A conversion (an upgrade or downgrade) counts only the weight that it adds to the client's
+hold, and is queued ahead of all other waiters.
 
-Records refer to each other by name, never by object, so they form no cycles and need no garbage
-collector (`gc=False`): with 10^6 locks held a collection would otherwise stop the node.
+Records never form reference cycles, so they are excluded from garbage collection with `gc=False`.
+With a million locks, a collection would otherwise stall the node.
 """
 
 from __future__ import annotations
@@ -29,88 +31,102 @@ WHOLE = 1 << 40
 
 
 class Hold(msgspec.Struct, gc=False, eq=False):
-    """Invariant: due_ms is the sooner of expires_ms and reap_ms (0: neither)."""
+    """One client's hold on one lock.
+
+    `due_ms` is the earlier of `expires_ms` and `reap_ms`, ignoring zeros.
+    """
 
     lock_name: str
     client_id: str
     weight: int
     token: int
-    origin: int  # the token it began with; conversions keep it
-    ttl_ms: int = 0  # 0: no lease
-    expires_ms: int = 0  # cluster time; 0 without a lease
-    # Answers that told, or may have told, the client of this hold. At 0 nobody knows of it, and it
-    # is reaped at `reap_ms` unless a retry claims it.
+    origin: int  # The token with which the hold began. Conversions do not change it.
+    ttl_ms: int = 0  # 0 if there is no lease.
+    expires_ms: int = 0  # In cluster time. 0 if there is no lease.
+    # The number of responses that may have delivered this grant. If it drops to 0, the hold is
+    # reaped at `reap_ms` unless a retry claims it first.
     told: int = 1
     reap_ms: int = 0
     due_ms: int = 0
-    timer_ms: int = 0  # kept by Timers
+    timer_ms: int = 0  # Maintained by TimerHeap.
 
     @property
     def order(self) -> tuple[int, str]:
+        """The sort key among holds that expire at the same time."""
         return (self.token, self.lock_name)
 
 
 class Waiter(msgspec.Struct, gc=False, eq=False):
-    """One place in the queues of all its locks. Several requests of the client may share it."""
+    """A client's position in the queues of one or more locks.
 
-    waiter_id: int  # its first ticket
+    Several identical requests from the client can share one waiter.
+    """
+
+    waiter_id: int  # The ID of its first ticket.
     client_id: str
     asks: tuple[Ask, ...]
     since_ms: int
     ttl_ms: int
-    tickets: dict[int, None]  # an ordered set: its requests
+    tickets: dict[int, None]  # The IDs of its tickets, as an ordered set.
 
 
 class Ticket(msgspec.Struct, gc=False, eq=False):
-    """One request that waits. Ends with the waiter's grant, its own deadline, or its connection."""
+    """One waiting request. It ends when it is granted, times out or is canceled."""
 
     ticket_id: int
     waiter_id: int
-    request_key: str  # empty: the request had no id
+    request_key: str  # Empty if the request has no ID.
     due_ms: int
-    epoch: int  # leader count when its connection was last known
+    epoch: int  # The last epoch in which its client was known to be connected.
     timer_ms: int = 0
 
     @property
     def order(self) -> tuple[int, str]:
+        """The sort key among tickets that time out at the same time."""
         return (self.ticket_id, "")
 
 
 class Place(msgspec.Struct, gc=False, eq=False):
-    """A waiter in one lock's queue."""
+    """A waiter's entry in the queue of one lock."""
 
     waiter: Waiter
     weight: int
 
 
 class Lock(msgspec.Struct, gc=False, eq=False):
-    """Invariant: load == sum of the holders' weights <= capacity. Exists while it has a holder, a
-    waiter or a delay.
+    """A lock, which exists only while it has a holder, a waiter or a lock delay.
 
-    `holders` is the one hold itself, or a dict of several by client id in order of grant: most
-    locks have one holder, and a dict costs more than all the rest of the lock.
+    Invariant: `load` is the total weight of the holders and does not exceed `capacity`.
+
+    `holders` is a single `Hold` if there is one holder. With more, it is a dict by client ID, in
+    grant order. Most locks have one holder, and a dict would take more memory than the rest of the
+    lock.
     """
 
     name: str
-    limit: int  # 0: a plain lock
+    limit: int  # 0 for a plain lock.
     load: int = 0
     holders: Hold | dict[str, Hold] | None = None
-    conversions: OrderedDict[int, Place] | None = None  # by waiter id; before `queue`
+    # Both queues are keyed by waiter ID. Conversions are served first.
+    conversions: OrderedDict[int, Place] | None = None
     queue: OrderedDict[int, Place] | None = None
-    free_from_ms: int = 0  # lock delay: nobody new before this time
-    # Timers' fields, for the delay.
+    free_from_ms: int = 0  # The end of the lock delay. Nothing new is granted before then.
+    # The fields that TimerHeap uses for the lock delay.
     due_ms: int = 0
     timer_ms: int = 0
 
     @property
     def order(self) -> tuple[int, str]:
+        """The sort key among locks whose delays end at the same time."""
         return (0, self.name)
 
     @property
     def capacity(self) -> int:
+        """The maximum total weight of the holders."""
         return self.limit or WHOLE
 
     def hold_of(self, client_id: str) -> Hold | None:
+        """Return the client's hold on this lock, or `None`."""
         holders = self.holders
         if holders is None:
             return None
@@ -119,6 +135,7 @@ class Lock(msgspec.Struct, gc=False, eq=False):
         return holders.get(client_id)
 
     def each_hold(self) -> Iterator[Hold]:
+        """Iterate over the holds in grant order."""
         holders = self.holders
         if holders is None:
             return iter(())
@@ -127,6 +144,7 @@ class Lock(msgspec.Struct, gc=False, eq=False):
         return iter(holders.values())
 
     def add(self, hold: Hold) -> None:
+        """Add a hold and increase the load."""
         holders = self.holders
         if holders is None:
             self.holders = hold
@@ -137,6 +155,7 @@ class Lock(msgspec.Struct, gc=False, eq=False):
         self.load += hold.weight
 
     def remove(self, hold: Hold) -> None:
+        """Remove a hold and decrease the load."""
         holders = self.holders
         if isinstance(holders, dict):
             del holders[hold.client_id]
@@ -147,39 +166,47 @@ class Lock(msgspec.Struct, gc=False, eq=False):
         self.load -= hold.weight
 
     def places(self) -> Iterator[Place]:
-        """Everybody who waits, in the order in which they are served."""
+        """Iterate over the queue entries in the order in which they are served."""
         if self.conversions:
             return chain(self.conversions.values(), self.queue.values() if self.queue else ())
         return iter(self.queue.values()) if self.queue else iter(())
 
     @property
     def waited_for(self) -> bool:
+        """Whether any request or conversion is waiting."""
         return bool(self.queue or self.conversions)
 
     @property
     def idle(self) -> bool:
+        """Whether the lock is unused and can be deleted."""
         return not (self.holders or self.waited_for or self.free_from_ms)
 
     def type_of(self, weight: int) -> LockType:
+        """Return the lock type that a weight represents on this lock."""
         if self.limit:
             return LockType.SEMAPHORE
         return LockType.EXCLUSIVE if weight == WHOLE else LockType.SHARED
 
     def added_by(self, place: Place) -> int:
-        """What a place would add to the load: a conversion replaces the client's own hold."""
+        """Return how much an entry would add to the load.
+
+        A conversion replaces an existing hold.
+        """
         hold = self.hold_of(place.waiter.client_id)
         return place.weight if hold is None else max(0, place.weight - hold.weight)
 
 
 class Client(msgspec.Struct, gc=False, eq=False):
-    """Everything one client has; exists while it has something."""
+    """An index of one client's holds, waits and lost holds. It is deleted when it is empty."""
 
     client_id: str
-    holds: Hold | dict[str, Hold] | None = None  # by lock name; one or several, as in Lock
-    waits: dict[str, Waiter] | None = None  # by lock name
-    lost: dict[str, int] | None = None  # lock name -> until when `keepalive` reports it
+    holds: Hold | dict[str, Hold] | None = None  # One hold, or a dict by lock name.
+    waits: dict[str, Waiter] | None = None  # By lock name.
+    # Lock name -> the time until which keepalives report the loss.
+    lost: dict[str, int] | None = None
 
     def each_hold(self) -> Iterator[Hold]:
+        """Iterate over the client's holds."""
         holds = self.holds
         if holds is None:
             return iter(())
@@ -188,6 +215,7 @@ class Client(msgspec.Struct, gc=False, eq=False):
         return iter(holds.values())
 
     def add(self, hold: Hold) -> None:
+        """Add a hold to the index."""
         holds = self.holds
         if holds is None:
             self.holds = hold
@@ -197,6 +225,7 @@ class Client(msgspec.Struct, gc=False, eq=False):
             holds[hold.lock_name] = hold
 
     def remove(self, hold: Hold) -> None:
+        """Remove a hold from the index."""
         holds = self.holds
         if isinstance(holds, dict):
             del holds[hold.lock_name]
@@ -207,11 +236,12 @@ class Client(msgspec.Struct, gc=False, eq=False):
 
     @property
     def idle(self) -> bool:
+        """Whether the record is empty and can be deleted."""
         return not (self.holds or self.waits or self.lost)
 
 
 def shown(lock: Lock, holds: Iterable[Hold], now_ms: int) -> Iterator[HolderView]:
-    """Holds on the lock, as clients see them."""
+    """Yield the client-facing view of each of the given holds on `lock`."""
     for hold in holds:
         yield HolderView(
             hold.client_id,
@@ -223,6 +253,7 @@ def shown(lock: Lock, holds: Iterable[Hold], now_ms: int) -> Iterator[HolderView
 
 
 def weight_of(ask: Ask) -> int:
+    """Return the share of a lock's capacity that a request needs."""
     lock_type = ask.lock_type
     if lock_type is LockType.EXCLUSIVE:
         return WHOLE

@@ -1,8 +1,10 @@
-"""The lock table: who holds what, who stands where, and the mechanics that keep both right.
+"""The lock table, which tracks holders and wait queues.
 
-This room knows nothing of commands, answers or request ids (machine.py does). Its rule: whatever
-frees capacity marks the lock as dirty, and `take_grantable` later finds who may be let in. Costs
-do not depend on how many locks, clients or waiters there are: only on those touched.
+Commands, replies and request IDs are handled one level up, in `machine`.
+
+Every operation that frees capacity marks the lock as dirty. `next_grantable` later scans the dirty
+locks for waiters that fit. The cost of an operation depends only on the locks, clients and waiters
+that it touches, not on the size of the table.
 """
 
 from __future__ import annotations
@@ -15,56 +17,62 @@ from lock_manager.core.locks.replies import Granted
 from lock_manager.core.locks.state import Client, Hold, Lock, Place, Waiter, weight_of
 from lock_manager.core.locks.timers import Timers
 
-# Guarantee 9: how long a grant of which nobody could be told, and a waiter whose leader is gone,
-# stay for a retry.
+# How long an undelivered grant, or a waiter queued under a previous leader, is kept so that its
+# client can retry (guarantee 9).
 GRACE_MS = 10_000
 
 
 class LockTable:
+    """All locks, clients and waiters, with the timers for leases and lock delays."""
+
     def __init__(self) -> None:
-        self.now_ms = 0  # cluster time
-        self.token = 0  # the last fencing token given out
+        self.now_ms = 0  # Cluster time.
+        self.token = 0  # The last fencing token issued.
         self.locks: dict[str, Lock] = {}
         self.clients: dict[str, Client] = {}
         self.waiters: dict[int, Waiter] = {}
-        self.ends: Timers[Hold] = Timers()  # leases and reaping
+        self.ends: Timers[Hold] = Timers()  # For leases and undelivered grants.
         self.delays: Timers[Lock] = Timers()
-        # Told of each lock before it or a hold on it changes (a snapshot that is being written).
+        # Called before a lock or one of its holds changes. SnapshotWriter uses this hook.
         self.before_change: Callable[[Lock], None] | None = None
-        # If all that happens is that its lease is renewed: told of the hold instead.
+        # Called instead of before_change if the only change is a lease renewal.
         self.before_renewal: Callable[[Hold], None] | None = None
         self._dirty: deque[str] = deque()
 
-    # ------------------------------------------------------------------------------- looking up
+    # Lookups
 
     def client(self, client_id: str) -> Client:
+        """Return the record of a client, creating it if necessary."""
         client = self.clients.get(client_id)
         if client is None:
             client = self.clients[client_id] = Client(client_id)
         return client
 
     def tidy_client(self, client_id: str) -> None:
+        """Delete the record of a client if it is empty."""
         client = self.clients.get(client_id)
         if client is not None and client.idle:
             del self.clients[client_id]
 
     def hold_of(self, lock_name: str, client_id: str) -> Hold | None:
+        """Return a client's hold on a lock, or `None`."""
         lock = self.locks.get(lock_name)
         return None if lock is None else lock.hold_of(client_id)
 
     def waiter_of(self, client_id: str, lock_name: str) -> Waiter | None:
+        """Return a client's waiter for a lock, or `None`."""
         client = self.clients.get(client_id)
         return client.waits.get(lock_name) if client is not None and client.waits else None
 
     def _touch(self, lock: Lock) -> None:
-        """Must come before every change of a lock, its holds or its queues."""
+        """Run the hook. Call this before every change to a lock, its holds or its queues."""
         if self.before_change is not None:
             self.before_change(lock)
 
-    # ---------------------------------------------------------------------------- may it be had?
+    # Deciding what can be granted
 
     def fits_now(self, client_id: str, ask: Ask) -> bool:
-        """Whether a request that comes now would get this lock: behind everybody who waits."""
+        """Return whether a new request fits alongside the holders and the waiters ahead of it."""
         lock = self.locks.get(ask.lock_name)
         if lock is None:
             return True
@@ -79,7 +87,7 @@ class LockTable:
         return self._room_behind(lock, room, ahead) >= 0
 
     def _may_enter(self, lock: Lock, waiter: Waiter) -> bool:
-        """Whether a waiter fits here together with the holders and everybody before it."""
+        """Return whether a queued waiter fits alongside the holders and the waiters ahead of it."""
         room = lock.capacity - lock.load
         for place in (lock.conversions or {}).values():
             extra = lock.added_by(place)
@@ -104,13 +112,14 @@ class LockTable:
 
     @property
     def is_tidy(self) -> bool:
-        """Whether take_grantable has nothing to look at."""
+        """Whether no lock is marked as dirty."""
         return not self._dirty
 
     def take_grantable(self) -> Waiter | None:
-        """The next waiter that may be let in now; None: nobody, and the table is tidy.
+        """Return the next waiter that can be granted its locks, or `None`.
 
-        The caller grants it (or ends it) before asking again.
+        The caller must grant or dequeue the waiter before calling this again. Dirty locks that turn
+        out to be idle are deleted along the way.
         """
         while self._dirty:
             lock = self.locks.get(self._dirty[0])
@@ -124,6 +133,7 @@ class LockTable:
         return None
 
     def first_ready(self, lock: Lock) -> Waiter | None:
+        """Return the first waiter for `lock` that fits in all the locks that it requested."""
         room = lock.capacity - lock.load
         for place in (lock.conversions or {}).values():
             extra = lock.added_by(place)
@@ -146,12 +156,16 @@ class LockTable:
             if ask.lock_name != lock.name
         )
 
-    # ------------------------------------------------------------------------------------ holding
+    # Holds
 
     def grant(
         self, client_id: str, asks: tuple[Ask, ...], ttl_ms: int, *, told: int
     ) -> tuple[Granted, ...]:
-        """Give the client all of `asks`, by one new token unless it only keeps or reduces."""
+        """Grant all the requested locks to a client.
+
+        New holds and upgrades share one new fencing token. Unchanged and downgraded holds keep
+        theirs.
+        """
         client = self.client(client_id)
         grows = False
         for ask in asks:
@@ -162,7 +176,7 @@ class LockTable:
         return tuple([self._give(client, ask, ttl_ms, told) for ask in asks])
 
     def grant_free(self, client_id: str, ask: Ask, ttl_ms: int) -> Granted:
-        """As `grant`, of one lock that is not in `locks`: nobody has it, wants it or had it."""
+        """Grant a single lock that is not in the table. This is a fast path for `grant`."""
         self.token = token = self.token + 1
         name, weight = ask.lock_name, weight_of(ask)
         hold = Hold(name, client_id, weight, token, token, told=1)
@@ -201,7 +215,9 @@ class LockTable:
         return Granted(lock.name, ask.lock_type, hold.token, hold.origin, ask.permits, ask.limit)
 
     def claim(self, hold: Hold, answers: int = 1) -> None:
-        """The client is about to be told of this hold by so many more answers."""
+        """Record that `count` more responses are about to deliver this hold, and cancel its
+        reaping.
+        """
         self._touch(self.locks[hold.lock_name])
         hold.told += answers
         if hold.told and hold.reap_ms:
@@ -209,7 +225,10 @@ class LockTable:
             self.schedule(hold)
 
     def disclaim(self, hold: Hold) -> None:
-        """One of those answers reached nobody."""
+        """Record that one response was lost.
+
+        If no delivery remains, schedule the hold for reaping.
+        """
         if hold.told:
             self._touch(self.locks[hold.lock_name])
             hold.told -= 1
@@ -218,14 +237,14 @@ class LockTable:
                 self.schedule(hold)
 
     def is_over(self, hold: Hold) -> bool:
-        """Whether its time has passed, though nobody came to end it yet."""
+        """Return whether the hold's deadline has passed, although it has not been removed yet."""
         return 0 < hold.due_ms <= self.now_ms
 
     def renew(self, holds: Iterable[Hold], ttl_ms: int) -> int:
-        """Count their leases anew, each by its own length if `ttl_ms` is 0; how many have one.
+        """Renew the leases of the given holds, and return how many have a lease.
 
-        All of a client's in one step, however many: so nothing is called for a hold unless it must
-        be.
+        If `ttl_ms` is 0, each lease keeps its own duration. All leases of a client are renewed in
+        one step, however many there are, so the loop avoids function calls where it can.
         """
         now_ms, before_renewal = self.now_ms, self.before_renewal
         renewed = 0
@@ -240,17 +259,18 @@ class LockTable:
             hold.expires_ms = expires = now_ms + hold.ttl_ms
             if hold.reap_ms or not hold.timer_ms or expires < hold.timer_ms:
                 self.schedule(hold)
-            else:  # its entry in the heap comes up too soon, and is put back then
+            else:  # The existing heap entry fires early and is rescheduled then.
                 hold.due_ms = expires
         return renewed
 
     def schedule(self, hold: Hold) -> None:
+        """Update the hold's timer after a change to `expires_ms` or `reap_ms`."""
         expires, reap = hold.expires_ms, hold.reap_ms
         hold.due_ms = min(expires, reap) if expires and reap else expires or reap
         self.ends.watch(hold)
 
     def drop(self, hold: Hold, delay_ms: int = 0) -> None:
-        """The hold is over; the lock stays free for `delay_ms`."""
+        """Remove a hold. The lock cannot be granted again for `delay_ms`."""
         lock = self.locks[hold.lock_name]
         self._touch(lock)
         lock.remove(hold)
@@ -264,11 +284,12 @@ class LockTable:
             lock.free_from_ms = lock.due_ms = self.now_ms + delay_ms
             self.delays.watch(lock)
         if lock.idle and not lock.due_ms:
-            del self.locks[lock.name]  # as take_grantable would, without the detour
+            del self.locks[lock.name]  # Delete it now instead of marking it dirty.
         else:
             self._dirty.append(lock.name)
 
     def end_delay(self, lock: Lock) -> None:
+        """End a lock delay, so that waiters can be granted the lock."""
         self._touch(lock)
         lock.free_from_ms = lock.due_ms = 0
         self._dirty.append(lock.name)
@@ -277,14 +298,15 @@ class LockTable:
         lock = self.locks.get(ask.lock_name)
         if lock is None:
             lock = self.locks[ask.lock_name] = Lock(ask.lock_name, ask.limit)
-        elif lock.limit != ask.limit:  # only its delay is left of what it was
+        elif lock.limit != ask.limit:  # The lock exists only for its delay, so its kind may change.
             self._touch(lock)
             lock.limit = ask.limit
         return lock
 
-    # ------------------------------------------------------------------------------------- queues
+    # Queues
 
     def enqueue(self, waiter: Waiter) -> None:
+        """Add a waiter to the queue of each lock that it requested."""
         client = self.client(waiter.client_id)
         if client.waits is None:
             client.waits = {}
@@ -304,6 +326,7 @@ class LockTable:
             client.waits[ask.lock_name] = waiter
 
     def dequeue(self, waiter: Waiter) -> None:
+        """Remove a waiter from all its queues."""
         client = self.clients[waiter.client_id]
         waits = client.waits or {}
         del self.waiters[waiter.waiter_id]

@@ -1,11 +1,11 @@
-"""Deadlines in cluster time: a heap that tolerates changes of mind.
+"""A heap of deadlines in cluster time that are cheap to change.
 
-An item's `due_ms` may move at any time. Later costs nothing: its entry is put back when it comes
-up too soon. That is what keepalives do, all day long. Sooner adds a second entry, and the first is
-ignored when it comes up.
+An item's `due_ms` may change at any time. Postponing a deadline, as every keepalive does, needs no
+heap operation: the old entry is pushed back when it fires early. Moving a deadline forward adds a
+second entry, and the first is ignored when it fires.
 
-Entries stand in the order in which items are served, (due_ms, order), so that a part of what is due
-can be taken, the same part on every node, however many are due together.
+Entries are sorted by `(due_ms, order)`. If only some of the due items are taken, every node
+therefore takes the same ones.
 """
 
 from __future__ import annotations
@@ -13,17 +13,19 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from typing import Generic, Protocol, TypeVar
 
-_FEW = 1024  # below this, dead entries are not worth cleaning up
+_FEW = 1024  # Fewer stale entries than this are not worth removing.
 MANY = 1 << 62
 
 
 class Timed(Protocol):
-    due_ms: int  # 0: never
-    timer_ms: int  # this item's earliest entry in the heap; 0: it has none
+    """An item that a `TimerHeap` can track."""
+
+    due_ms: int  # 0 if there is no deadline.
+    timer_ms: int  # The time of the item's earliest heap entry, or 0 if it has none.
 
     @property
     def order(self) -> tuple[int, str]:
-        """Unique; on every node alike, those due together are served in this order."""
+        """A unique key that orders items with the same deadline identically on every node."""
         ...
 
 
@@ -31,16 +33,18 @@ T = TypeVar("T", bound=Timed)
 
 
 class Timers(Generic[T]):
+    """A priority queue of items, ordered by deadline."""
+
     __slots__ = ("_dead", "_heap", "_pushed")
 
     def __init__(self) -> None:
-        # (due, *order, number of the push, item); the number only keeps items from being compared.
+        # Entries are (due, *order, push count, item). The count prevents comparisons of items.
         self._heap: list[tuple[int, int, str, int, T]] = []
         self._pushed = 0
-        self._dead = 0  # at most this many entries have no item behind them
+        self._dead = 0  # An upper bound on the number of stale entries.
 
     def watch(self, item: T) -> None:
-        """Call after setting `item.due_ms`."""
+        """Track an item's deadline. Call this after setting `item.due_ms`."""
         due = item.due_ms
         if not due:
             self.forget(item)
@@ -52,29 +56,28 @@ class Timers(Generic[T]):
             heappush(self._heap, (due, *item.order, self._pushed, item))
 
     def forget(self, item: T) -> None:
-        """The item has no deadline any more (it may be gone)."""
+        """Clear an item's deadline."""
         item.due_ms = 0
         if item.timer_ms:
             self._bury()
 
     def take_due(self, now_ms: int, most: int = MANY) -> list[T]:
-        """The first `most` of those with `due_ms` <= now, by (due_ms, order); none of them is
-        watched afterwards."""
+        """Remove and return up to `limit` items that are due, sorted by `(due_ms, order)`."""
         heap = self._heap
         due: list[T] = []
         while heap and heap[0][0] <= now_ms and len(due) < most:
             at, rank, name, _, item = heappop(heap)
             if item.timer_ms != at:
-                continue  # superseded by a sooner entry
+                continue  # An earlier entry superseded this one.
             item.timer_ms = 0
             if item.due_ms == at and item.order == (rank, name):
                 due.append(item)
             elif item.due_ms:
-                self.watch(item)  # it moved meanwhile, and has its turn there
+                self.watch(item)  # The item's deadline or order has changed.
         return due
 
     def next_ms(self) -> int | None:
-        """A time before which nothing is due (it may be too soon, never too late); None: never."""
+        """Return a lower bound on the next deadline, or `None` if there are no deadlines."""
         heap = self._heap
         while heap:
             at, _, _, _, item = heap[0]
@@ -86,11 +89,12 @@ class Timers(Generic[T]):
         return None
 
     def scrap(self, most: int) -> bool:
-        """Throw some entries away, whatever they are; whether there are any left."""
+        """Discard up to `limit` arbitrary entries, and return whether any remain."""
         del self._heap[-most:]
         return bool(self._heap)
 
     def _bury(self) -> None:
+        """Count one more stale entry, and rebuild the heap if most entries may be stale."""
         self._dead += 1
         if self._dead > _FEW and self._dead > len(self._heap) // 2:
             self._dead = 0

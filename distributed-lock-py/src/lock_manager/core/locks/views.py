@@ -1,4 +1,4 @@
-"""What may be asked about the machine without changing it: the tables behind GET."""
+"""Read-only views of the lock state machine, for the GET endpoints."""
 
 from __future__ import annotations
 
@@ -13,22 +13,26 @@ from lock_manager.core.locks.state import Lock, Place, shown
 
 
 class WaiterView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """A waiter as shown to clients."""
+
     client_id: str
     lock_type: LockType
-    position: int  # 1: next
+    position: int  # The first waiter has position 1.
     waiting_ms: int
     permits: int = 0
 
 
 class LockView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """A lock with its holders and waiters, as shown to clients."""
+
     lock_name: str
     holders: list[HolderView]
     waiters: list[WaiterView]
-    limit: int = 0  # of a semaphore
+    limit: int = 0  # Set only for a semaphore.
 
 
 class Edge(msgspec.Struct, frozen=True, gc=False):
-    """`waiter` cannot go on before `blocker` lets go of `lock_name` (or of its place there)."""
+    """An edge of the wait-for graph: `blocker` holds `lock_name` or is queued ahead of `waiter`."""
 
     waiter: str
     blocker: str
@@ -36,7 +40,10 @@ class Edge(msgspec.Struct, frozen=True, gc=False):
 
 
 def lock(machine: LockMachine, lock_name: str, now_ms: int) -> LockView:
-    """One lock at cluster time `now_ms`; a name that nobody uses is a free lock."""
+    """Return a view of one lock at cluster time `now_ms`.
+
+    An unused name is shown as a free lock.
+    """
     found = machine.table.locks.get(lock_name)
     if found is None:
         return LockView(lock_name, [], [])
@@ -45,7 +52,7 @@ def lock(machine: LockMachine, lock_name: str, now_ms: int) -> LockView:
 
 
 def validate(machine: LockMachine, lock_name: str, fencing_token: int) -> bool:
-    """Whether that token is of a present hold on the lock."""
+    """Return whether the token belongs to a current hold on the lock."""
     table = machine.table
     found = table.locks.get(lock_name)
     return found is not None and any(
@@ -54,7 +61,10 @@ def validate(machine: LockMachine, lock_name: str, fencing_token: int) -> bool:
 
 
 def waiting(lock: Lock, places: Iterable[Place], now_ms: int) -> Iterator[WaiterView]:
-    """The places in a lock's queue, all of them in their order, as clients see them."""
+    """Yield the client-facing view of each queue entry.
+
+    `entries` must start at the queue's head.
+    """
     for position, place in enumerate(places, 1):
         yield WaiterView(
             place.waiter.client_id,
