@@ -94,7 +94,7 @@ def _described(route: Route) -> table.Route:
         query=route.query,
         response_types=(route.answer,) if route.answer else (),
         answers=answers,
-        answer_headers={s: {"X-Request-Id": True, **headers.get(s, {})} for s in answers},
+        response_headers={s: {"X-Request-Id": True, **headers.get(s, {})} for s in answers},
         media_type=route.media_types[0],
         other_media_types=route.media_types[1:],
         name_schema=ROLE_SCHEMA,
