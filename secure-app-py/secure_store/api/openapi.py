@@ -97,7 +97,7 @@ def _described(route: Route) -> table.Route:
         response_headers={s: {"X-Request-Id": True, **headers.get(s, {})} for s in answers},
         media_type=route.media_types[0],
         other_media_types=route.media_types[1:],
-        name_schema=ROLE_SCHEMA,
+        path_param_schema=ROLE_SCHEMA,
     )
 
 
