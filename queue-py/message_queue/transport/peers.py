@@ -98,7 +98,7 @@ class Links(Generic[M]):
             on_batch=self._take,
             on_up=self._up,
             on_down=self._down,
-            on_refused=self._refused,
+            on_rejected=self._refused,
             secret=secret,
             client_ssl=client_ssl,
             versions=VERSIONS,
