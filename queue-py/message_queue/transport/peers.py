@@ -102,7 +102,7 @@ class Links(Generic[M]):
             secret=secret,
             client_ssl=client_ssl,
             versions=VERSIONS,
-            at_end=self._write_later,
+            schedule_flush=self._write_later,
             slow_motion=slow_motion,
         )
 
