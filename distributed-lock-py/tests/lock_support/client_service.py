@@ -29,7 +29,13 @@ from lock_manager.api.schemas import (
 )
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.locks import invariants
-from lock_manager.core.locks.commands import RULES, Batch, Command, ForceRelease, LeaderStarted
+from lock_manager.core.locks.commands import (
+    RULES_VERSION,
+    Batch,
+    Command,
+    ForceRelease,
+    LeaderStarted,
+)
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Outcomes, Reply
 from testkit.sim.coverage import Coverage
@@ -77,18 +83,18 @@ class Service:
 
     def apply(self, at_ms: int, commands: list[Command]) -> Outcomes:
         self.index += 1
-        outcomes = self.machine.apply(self.index, Batch(at_ms, commands, 0, RULES))
+        outcomes = self.machine.apply(self.index, Batch(at_ms, commands, 0, RULES_VERSION))
         if self.index % 16 == 0:
             invariants.check(self.machine)
         return outcomes
 
     def holders(self, name: str) -> list[str]:
         lock = self.machine.table.locks.get(name)
-        return [hold.client_id for hold in lock.each_hold()] if lock else []
+        return [hold.client_id for hold in lock.iter_holds()] if lock else []
 
     def waiters(self, name: str) -> list[str]:
         lock = self.machine.table.locks.get(name)
-        return [place.waiter.client_id for place in lock.places()] if lock else []
+        return [place.waiter.client_id for place in lock.queue_entries()] if lock else []
 
     def force_release(self, name: str) -> None:
         """An operator does it."""

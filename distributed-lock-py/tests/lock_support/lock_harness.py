@@ -15,13 +15,13 @@ from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.invariants import RaftChecker
 from lock_manager.core.locks import invariants, machine, snapshot
 from lock_manager.core.locks.commands import (
-    RULES,
+    RULES_VERSION,
     Acquire,
-    Ask,
     Batch,
     Command,
     Keepalive,
     LeaderStarted,
+    LockRequest,
     LockType,
     Release,
     decode_batch,
@@ -32,8 +32,8 @@ from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import (
     Acquired,
     Deadlock,
-    Held,
     LeaseLost,
+    LockBusy,
     NotHeld,
     Released,
     Renewed,
@@ -63,7 +63,7 @@ STAMP_EVERY_MS = 1_000
 LOCKS = ("a", "b", "c")
 # A leader's clock may run fast by the drift of the faults: its leases are that much shorter.
 SLACK_MS = 10.0
-ENDS_AT_ONCE = machine.ENDS_AT_ONCE
+ENDS_AT_ONCE = machine.MAX_EXPIRATIONS_PER_BATCH
 
 
 class Answer:
@@ -192,7 +192,7 @@ class LockNode(RaftNode):
         return max(min(due, self.logged_ms + STAMP_EVERY_MS), self.machine.locks.now_ms + 1)
 
     def _propose_batch(self, pendings: list[Any], cluster_ms: int) -> bool:
-        batch = Batch(cluster_ms, [pending.command for pending in pendings], 0, RULES)
+        batch = Batch(cluster_ms, [pending.command for pending in pendings], 0, RULES_VERSION)
         result = self.core.propose([encode_batch(batch)])
         if isinstance(result, Accepted):
             self.logged_ms = cluster_ms
@@ -244,7 +244,7 @@ class LockHarness(Harness[LockNode]):
         super().__init__(world)
         # One entry ends one lease, as if masses of them ended together; until `finish`, for the
         # tests of the machine may run in this process, too.
-        machine.ENDS_AT_ONCE = 1
+        machine.MAX_EXPIRATIONS_PER_BATCH = 1
         self.checker = RaftChecker()
         self.members = Configuration(tuple(Member(node_id=node) for node in self.voters))
 
@@ -292,7 +292,7 @@ class LockHarness(Harness[LockNode]):
         rng, history = self.world.rng, self.world.history
         # Each client always wants a lock in the same way: conversions would blur the history.
         shared = (int(me[1:]) + LOCKS.index(name)) % 3 == 0
-        ask = Ask(name, LockType.SHARED if shared else LockType.EXCLUSIVE)
+        ask = LockRequest(name, LockType.SHARED if shared else LockType.EXCLUSIVE)
         command = Acquire(me, (ask,), rng.choice([0, 100, 2_000]), ttl_ms, request_id)
         argument: dict[str, Any] = {"type": ask.lock_type.value}
         if ttl_ms:
@@ -304,7 +304,7 @@ class LockHarness(Harness[LockNode]):
                 history.ok(operation, token)
                 self.world.coverage.hit("grants")
                 return token
-            case Held() | TimedOut() | Deadlock() | LeaseLost():
+            case LockBusy() | TimedOut() | Deadlock() | LeaseLost():
                 history.fail(operation)
                 self.world.coverage.hit(type(reply).__name__)
             case None:
@@ -378,7 +378,7 @@ class LockHarness(Harness[LockNode]):
     # --------------------------------------------------------------------------------------- judge
 
     def finish(self) -> None:
-        machine.ENDS_AT_ONCE = ENDS_AT_ONCE
+        machine.MAX_EXPIRATIONS_PER_BATCH = ENDS_AT_ONCE
         locks.check(self.world.history, slack_ms=SLACK_MS).require()
         nodes = list(self.world.nodes.values())
         leaders = [node for node in nodes if node.leads]
@@ -419,9 +419,9 @@ class VanishingHarness(LockHarness):
     def begin(self) -> None:
         super().begin()
         for name in LOCKS:
-            self.world.spawn(self.vanish(f"gone, wanted {name}", Ask(name)))
+            self.world.spawn(self.vanish(f"gone, wanted {name}", LockRequest(name)))
 
-    async def vanish(self, me: str, ask: Ask) -> None:
+    async def vanish(self, me: str, ask: LockRequest) -> None:
         world = self.world
         await world.sleep_ms(world.rng.uniform(0, 3_000))
         answer = SilentAnswer(self, me)

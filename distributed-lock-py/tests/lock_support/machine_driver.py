@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from lock_manager.core.locks import invariants
 from lock_manager.core.locks.commands import (
-    RULES,
+    RULES_VERSION,
     Acquire,
-    Ask,
     Batch,
     Cancel,
     Command,
     ForceRelease,
     Keepalive,
     LeaderStarted,
+    LockRequest,
     LockType,
     Release,
     ReleaseAll,
@@ -29,15 +29,15 @@ from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import Acquired, Outcomes, Queued, Reply
 
 
-def ask(text: str) -> Ask:
+def ask(text: str) -> LockRequest:
     """`a` exclusive, `a:s` shared, `a:2/3` two of three permits."""
     name, _, kind = text.partition(":")
     if not kind:
-        return Ask(name)
+        return LockRequest(name)
     if kind == "s":
-        return Ask(name, LockType.SHARED)
+        return LockRequest(name, LockType.SHARED)
     permits, _, limit = kind.partition("/")
-    return Ask(name, LockType.SEMAPHORE, int(permits), int(limit))
+    return LockRequest(name, LockType.SEMAPHORE, int(permits), int(limit))
 
 
 class Driver:
@@ -51,13 +51,13 @@ class Driver:
 
     def apply(self, *commands: Command) -> list[Any]:
         self.index += 1
-        payload = encode_batch(Batch(self.now, list(commands), self.delay_ms, RULES))
+        payload = encode_batch(Batch(self.now, list(commands), self.delay_ms, RULES_VERSION))
         self.outcomes = self.machine.apply(self.index, decode_batch(payload))
         invariants.check(self.machine)
         for resolution in self.outcomes.resolutions:
             for ticket in resolution.tickets:
                 self.late[ticket] = resolution.reply
-        return self.outcomes.answers
+        return self.outcomes.replies
 
     def acquire(
         self, client: str, *locks: str, wait: int = 10_000, ttl: int = 0, request: str = ""
@@ -109,8 +109,8 @@ class Driver:
 
     def holders(self, lock: str) -> list[str]:
         found = self.machine.table.locks.get(lock)
-        return [hold.client_id for hold in found.each_hold()] if found else []
+        return [hold.client_id for hold in found.iter_holds()] if found else []
 
     def queue(self, lock: str) -> list[str]:
         found = self.machine.table.locks.get(lock)
-        return [place.waiter.client_id for place in found.places()] if found else []
+        return [place.waiter.client_id for place in found.queue_entries()] if found else []

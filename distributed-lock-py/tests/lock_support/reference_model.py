@@ -23,7 +23,7 @@ class Holding:
     permits: int
     limit: int
     born: int  # counts grants; conversions keep it
-    told: int = 1
+    deliveries: int = 1
     ttl: int = 0
     expires: int = 0
     reap: int = 0
@@ -32,7 +32,7 @@ class Holding:
 @dataclass
 class Wait:
     client: str
-    asks: tuple[Ask, ...]
+    lock_requests: tuple[Ask, ...]
     ttl: int
     converts: set[str]  # locks that the client held when it came
     tickets: list[Any] = field(default_factory=list)  # [number, request key, deadline, epoch]
@@ -59,14 +59,14 @@ class NaiveLocks:
         return found[0] if found else None
 
     def line(self, lock: str) -> list[Wait]:
-        there = [w for w in self.waits if any(a[0] == lock for a in w.asks)]
+        there = [w for w in self.waits if any(a[0] == lock for a in w.lock_requests)]
         return [w for w in there if lock in w.converts] + [
             w for w in there if lock not in w.converts
         ]
 
     @staticmethod
     def ask_for(wait: Wait, lock: str) -> Ask:
-        return next(a for a in wait.asks if a[0] == lock)
+        return next(a for a in wait.lock_requests if a[0] == lock)
 
     def compatible(self, claims: list[tuple[str, str, int]], limit: int) -> bool:
         """claims: (client, type, permits); several of one client count as its largest."""
@@ -106,7 +106,7 @@ class NaiveLocks:
         return self.compatible([*claims, (client, ask[1], ask[2])], ask[3])
 
     def may_enter(self, wait: Wait) -> bool:
-        for ask in wait.asks:
+        for ask in wait.lock_requests:
             if not self.satisfied(wait.client, ask, wait, set()):
                 return False
             hold = self.held(ask[0], wait.client)
@@ -132,7 +132,7 @@ class NaiveLocks:
                     self.satisfied(client, ask, wait, without)
                     for wait in self.waits
                     if wait.client == client
-                    for ask in wait.asks
+                    for ask in wait.lock_requests
                 )
             }
             if not free:
@@ -143,7 +143,7 @@ class NaiveLocks:
         for wait in self.waits:
             if wait.client != waiter:
                 continue
-            for ask in wait.asks:
+            for ask in wait.lock_requests:
                 if self.satisfied(waiter, ask, wait, set()):
                     continue
                 claims = self.claims(ask[0], wait, set())
@@ -192,7 +192,7 @@ class NaiveLocks:
         if any(hold is None or hold.born != born for born, hold in holds):
             return ("lost",)
         for _, hold in holds:
-            hold.told, hold.reap = hold.told + 1, 0
+            hold.deliveries, hold.reap = hold.deliveries + 1, 0
         return known[1]
 
     def decide(
@@ -214,12 +214,12 @@ class NaiveLocks:
                 w
                 for a in asks
                 for w in self.waits
-                if w.client == client and any(b[0] == a[0] for b in w.asks)
+                if w.client == client and any(b[0] == a[0] for b in w.lock_requests)
             ]
             if mine:
                 if not wait:
                     return ("held",)
-                if mine[0].asks != asks:
+                if mine[0].lock_requests != asks:
                     return ("waiting",)
                 mine[0].tickets.append([ticket, request, self.now + wait, self.epoch])
                 return ("queued", ticket)
@@ -253,8 +253,8 @@ class NaiveLocks:
                 self.holdings.append(hold)
             else:
                 hold.type, hold.permits = type_, permits
-                hold.told += told
-                hold.reap = 0 if hold.told else hold.reap
+                hold.deliveries += told
+                hold.reap = 0 if hold.deliveries else hold.reap
             if ttl:
                 hold.ttl, hold.expires = ttl, self.now + ttl
             born.append((lock, hold.born))
@@ -265,7 +265,7 @@ class NaiveLocks:
             wait = ready[0]
             self.waits.remove(wait)
             told = int(any(t[3] == self.epoch for t in wait.tickets))
-            answer = self.give(wait.client, wait.asks, wait.ttl, told)
+            answer = self.give(wait.client, wait.lock_requests, wait.ttl, told)
             for ticket in wait.tickets:
                 self.resolve(wait, ticket, answer)
 
@@ -277,7 +277,7 @@ class NaiveLocks:
 
     def drop(self, hold: Holding) -> None:
         for wait in list(self.waits):
-            if wait.client == hold.client and any(a[0] == hold.lock for a in wait.asks):
+            if wait.client == hold.client and any(a[0] == hold.lock for a in wait.lock_requests):
                 self.waits.remove(wait)
                 for ticket in wait.tickets:
                     self.resolve(wait, ticket, ("lost",))
@@ -320,8 +320,8 @@ class NaiveLocks:
             if hold.ttl:
                 hold.ttl = ttl or hold.ttl
                 hold.expires = self.now + hold.ttl
-            if not hold.told:
-                hold.told, hold.reap = 1, 0
+            if not hold.deliveries:
+                hold.deliveries, hold.reap = 1, 0
         lost = set(named) - {hold.lock for hold in kept}
         return ("renewed", len([h for h in kept if h.ttl]), lost)
 
@@ -339,9 +339,9 @@ class NaiveLocks:
     def undelivered(self, client: str, locks: list[str]) -> None:
         for lock in locks:
             hold = self.held(lock, client)
-            if hold is not None and hold.told:
-                hold.told -= 1
-                hold.reap = 0 if hold.told else self.now + GRACE
+            if hold is not None and hold.deliveries:
+                hold.deliveries -= 1
+                hold.reap = 0 if hold.deliveries else self.now + GRACE
 
     def end_tickets(self, ended: Any, answer: Any) -> None:
         """Take away the tickets for which `ended(ticket)`; without an answer they are forgotten."""

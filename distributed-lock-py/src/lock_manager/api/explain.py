@@ -9,8 +9,8 @@ from lock_manager.core.locks.replies import (
     Acquired,
     Deadlock,
     Expired,
-    Held,
     LeaseLost,
+    LockBusy,
     NotHeld,
     Queued,
     Released,
@@ -128,13 +128,13 @@ def outcome(command: Command | None, answer: Reply | Queued) -> str | None:
             names = ", ".join(f"{one.lock_name} ({one.lock_type})" for one in locks)
             return f"{names}: {client_id} has it, fencing token {token}"
         case Queued() if isinstance(command, Acquire):
-            names = ", ".join(ask.lock_name for ask in command.asks)
+            names = ", ".join(ask.lock_name for ask in command.lock_requests)
             return f"{names}: {command.client_id} waits for its turn"
         case Released(lock_name, client_id):
             return f"{lock_name}: {client_id} releases it"
         case ReleasedMany(count) if count:
             return f"{count} locks are released"
-        case Held(lock_name, holders):
+        case LockBusy(lock_name, holders):
             who = " and ".join(holder.client_id for holder in holders) or "nobody yet"
             return f"{lock_name}: refused: {who} has it"
         case NotHeld(lock_name, client_id):

@@ -14,8 +14,8 @@ from itertools import islice
 import msgspec
 
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.state import WHOLE, Lock, shown
-from lock_manager.core.locks.views import Edge, waiting
+from lock_manager.core.locks.state import FULL_WEIGHT, Lock, holder_views
+from lock_manager.core.locks.views import Edge, waiter_views
 from lock_manager.vendor.nodekit.http.chunking import join_chunks as in_steps
 
 ROWS = 200  # in a piece
@@ -30,7 +30,7 @@ def locks(machine: LockMachine, now_ms: int, most: int, after: str) -> Iterator[
     yield b'{"locks":['
     for name in page[:most]:
         lock = machine.table.locks.get(name)
-        if lock is not None and (lock.holders or lock.waited_for):
+        if lock is not None and (lock.holders or lock.has_waiters):
             yield b"," if shown else b""
             yield from _lock(lock, now_ms)
             shown += 1
@@ -66,11 +66,11 @@ def one(machine: LockMachine, now_ms: int, lock_name: str) -> Iterator[bytes]:
 
 def _lock(lock: Lock, now_ms: int) -> Iterator[bytes]:
     """A lock with all its holders and waiters, as `views.lock` shows it."""
-    holds, places = list(lock.each_hold()), list(lock.places())
+    holds, places = list(lock.iter_holds()), list(lock.queue_entries())
     yield b'{"lock_name":' + _encode(lock.name) + b',"holders":['
-    yield from _rows(shown(lock, holds, now_ms))
+    yield from _rows(holder_views(lock, holds, now_ms))
     yield b'],"waiters":['
-    yield from _rows(waiting(lock, places, now_ms))
+    yield from _rows(waiter_views(lock, places, now_ms))
     yield b'],"limit":%d}' % lock.limit if lock.limit else b"]}"
 
 
@@ -84,7 +84,7 @@ def wait_graph(machine: LockMachine, most: int) -> Iterator[bytes]:
 
 def _edges(machine: LockMachine) -> Iterator[Edge]:
     waiters = list(machine.table.waiters.values())
-    for name in dict.fromkeys(ask.lock_name for waiter in waiters for ask in waiter.asks):
+    for name in dict.fromkeys(ask.lock_name for waiter in waiters for ask in waiter.lock_requests):
         lock = machine.table.locks.get(name)
         if lock is not None:
             yield from _edges_of(lock)
@@ -93,19 +93,19 @@ def _edges(machine: LockMachine) -> Iterator[Edge]:
 def _edges_of(lock: Lock) -> Iterator[Edge]:
     """From each waiter that does not fit to the holders and earlier waiters in its way. Of a plain
     lock sharers are in the way of exclusive ones only."""
-    everybody = [(hold.client_id, hold.weight) for hold in lock.each_hold()]
-    exclusive = [one for one in everybody if one[1] == WHOLE]
+    everybody = [(hold.client_id, hold.weight) for hold in lock.iter_holds()]
+    exclusive = [one for one in everybody if one[1] == FULL_WEIGHT]
     room = lock.capacity - lock.load
-    for place in list(lock.places()):
-        added, me = lock.added_by(place), place.waiter.client_id
+    for place in list(lock.queue_entries()):
+        added, me = lock.added_weight(place), place.waiter.client_id
         if added > max(room, 0):
-            in_the_way = everybody if lock.limit or place.weight == WHOLE else exclusive
+            in_the_way = everybody if lock.limit or place.weight == FULL_WEIGHT else exclusive
             for client_id, _ in in_the_way:
                 if client_id != me:
                     yield Edge(me, client_id, lock.name)
         room -= added
         everybody.append((me, place.weight))
-        if place.weight == WHOLE:
+        if place.weight == FULL_WEIGHT:
             exclusive.append((me, place.weight))
 
 

@@ -16,8 +16,8 @@ import msgspec
 from lock_manager.api.listing import NAMES
 from lock_manager.core.locks.commands import LockType
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.state import Lock, shown
-from lock_manager.core.locks.views import WaiterView, waiting
+from lock_manager.core.locks.state import Lock, holder_views
+from lock_manager.core.locks.views import WaiterView, waiter_views
 
 PEOPLE = 5  # named of a lock's holders, and of its waiters
 T = TypeVar("T")
@@ -58,13 +58,13 @@ def overview(machine: LockMachine, now_ms: int, most: int, sought: str) -> Itera
     table, sought = machine.table, sought.casefold()
     waited: Counter[str] = Counter()
     for waiters in _some(list(table.waiters.values())):
-        waited.update(ask.lock_name for waiter in waiters for ask in waiter.asks)
+        waited.update(ask.lock_name for waiter in waiters for ask in waiter.lock_requests)
         yield b""
     of_clients: set[str] = set()
     for clients in _some(list(table.clients.values()) if sought else []):
         for client in clients:
             if sought in client.client_id.casefold():
-                of_clients.update(hold.lock_name for hold in client.each_hold())
+                of_clients.update(hold.lock_name for hold in client.iter_holds())
                 of_clients.update(client.waits or ())
         yield b""
     first: list[str] = []
@@ -92,7 +92,7 @@ def _some(things: list[T]) -> Iterator[list[T]]:
 
 def _brief(lock: Lock, now_ms: int) -> LockInBrief:
     holders = lock.holders
-    holds = list(islice(lock.each_hold(), PEOPLE))
+    holds = list(islice(lock.iter_holds(), PEOPLE))
     return LockInBrief(
         lock.name,
         [
@@ -104,10 +104,10 @@ def _brief(lock: Lock, now_ms: int) -> LockInBrief:
                 hold.ttl_ms or None,
                 seen.permits,
             )
-            for hold, seen in zip(holds, shown(lock, holds, now_ms), strict=True)
+            for hold, seen in zip(holds, holder_views(lock, holds, now_ms), strict=True)
         ],
         len(holders) if isinstance(holders, dict) else len(holds),
-        list(waiting(lock, islice(lock.places(), PEOPLE), now_ms)),
+        list(waiter_views(lock, islice(lock.queue_entries(), PEOPLE), now_ms)),
         len(lock.queue or ()) + len(lock.conversions or ()),
         lock.limit,
     )

@@ -137,7 +137,7 @@ class Proposals:
     def answer(self, pendings: Iterable[Pending], outcomes: Outcomes) -> list[Command]:
         """Hand out what one applied batch brought; returns commands that must follow it."""
         follow_up: list[Command] = []
-        for pending, answer in zip(pendings, outcomes.answers, strict=True):
+        for pending, answer in zip(pendings, outcomes.replies, strict=True):
             if isinstance(pending.command, Cancel):
                 # A retry that came just before its ticket went asks anew.
                 for other in self._queued.pop(pending.command.ticket, ()):

@@ -121,7 +121,7 @@ class Reporter:
                 fencing_token=expired.fencing_token,
                 reason="unclaimed" if expired.reaped else "lease",
             )
-        for answer in outcomes.answers:
+        for answer in outcomes.replies:
             self._count(answer)
         for resolution in outcomes.resolutions:
             self._count(resolution.reply)
@@ -130,14 +130,14 @@ class Reporter:
         if self._events.has_subscribers or self._is_rare:
             self._is_rare = False
             all_of_it = self._events.wants(*OFTEN)
-            for command, answer in zip(batch.commands, outcomes.answers, strict=True):
+            for command, answer in zip(batch.commands, outcomes.replies, strict=True):
                 if all_of_it or isinstance(answer, Deadlock | ReleasedMany):
                     self._tell(command, answer)
             for resolution in outcomes.resolutions if all_of_it else ():
                 self._tell(None, resolution.reply)
 
     def _explain(self, batch: Batch, outcomes: Outcomes) -> None:
-        answered = zip(batch.commands, outcomes.answers, strict=True)
+        answered = zip(batch.commands, outcomes.replies, strict=True)
         for text in (
             *map(explain.expired, outcomes.expired),
             *(explain.outcome(command, answer) for command, answer in answered),
@@ -169,7 +169,7 @@ class Reporter:
         match answer:
             case Queued():
                 if isinstance(command, Acquire):
-                    names = [ask.lock_name for ask in command.asks]
+                    names = [ask.lock_name for ask in command.lock_requests]
                     publish("waiting", client_id=command.client_id, locks=names)
             case Released(lock_name, client_id):
                 publish("released", lock_name=lock_name, client_id=client_id)
@@ -195,7 +195,7 @@ class Reporter:
             case TimedOut(lock_name):
                 publish("timeout", lock_name=lock_name)
             case Deadlock(cycle):
-                asked = command.asks if isinstance(command, Acquire) else ()
+                asked = command.lock_requests if isinstance(command, Acquire) else ()
                 publish("deadlock", cycle=cycle, locks=[ask.lock_name for ask in asked])
             case _:
                 pass

@@ -10,9 +10,9 @@ from lock_manager.core.locks.replies import (
     Deadlock,
     Done,
     Granted,
-    Held,
     KindMismatch,
     LeaseLost,
+    LockBusy,
     Malformed,
     NotHeld,
     Released,
@@ -39,7 +39,7 @@ def body_of(reply: Reply) -> dict[str, object]:
             if lost:
                 raise ApiError(409, "Lease lost", status="lost", lost=lost, locks=locks)
             return {"status": "renewed", "locks": locks}
-        case Held(lock_name, holders):
+        case LockBusy(lock_name, holders):
             raise ApiError(409, "Lock is held", status="held", lock_name=lock_name, holders=holders)
         case TimedOut(lock_name):
             raise ApiError(409, "Timed out waiting for lock", status="timeout", lock_name=lock_name)

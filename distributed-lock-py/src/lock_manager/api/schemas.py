@@ -9,8 +9,8 @@ from msgspec import Meta
 
 from lock_manager.core.locks.commands import (
     Acquire,
-    Ask,
     Keepalive,
+    LockRequest,
     LockType,
     Release,
     fingerprint,
@@ -151,7 +151,7 @@ def acquire_command(body: AcquireBody) -> Acquire:
     if body.locks is None:
         if body.lock_name is None:
             raise ApiError(400, "Missing field", field="lock_name")
-        asks: tuple[Ask, ...] = (
+        asks: tuple[LockRequest, ...] = (
             _ask(body.lock_name, body.lock_type, body.permits, body.limit, ""),
         )
     else:
@@ -175,18 +175,20 @@ def acquire_command(body: AcquireBody) -> Acquire:
     return msgspec.structs.replace(command, fingerprint=fingerprint(command))
 
 
-def _ask(name: str, lock_type: LockType, permits: int | None, limit: int | None, at: str) -> Ask:
+def _ask(
+    name: str, lock_type: LockType, permits: int | None, limit: int | None, at: str
+) -> LockRequest:
     check_name(name, f"{at}lock_name")
     if lock_type is not LockType.SEMAPHORE:
         if permits is not None or limit is not None:
             field = "limit" if permits is None else "permits"
             raise ApiError(400, "Invalid field", field=at + field, detail="Only for a semaphore")
-        return Ask(name, lock_type)
+        return LockRequest(name, lock_type)
     if limit is None:
         raise ApiError(400, "Missing field", field=f"{at}limit")
     if (permits or 1) > limit:
         raise ApiError(400, "Invalid field", field=f"{at}permits", detail="Expected at most limit")
-    return Ask(name, lock_type, permits or 1, limit)
+    return LockRequest(name, lock_type, permits or 1, limit)
 
 
 def release_command(body: ReleaseBody) -> Release:

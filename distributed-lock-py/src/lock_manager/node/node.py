@@ -29,7 +29,7 @@ from lock_manager.config import Config
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import (
-    RULES,
+    RULES_VERSION,
     Acquire,
     Batch,
     Command,
@@ -334,7 +334,7 @@ class Node:
 
     def _propose_batch(self, pendings: list[Pending], cluster_ms: int) -> bool:
         commands = [pending.command for pending in pendings]
-        batch = Batch(cluster_ms, commands, self._config.lock_delay_ms, RULES)
+        batch = Batch(cluster_ms, commands, self._config.lock_delay_ms, RULES_VERSION)
         result = self._core.propose([encode_batch(batch)])
         if isinstance(result, Accepted):
             self._logged_ms = cluster_ms
@@ -496,7 +496,7 @@ class Node:
         return self._reads.confirmation(self._loop)
 
     def lock(self, lock_name: str) -> views.LockView:
-        return views.lock(self._machine, lock_name, self._cluster_ms())
+        return views.lock_view(self._machine, lock_name, self._cluster_ms())
 
     def is_crowded(self, lock_name: str) -> bool:
         lock = self._machine.table.locks.get(lock_name)

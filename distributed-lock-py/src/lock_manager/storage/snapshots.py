@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.snapshot import SnapshotReader, SnapshotWriter, scrap
+from lock_manager.core.locks.snapshot import SnapshotReader, SnapshotWriter, dispose
 
 PAUSE_S = 0.002  # between steps: requests go first
 
@@ -79,7 +79,7 @@ class Snapshots:
 
     def scrap(self, machine: LockMachine) -> None:
         """Free a machine that nobody needs any more, a little at a time."""
-        self._scrap_some(scrap(machine))
+        self._scrap_some(dispose(machine))
 
     def _scrap_some(self, steps: Iterator[None]) -> None:
         for _ in steps:

@@ -8,10 +8,10 @@ import pytest
 
 from lock_manager.api.errors import ApiError, NotLeader
 from lock_manager.api.pending import MAX_BATCH_COMMANDS, Pending, Proposals, Proposed
-from lock_manager.core.locks.commands import Acquire, Ask, Batch, Cancel, Undelivered
+from lock_manager.core.locks.commands import Acquire, Batch, Cancel, LockRequest, Undelivered
 from lock_manager.core.locks.machine import LockMachine
 
-LOCK = (Ask("a"),)
+LOCK = (LockRequest("a"),)
 
 
 class Bench:
@@ -118,7 +118,7 @@ async def test_a_grant_that_nobody_heard_of_is_reported_once(when: str) -> None:
     assert follow_up == [Undelivered("ann", {"a": 1})]
     assert bench.proposals.abandon(gone) == []
     bench.round()
-    assert bench.machine.table.locks["a"].hold_of("ann").told == 0
+    assert bench.machine.table.locks["a"].hold_of("ann").deliveries == 0
 
 
 async def test_a_grant_is_told_if_one_of_two_connections_hears_of_it() -> None:

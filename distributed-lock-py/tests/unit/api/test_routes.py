@@ -18,9 +18,9 @@ from lock_manager.api.errors import ApiError, NotLeader
 from lock_manager.api.pending import Listener, Pending
 from lock_manager.api.routes import routes
 from lock_manager.core.locks import views
-from lock_manager.core.locks.commands import Acquire, Ask, Batch, Command, LockType
+from lock_manager.core.locks.commands import Acquire, Batch, Command, LockRequest, LockType
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.replies import Acquired, Granted, Held, Released
+from lock_manager.core.locks.replies import Acquired, Granted, LockBusy, Released
 from lock_manager.metrics import Metrics
 from lock_manager.vendor.nodekit.http.application import Api
 from lock_manager.vendor.nodekit.http.server import HttpServer
@@ -48,9 +48,13 @@ class FakeNode:
         soon = asyncio.get_running_loop().call_soon
         self.begun.append(command)
         pending = Pending(command, listener)
-        name = command.asks[0].lock_name if isinstance(command, Acquire) else command.lock_name
+        name = (
+            command.lock_requests[0].lock_name
+            if isinstance(command, Acquire)
+            else command.lock_name
+        )
         if name == "held":
-            soon(listener.set_result, Held("held"))
+            soon(listener.set_result, LockBusy("held"))
         elif name == "lost":
             error = ApiError(503, "Leadership lost", headers={"Retry-After": "1"}, definite=False)
             soon(listener.set_exception, error)
@@ -77,7 +81,7 @@ class FakeNode:
         return self.machine, self.machine.now_ms
 
     def lock(self, lock_name: str) -> views.LockView:
-        return views.lock(self.machine, lock_name, self.machine.now_ms)
+        return views.lock_view(self.machine, lock_name, self.machine.now_ms)
 
     def is_crowded(self, lock_name: str) -> bool:
         return lock_name.startswith("crowded")
@@ -268,10 +272,12 @@ async def test_a_grant_that_never_reached_its_waiter_was_not_told(
 def crowd() -> LockMachine:
     machine = LockMachine()
     shared = LockType.SHARED
-    commands: list[Command] = [Acquire(f"c{i}", (Ask(f"lock {i:04}"),)) for i in range(1_200)]
-    commands += [Acquire("x", (Ask("crowded"),))]
-    commands += [Acquire(f"s{i}", (Ask("crowded", shared),), 60_000) for i in range(900)]
-    commands += [Acquire("y", (Ask("crowded"),), 60_000)]
+    commands: list[Command] = [
+        Acquire(f"c{i}", (LockRequest(f"lock {i:04}"),)) for i in range(1_200)
+    ]
+    commands += [Acquire("x", (LockRequest("crowded"),))]
+    commands += [Acquire(f"s{i}", (LockRequest("crowded", shared),), 60_000) for i in range(900)]
+    commands += [Acquire("y", (LockRequest("crowded"),), 60_000)]
     machine.apply(1, Batch(1, commands))
     return machine
 
@@ -312,7 +318,7 @@ async def test_a_crowded_lock_is_shown_as_any_other() -> None:
 async def test_the_overview_begins_with_what_is_waited_for() -> None:
     node = FakeNode()
     node.machine = crowd()
-    last = (Ask("zebra"),)
+    last = (LockRequest("zebra"),)
     node.machine.apply(2, Batch(2, [Acquire("x", last), Acquire("z", last, 60_000)]))
     async with serving(node) as served:
         wire = await served.connect()

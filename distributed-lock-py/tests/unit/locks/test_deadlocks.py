@@ -9,7 +9,7 @@ import pytest
 from lock_manager.api import listing
 from lock_manager.core.locks.replies import (
     Deadlock,
-    Held,
+    LockBusy,
     Queued,
 )
 from lock_support.machine_driver import Driver
@@ -62,7 +62,7 @@ def test_a_try_never_is_a_deadlock(locks: Driver) -> None:
     locks.token("ann", "a")
     locks.token("bob", "b")
     locks.ticket("ann", "b")
-    assert isinstance(locks.acquire("bob", "a", wait=0), Held)
+    assert isinstance(locks.acquire("bob", "a", wait=0), LockBusy)
 
 
 def test_the_wait_graph_names_holders_and_earlier_incompatible_waiters(locks: Driver) -> None:
@@ -79,13 +79,13 @@ def test_a_thousand_waiters_and_a_long_chain_are_searched_quickly(locks: Driver)
     locks.token("c0", "l0")
     for i in range(1, 300):
         locks.machine.apply(0, _batch(f"c{i}", f"l{i}"))
-        assert locks.machine.apply(0, _batch(f"c{i}", f"l{i - 1}")).answers
+        assert locks.machine.apply(0, _batch(f"c{i}", f"l{i - 1}")).replies
     reply = locks.acquire("c0", "l299")
     assert isinstance(reply, Deadlock)
     assert len(reply.cycle) == 300
 
 
 def _batch(client: str, lock: str):  # type: ignore[no-untyped-def]
-    from lock_manager.core.locks.commands import Acquire, Ask, Batch
+    from lock_manager.core.locks.commands import Acquire, Batch, LockRequest
 
-    return Batch(1, [Acquire(client, (Ask(lock),), 10_000)])
+    return Batch(1, [Acquire(client, (LockRequest(lock),), 10_000)])

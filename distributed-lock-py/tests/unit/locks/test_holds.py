@@ -7,9 +7,9 @@ import pytest
 from lock_manager.core.locks import snapshot, views
 from lock_manager.core.locks.replies import (
     Acquired,
-    Held,
     KindMismatch,
     LeaseLost,
+    LockBusy,
     NotHeld,
     Released,
     ReleasedMany,
@@ -37,7 +37,7 @@ def test_only_what_is_compatible_is_held_together(
 ) -> None:
     locks.token("ann", first)
     reply = locks.acquire("bob", second, wait=0)
-    assert isinstance(reply, Acquired if together else Held)
+    assert isinstance(reply, Acquired if together else LockBusy)
 
 
 def test_a_try_names_the_holders(locks: Driver) -> None:
@@ -130,10 +130,10 @@ def test_an_upgrade_whose_hold_is_gone_is_told_so(locks: Driver) -> None:
 
 def test_several_locks_are_taken_together_or_not_at_all(locks: Driver) -> None:
     locks.token("ann", "b")
-    assert isinstance(locks.acquire("bob", "a", "b", wait=0), Held)
+    assert isinstance(locks.acquire("bob", "a", "b", wait=0), LockBusy)
     ticket = locks.ticket("bob", "a", "b")
     assert locks.holders("a") == []
-    assert isinstance(locks.acquire("cyd", "a", wait=0), Held)  # it queues on all its locks
+    assert isinstance(locks.acquire("cyd", "a", wait=0), LockBusy)  # it queues on all its locks
     locks.release("ann", "b")
     grant = locks.late[ticket]
     assert [one.lock_name for one in grant.locks] == ["a", "b"]
@@ -175,11 +175,11 @@ def test_force_release_frees_one_holder_or_all_and_they_learn_of_it(locks: Drive
 
 
 def test_views_show_an_unknown_lock_as_free(locks: Driver) -> None:
-    assert views.lock(locks.machine, "x", 0) == views.LockView("x", [], [])
+    assert views.lock_view(locks.machine, "x", 0) == views.LockView("x", [], [])
     locks.token("ann", "a:2/3")
     locks.ticket("bob", "a:2/3")
     locks.pass_ms(250)
-    shown = views.lock(locks.machine, "a", locks.now)
+    shown = views.lock_view(locks.machine, "a", locks.now)
     waiter = shown.waiters[0]
     assert (waiter.client_id, waiter.position, waiter.waiting_ms, waiter.permits) == (
         "bob",

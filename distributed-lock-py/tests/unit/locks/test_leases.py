@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lock_manager.core.locks.replies import (
-    Held,
+    LockBusy,
     Renewed,
 )
 from lock_support.machine_driver import Driver
@@ -112,7 +112,7 @@ def test_a_lock_whose_lease_expired_stays_free_for_the_lock_delay(locks: Driver)
     ticket = locks.ticket("bob", "a")
     locks.pass_ms(1_000)
     assert (locks.holders("a"), locks.queue("a")) == ([], ["bob"])
-    assert isinstance(locks.acquire("cyd", "a", wait=0), Held)
+    assert isinstance(locks.acquire("cyd", "a", wait=0), LockBusy)
     locks.pass_ms(499)
     assert ticket not in locks.late
     locks.pass_ms(1)

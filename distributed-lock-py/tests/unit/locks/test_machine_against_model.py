@@ -19,14 +19,14 @@ from msgspec.structs import replace
 
 from lock_manager.core.locks import invariants, machine, snapshot
 from lock_manager.core.locks.commands import (
-    RULES,
+    RULES_VERSION,
     Acquire,
-    Ask,
     Batch,
     Cancel,
     ForceRelease,
     Keepalive,
     LeaderStarted,
+    LockRequest,
     LockType,
     Release,
     ReleaseAll,
@@ -40,9 +40,9 @@ from lock_manager.core.locks.replies import (
     Acquired,
     AlreadyWaiting,
     Deadlock,
-    Held,
     KindMismatch,
     LeaseLost,
+    LockBusy,
     NotHeld,
     Queued,
     Released,
@@ -83,7 +83,7 @@ def sketch(reply: Any, births: dict[tuple[str, str], list[int]]) -> tuple[Any, .
     match reply:
         case Acquired():
             return ("acquired", tuple((g.lock_name, g.origin) for g in reply.locks))
-        case Held():
+        case LockBusy():
             return ("held",)
         case TimedOut():
             return ("timeout",)
@@ -109,7 +109,7 @@ def sketch(reply: Any, births: dict[tuple[str, str], list[int]]) -> tuple[Any, .
 
 
 class MachineAgainstModel(RuleBasedStateMachine):
-    ends_at_once = machine.ENDS_AT_ONCE
+    ends_at_once = machine.MAX_EXPIRATIONS_PER_BATCH
 
     def __init__(self) -> None:
         super().__init__()
@@ -132,16 +132,16 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.step_ms = 0
         self.model.resolved.clear()
         self.model.ended.clear()
-        batch = Batch(self.at_ms, list(commands), delay, RULES)
+        batch = Batch(self.at_ms, list(commands), delay, RULES_VERSION)
         before = self.machine.table.token
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(machine, "ENDS_AT_ONCE", self.ends_at_once)
+            patch.setattr(machine, "MAX_EXPIRATIONS_PER_BATCH", self.ends_at_once)
             outcomes = self.machine.apply(self.index, decode_batch(encode_batch(batch)))
-            assert len(outcomes.answers) == len(commands)
-            self.catch_up(outcomes, Batch(self.at_ms, [], delay, RULES))
+            assert len(outcomes.replies) == len(commands)
+            self.catch_up(outcomes, Batch(self.at_ms, [], delay, RULES_VERSION))
         self.model.advance(self.at_ms, delay)
         self.outcomes, self.before = outcomes, before
-        return outcomes.answers
+        return outcomes.replies
 
     def catch_up(self, outcomes: Any, stamp: Batch) -> None:
         """What was over but too much for one entry ends with the next ones."""
@@ -188,7 +188,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.tokens |= fresh
 
     def holds(self) -> list[Any]:
-        return [h for lock in self.machine.table.locks.values() for h in lock.each_hold()]
+        return [h for lock in self.machine.table.locks.values() for h in lock.iter_holds()]
 
     # ---- rules
 
@@ -202,7 +202,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.acquire(client, asks, wait, ttl, request)
 
     def acquire(self, client: str, asks: Any, wait: int, ttl: int, request: str) -> None:
-        wanted = tuple(Ask(name, LockType(kind), p, limit) for name, kind, p, limit in asks)
+        wanted = tuple(LockRequest(name, LockType(kind), p, limit) for name, kind, p, limit in asks)
         command = Acquire(client, wanted, wait, ttl, request)
         command = replace(command, fingerprint=fingerprint(command))
         ticket = self.machine.next_ticket
@@ -338,13 +338,13 @@ class MachineAgainstModel(RuleBasedStateMachine):
         got = {
             (h.lock_name, h.client_id, str(lock.type_of(h.weight)), h.ttl_ms, h.expires_ms)
             for lock in self.machine.table.locks.values()
-            for h in lock.each_hold()
+            for h in lock.iter_holds()
         }
         expected = {(h.lock, h.client, h.type, h.ttl, h.expires) for h in self.model.holdings}
         assert got == expected
         for name in LOCKS:
             lock = self.machine.table.locks.get(name)
-            queue = [p.waiter.client_id for p in lock.places()] if lock else []
+            queue = [p.waiter.client_id for p in lock.queue_entries()] if lock else []
             assert queue == [wait.client for wait in self.model.line(name)]
 
 
@@ -371,7 +371,7 @@ class MachineThatLags(MachineAgainstModel):
             for hold in self.model.holdings
             if 0 < hold.expires <= now or 0 < hold.reap <= now
         }
-        return any(ask[0] in over for wait in self.model.waits for ask in wait.asks)
+        return any(ask[0] in over for wait in self.model.waits for ask in wait.lock_requests)
 
 
 MachineAgainstModel.TestCase.settings = MachineThatLags.TestCase.settings = settings(

@@ -7,12 +7,12 @@ import pytest
 
 from lock_manager.core.locks import invariants, machine, snapshot, views
 from lock_manager.core.locks.commands import (
-    RULES,
+    RULES_VERSION,
     Acquire,
-    Ask,
     Batch,
     Command,
     Keepalive,
+    LockRequest,
     LockType,
     Release,
     ReleaseAll,
@@ -34,7 +34,7 @@ AT_ONCE = 4
 
 @pytest.fixture
 def crowd(monkeypatch: pytest.MonkeyPatch) -> Crowd:
-    monkeypatch.setattr(machine, "ENDS_AT_ONCE", AT_ONCE)
+    monkeypatch.setattr(machine, "MAX_EXPIRATIONS_PER_BATCH", AT_ONCE)
     return Crowd()
 
 
@@ -43,15 +43,17 @@ class Crowd:
 
     def __init__(self) -> None:
         self.machine = LockMachine()
-        self.rules = RULES
+        self.rules = RULES_VERSION
         self.index = 0
         self.apply(0, *(self.leased(i) for i in range(MANY)))
-        outcomes = self.apply(1, *(Acquire(f"w{i}", (Ask(f"l{i}"),), 60_000) for i in range(MANY)))
-        self.tickets = [one.ticket for one in outcomes.answers if isinstance(one, Queued)]
+        outcomes = self.apply(
+            1, *(Acquire(f"w{i}", (LockRequest(f"l{i}"),), 60_000) for i in range(MANY))
+        )
+        self.tickets = [one.ticket for one in outcomes.replies if isinstance(one, Queued)]
 
     @staticmethod
     def leased(i: int) -> Acquire:
-        return Acquire(f"c{i}", (Ask(f"l{i}"),), 0, 1_000, "r1", b"f")
+        return Acquire(f"c{i}", (LockRequest(f"l{i}"),), 0, 1_000, "r1", b"f")
 
     def apply(self, at_ms: int, *commands: Command, lock_delay_ms: int = 0) -> Outcomes:
         self.index += 1
@@ -75,7 +77,7 @@ def test_an_entry_ends_a_bounded_number_in_order_and_hands_those_over(crowd: Cro
 
 def test_who_is_named_by_a_command_is_ended_before_it(crowd: Crowd) -> None:
     last = MANY - 1
-    tokens = [hold.token for hold in crowd.machine.table.locks[f"l{last}"].each_hold()]
+    tokens = [hold.token for hold in crowd.machine.table.locks[f"l{last}"].iter_holds()]
     assert views.validate(crowd.machine, f"l{last}", tokens[0])
     outcomes = crowd.apply(
         1_000,
@@ -83,10 +85,10 @@ def test_who_is_named_by_a_command_is_ended_before_it(crowd: Crowd) -> None:
         Release(f"c{last - 1}", f"l{last - 1}"),
         ReleaseAll(f"c{last - 2}"),
         crowd.leased(last - 3),
-        Acquire(f"c{last - 4}", (Ask(f"l{last - 4}"),), 5_000),
-        Acquire("somebody", (Ask(f"l{last - 5}"),), 5_000),
+        Acquire(f"c{last - 4}", (LockRequest(f"l{last - 4}"),), 5_000),
+        Acquire("somebody", (LockRequest(f"l{last - 5}"),), 5_000),
     )
-    renewed, released, all_released, retried, again, behind = outcomes.answers
+    renewed, released, all_released, retried, again, behind = outcomes.replies
     assert renewed == Renewed(0, (f"l{last}",))
     assert isinstance(released, NotHeld)
     assert all_released == ReleasedMany(0)
@@ -100,26 +102,26 @@ def test_who_is_named_by_a_command_is_ended_before_it(crowd: Crowd) -> None:
 
 def test_a_token_whose_time_is_over_is_not_valid(crowd: Crowd) -> None:
     last = crowd.machine.table.locks[f"l{MANY - 1}"]
-    (token,) = (hold.token for hold in last.each_hold())
+    (token,) = (hold.token for hold in last.iter_holds())
     crowd.apply(1_000)
     assert not views.validate(crowd.machine, last.name, token)
 
 
 def test_a_deadlock_is_not_named_through_a_hold_that_is_over(crowd: Crowd) -> None:
     last = MANY - 1
-    crowd.apply(2, Acquire("ann", (Ask("own"),)), Acquire("bob", (Ask("x"),)))
-    crowd.apply(3, Acquire(f"c{last}", (Ask("own"),), 60_000))
-    crowd.apply(4, Acquire("bob", (Ask(f"l{last}"),), 60_000))
+    crowd.apply(2, Acquire("ann", (LockRequest("own"),)), Acquire("bob", (LockRequest("x"),)))
+    crowd.apply(3, Acquire(f"c{last}", (LockRequest("own"),), 60_000))
+    crowd.apply(4, Acquire("bob", (LockRequest(f"l{last}"),), 60_000))
     # ann would wait for bob, bob for c39, c39 for ann: but c39's lease is over.
-    outcomes = crowd.apply(1_000, Acquire("ann", (Ask("x"),), 5_000))
-    assert isinstance(outcomes.answers[0], Queued)
+    outcomes = crowd.apply(1_000, Acquire("ann", (LockRequest("x"),), 5_000))
+    assert isinstance(outcomes.replies[0], Queued)
 
 
 def test_who_waits_to_convert_a_hold_that_is_over_has_lost_it(crowd: Crowd) -> None:
-    shared = Ask("mine", LockType.SHARED)
-    crowd.apply(2, Acquire("ann", (shared,), 0, 998), Acquire("bob", (Ask("his"),), 0, 100))
-    wanted = (Ask("mine"), Ask("his"))
-    (queued,) = crowd.apply(3, Acquire("ann", wanted, 60_000)).answers
+    shared = LockRequest("mine", LockType.SHARED)
+    crowd.apply(2, Acquire("ann", (shared,), 0, 998), Acquire("bob", (LockRequest("his"),), 0, 100))
+    wanted = (LockRequest("mine"), LockRequest("his"))
+    (queued,) = crowd.apply(3, Acquire("ann", wanted, 60_000)).replies
     assert isinstance(queued, Queued)
     # bob's ends with the first entry, ann's own would with a later one.
     outcomes = crowd.apply(1_000)

@@ -6,7 +6,7 @@ from lock_manager.core.locks import views
 from lock_manager.core.locks.replies import (
     Acquired,
     AlreadyWaiting,
-    Held,
+    LockBusy,
     Queued,
     TimedOut,
 )
@@ -32,7 +32,7 @@ def test_neighbouring_sharers_enter_together_and_none_overtakes_an_exclusive(
         locks.ticket(client, lock)
     locks.release("ann", "a")
     assert (locks.holders("a"), locks.queue("a")) == (["b", "c"], ["d", "e"])
-    assert isinstance(locks.acquire("f", "a:s", wait=0), Held)
+    assert isinstance(locks.acquire("f", "a:s", wait=0), LockBusy)
     locks.release("b", "a")
     locks.release("c", "a")
     assert locks.holders("a") == ["d"]

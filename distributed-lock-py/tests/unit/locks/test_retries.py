@@ -6,8 +6,8 @@ import pytest
 
 from lock_manager.core.locks.replies import (
     Acquired,
-    Held,
     LeaseLost,
+    LockBusy,
     Released,
     RequestReused,
     TimedOut,
@@ -66,9 +66,9 @@ def test_a_retried_release_leaves_the_next_holder_alone(locks: Driver) -> None:
 
 def test_a_try_that_failed_stays_a_failure_when_it_is_retried(locks: Driver) -> None:
     locks.token("ann", "a")
-    assert isinstance(locks.acquire("bob", "a", wait=0, request="r1"), Held)
+    assert isinstance(locks.acquire("bob", "a", wait=0, request="r1"), LockBusy)
     locks.release("ann", "a")
-    assert isinstance(locks.acquire("bob", "a", wait=0, request="r1"), Held)
+    assert isinstance(locks.acquire("bob", "a", wait=0, request="r1"), LockBusy)
     assert locks.holders("a") == []
 
 
@@ -87,13 +87,13 @@ def test_answers_are_forgotten_after_ten_minutes(locks: Driver) -> None:
     assert locks.acquire("ann", "a", request="r1") == LeaseLost(("a",))
     locks.pass_ms(1)
     assert isinstance(locks.acquire("ann", "a", request="r1"), Acquired)
-    assert len(locks.machine.requests) == 1
+    assert len(locks.machine.reply_cache) == 1
 
 
 def test_beyond_the_bound_new_request_ids_are_refused_and_old_ones_still_known(
     locks: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lock_manager.core.locks.dedup.MOST", 1)
+    monkeypatch.setattr("lock_manager.core.locks.dedup.MAX_CACHED_REPLIES", 1)
     first = locks.acquire("ann", "a", request="r1")
     assert locks.acquire("ann", "b", request="r2") == TooManyRequests()
     assert locks.release("ann", "a", request="r3") == TooManyRequests()

@@ -15,12 +15,12 @@ from lock_manager.api.errors import ApiError, NotLeader
 from lock_manager.config import parse
 from lock_manager.core.locks import snapshot
 from lock_manager.core.locks.commands import (
-    RULES,
+    RULES_VERSION,
     Acquire,
-    Ask,
     Batch,
     Command,
     LeaderStarted,
+    LockRequest,
     Release,
     decode_batch,
     encode_batch,
@@ -116,7 +116,7 @@ async def alone(tmp_path: Path) -> AsyncIterator[Alone]:
 
 
 def acquire(client: str, wait_ms: int = 10_000) -> Acquire:
-    return Acquire(client, (Ask("a"),), wait_ms)
+    return Acquire(client, (LockRequest("a"),), wait_ms)
 
 
 async def test_the_first_founder_binds_no_store_until_it_reaches_every_founder(
@@ -159,7 +159,7 @@ async def test_a_term_begins_with_its_leader_even_before_requests_of_the_same_tu
     await alone.leads()
     assert isinstance(await early[0], Acquired)
     assert isinstance(alone.batches[0].commands[0], LeaderStarted)
-    assert {batch.rules for batch in alone.batches} == {RULES}
+    assert {batch.rules for batch in alone.batches} == {RULES_VERSION}
 
 
 async def test_what_gathers_while_batches_are_on_their_way_shares_the_next(alone: Alone) -> None:
@@ -243,7 +243,7 @@ async def test_a_large_snapshot_is_read_while_the_loop_goes_on_and_shows_only_wh
 ) -> None:
     machine = LockMachine()
     names = [f"lock-{i}" for i in range(5_000)]
-    machine.apply(1, Batch(1, [Acquire("ann", (Ask(name),)) for name in names]))
+    machine.apply(1, Batch(1, [Acquire("ann", (LockRequest(name),)) for name in names]))
     await store_of(tmp_path / "data", machine)
     alone = Alone(tmp_path / "data")
     monkeypatch.setattr("lock_manager.node.node.CATCH_UP_S", 0.0)  # one step a turn
@@ -257,7 +257,7 @@ async def test_a_large_snapshot_is_read_while_the_loop_goes_on_and_shows_only_wh
     assert turns >= 5
     assert len(alone.node.view()[0].table.locks) == len(names)
     await alone.leads()
-    granted = await execute(alone.node, Acquire("bob", (Ask("new"),)))
+    granted = await execute(alone.node, Acquire("bob", (LockRequest("new"),)))
     assert isinstance(granted, Acquired)
     assert granted.fencing_token == len(names) + 1
     await alone.node.stop()

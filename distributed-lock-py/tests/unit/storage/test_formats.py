@@ -24,8 +24,8 @@ import pytest
 from lock_manager.core.locks import snapshot, views
 from lock_manager.core.locks.commands import (
     Acquire,
-    Ask,
     Batch,
+    LockRequest,
     LockType,
     decode_batch,
     fingerprint,
@@ -57,7 +57,7 @@ def opened(path: Path) -> Store:
     return Store.open(path, Owner(**stored["owner"]))
 
 
-def retry(client: str, request_id: str, *asks: Ask, wait_ms: int = 10_000) -> Acquire:
+def retry(client: str, request_id: str, *asks: LockRequest, wait_ms: int = 10_000) -> Acquire:
     command = Acquire(client, asks, wait_ms, 0, request_id)
     return Acquire(client, asks, wait_ms, 0, request_id, fingerprint(command))
 
@@ -109,7 +109,7 @@ async def test_a_node_finds_all_that_the_second_format_kept(tmp_path: Path, numb
 
     machine = replayed(restored)
     assert {batch.rules for batch in batches(restored)} == {1}
-    (renewed,) = views.lock(machine, "leased-after", machine.now_ms).holders
+    (renewed,) = views.lock_view(machine, "leased-after", machine.now_ms).holders
     assert renewed.expires_in_ms == 2 * DAY_MS
     finds_everything(machine, restored.entries[-1].index)
     await store.close()
@@ -137,18 +137,18 @@ def finds_everything(machine: LockMachine, last_index: int) -> None:
     assert machine.table.token == 22
 
     # Requests are remembered: a retry gets the first answer, and a waiter its place.
-    left, right = Ask("left"), Ask("right", LockType.SHARED)
+    left, right = LockRequest("left"), LockRequest("right", LockType.SHARED)
     after = machine.apply(
         last_index + 1,
         Batch(
             machine.now_ms,
             [
                 retry("cid", "both", left, right),
-                retry("bob", "waits-1", Ask("exclusive"), wait_ms=DAY_MS),
+                retry("bob", "waits-1", LockRequest("exclusive"), wait_ms=DAY_MS),
             ],
         ),
     )
-    granted, queued = after.answers
+    granted, queued = after.replies
     assert isinstance(granted, Acquired)
     assert granted.fencing_token == 6
     assert isinstance(queued, Queued)
@@ -156,7 +156,7 @@ def finds_everything(machine: LockMachine, last_index: int) -> None:
 
 
 def found(machine: LockMachine) -> dict[str, object]:
-    locks = [views.lock(machine, name, machine.now_ms) for name in machine.table.locks]
+    locks = [views.lock_view(machine, name, machine.now_ms) for name in machine.table.locks]
     return {
         lock.lock_name: (
             [

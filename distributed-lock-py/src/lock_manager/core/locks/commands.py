@@ -24,7 +24,7 @@ class LockType(StrEnum):
     SEMAPHORE = "semaphore"
 
 
-class Ask(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class LockRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One lock in an acquire command. `permits` and `limit` are 0 unless it is a semaphore."""
 
     lock_name: str
@@ -46,7 +46,7 @@ class Acquire(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """
 
     client_id: str
-    asks: tuple[Ask, ...]
+    lock_requests: tuple[LockRequest, ...]
     wait_ms: int = 0
     ttl_ms: int = 0
     request_id: str = ""
@@ -121,7 +121,7 @@ Command = (
 )
 
 
-RULES = 1
+RULES_VERSION = 1
 """The version of the state machine's behavior, which the leader records in each batch.
 
 Any change in behavior must be conditional on this number, so that replaying an old log still
@@ -152,15 +152,23 @@ def decode_batch(payload: bytes) -> Batch:
     return _decoder.decode(payload)
 
 
-def why_malformed(asks: tuple[Ask, ...]) -> str:
+def validation_error(lock_requests: tuple[LockRequest, ...]) -> str:
     """Return a description of what is invalid in the requests, or an empty string."""
-    if len(asks) == 1 and asks[0].lock_type is not LockType.SEMAPHORE and not asks[0].limit:
+    if (
+        len(lock_requests) == 1
+        and lock_requests[0].lock_type is not LockType.SEMAPHORE
+        and not lock_requests[0].limit
+    ):
         return ""
-    if not asks or len({ask.lock_name for ask in asks}) < len(asks):
+    if not lock_requests or len({request.lock_name for request in lock_requests}) < len(
+        lock_requests
+    ):
         return "each lock must be requested exactly once"
-    for ask in asks:
-        semaphore = ask.lock_type is LockType.SEMAPHORE
-        if semaphore != (ask.limit > 0) or not (0 < ask.permits <= ask.limit or not semaphore):
+    for request in lock_requests:
+        semaphore = request.lock_type is LockType.SEMAPHORE
+        if semaphore != (request.limit > 0) or not (
+            0 < request.permits <= request.limit or not semaphore
+        ):
             return "permits and limit are not valid for the lock type"
     return ""
 

@@ -23,7 +23,7 @@ from lock_manager.core.locks.state import Hold, Lock
 from lock_manager.core.locks.table import LockTable
 
 # The fast path inspects at most this many holds before it falls back to the full search.
-_LOOK_AT = 64
+_MAX_FAST_PATH_HOLDS = 64
 
 
 def find_cycle(table: LockTable, requester: str) -> tuple[str, ...]:
@@ -34,9 +34,9 @@ def find_cycle(table: LockTable, requester: str) -> tuple[str, ...]:
     """
     if not _may_block_others(table, requester):
         return ()
-    graph = _Graph(table, requester)
+    graph = _ResourceGraph(table, requester)
     graph.reduce()
-    return () if requester in graph.gone else graph.cycle(requester)
+    return () if requester in graph.removed else graph.cycle(requester)
 
 
 def _may_block_others(table: LockTable, requester: str) -> bool:
@@ -44,115 +44,124 @@ def _may_block_others(table: LockTable, requester: str) -> bool:
     waits = client.waits or {}
     if len({waiter.waiter_id for waiter in waits.values()}) > 1:
         return True
-    for looked_at, hold in enumerate(client.each_hold()):
+    for inspected, hold in enumerate(client.iter_holds()):
         lock = table.locks[hold.lock_name]
-        if looked_at >= _LOOK_AT or lock.waited_for:
+        if inspected >= _MAX_FAST_PATH_HOLDS or lock.has_waiters:
             return True
     return False
 
 
-class _Line:
+class _QueueState:
     """A working copy of one lock's queue, in which the satisfied prefix grows during reduction.
 
     Invariant: `load` is the total weight of the remaining holders and of the remaining entries
     before `satisfied_count`.
     """
 
-    __slots__ = ("capacity", "clients", "extras", "gone", "load", "lock", "reached", "weights")
+    __slots__ = (
+        "added_weights",
+        "capacity",
+        "clients",
+        "load",
+        "lock",
+        "removed",
+        "satisfied_count",
+        "weights",
+    )
 
     def __init__(self, lock: Lock) -> None:
         self.lock = lock
         self.capacity = lock.capacity
         self.load = lock.load
-        places = list(lock.places())
-        self.clients = [place.waiter.client_id for place in places]
-        self.weights = [place.weight for place in places]
-        self.extras = [lock.added_by(place) for place in places]
-        self.gone = [False] * len(places)
-        self.reached = 0
+        entries = list(lock.queue_entries())
+        self.clients = [entry.waiter.client_id for entry in entries]
+        self.weights = [entry.weight for entry in entries]
+        self.added_weights = [lock.added_weight(entry) for entry in entries]
+        self.removed = [False] * len(entries)
+        self.satisfied_count = 0
 
     def advance(self) -> Iterator[str]:
         """Extend the satisfied prefix, and yield the clients whose requests now fit.
 
         An entry that adds no weight to its client's hold never has to wait and is not yielded.
         """
-        while self.reached < len(self.clients):
-            at = self.reached
-            if not self.gone[at] and self.extras[at]:
-                if self.load + self.extras[at] > self.capacity:
+        while self.satisfied_count < len(self.clients):
+            position = self.satisfied_count
+            if not self.removed[position] and self.added_weights[position]:
+                if self.load + self.added_weights[position] > self.capacity:
                     return
-                self.load += self.extras[at]
-                yield self.clients[at]
-            self.reached += 1
+                self.load += self.added_weights[position]
+                yield self.clients[position]
+            self.satisfied_count += 1
 
-    def leave(self, place: int) -> None:
-        self.gone[place] = True
-        if place < self.reached:
-            self.load -= self.extras[place]
+    def remove(self, position: int) -> None:
+        self.removed[position] = True
+        if position < self.satisfied_count:
+            self.load -= self.added_weights[position]
 
 
-class _Graph:
+class _ResourceGraph:
     """The part of the resource graph that is reachable from the requester."""
 
     def __init__(self, table: LockTable, requester: str) -> None:
         self._table = table
-        self.gone: set[str] = set()
-        self._lines: dict[str, _Line] = {}
+        self.removed: set[str] = set()
+        self._queues: dict[str, _QueueState] = {}
         self._unsatisfied: dict[str, int] = {}
-        self._places: dict[str, list[tuple[_Line, int]]] = {}
-        self._holds: dict[str, list[tuple[_Line, Hold]]] = {}
+        self._queue_positions: dict[str, list[tuple[_QueueState, int]]] = {}
+        self._holds: dict[str, list[tuple[_QueueState, Hold]]] = {}
         self._explore(requester)
 
     def _explore(self, requester: str) -> None:
         """Add every client for which the requester waits, directly or indirectly."""
-        found = deque((requester,))
-        known = {requester}
-        while found:
-            client = self._table.clients.get(found.popleft())
+        frontier = deque((requester,))
+        visited = {requester}
+        while frontier:
+            client = self._table.clients.get(frontier.popleft())
             waits = (client.waits or {}) if client is not None else {}
             if client is not None:
                 self._unsatisfied[client.client_id] = len(waits)
             for name in waits:
-                if name in self._lines:
+                if name in self._queues:
                     continue
-                line = self._lines[name] = _Line(self._table.locks[name])
-                for place, waiting in enumerate(line.clients):
-                    self._places.setdefault(waiting, []).append((line, place))
-                for hold in line.lock.each_hold():
-                    self._holds.setdefault(hold.client_id, []).append((line, hold))
-                for blocker in (*self._holders(line), *line.clients):
-                    if blocker not in known:
-                        known.add(blocker)
-                        found.append(blocker)
+                queue = self._queues[name] = _QueueState(self._table.locks[name])
+                for position, waiter_client in enumerate(queue.clients):
+                    self._queue_positions.setdefault(waiter_client, []).append((queue, position))
+                for hold in queue.lock.iter_holds():
+                    self._holds.setdefault(hold.client_id, []).append((queue, hold))
+                for blocker in (*self._holders(queue), *queue.clients):
+                    if blocker not in visited:
+                        visited.add(blocker)
+                        frontier.append(blocker)
 
     @staticmethod
-    def _holders(line: _Line) -> Iterator[str]:
-        return (hold.client_id for hold in line.lock.each_hold())
+    def _holders(queue: _QueueState) -> Iterator[str]:
+        return (hold.client_id for hold in queue.lock.iter_holds())
 
     def reduce(self) -> None:
         """Remove clients that can make progress until none is left."""
-        for line in self._lines.values():
-            for client, extra in zip(line.clients, line.extras, strict=True):
+        for queue in self._queues.values():
+            for client, extra in zip(queue.clients, queue.added_weights, strict=True):
                 if not extra:
                     self._unsatisfied[client] -= 1
         ready = deque(client for client, waits in self._unsatisfied.items() if not waits)
-        for line in self._lines.values():
-            self._advance(line, ready)
+        for queue in self._queues.values():
+            self._advance(queue, ready)
         while ready:
             client = ready.popleft()
-            self.gone.add(client)
-            touched: dict[str, _Line] = {}
-            for line, hold in self._holds.get(client, ()):
-                line.load -= hold.weight
-                touched[line.lock.name] = line
-            for line, place in self._places.get(client, ()):
-                line.leave(place)
-                touched[line.lock.name] = line
-            for line in touched.values():
-                self._advance(line, ready)
+            self.removed.add(client)
+            changed_queues: dict[str, _QueueState] = {}
+            for queue, hold in self._holds.get(client, ()):
+                queue.load -= hold.weight
+                changed_queues[queue.lock.name] = queue
+            for queue, position in self._queue_positions.get(client, ()):
+                queue.remove(position)
+                changed_queues[queue.lock.name] = queue
+            for queue in changed_queues.values():
+                self._advance(queue, ready)
 
-    def _advance(self, line: _Line, ready: deque[str]) -> None:
-        for client in line.advance():
+    def _advance(self, queue: _QueueState, ready: deque[str]) -> None:
+        for client in queue.advance():
             self._unsatisfied[client] -= 1
             if not self._unsatisfied[client]:
                 ready.append(client)
@@ -176,22 +185,24 @@ class _Graph:
 
     def _blockers(self, client: str) -> Iterator[str]:
         """Yield the remaining holders and earlier waiters that conflict with a client's requests."""
-        for line, place in self._places.get(client, ()):
-            if place < line.reached or not line.extras[place]:
+        for queue, position in self._queue_positions.get(client, ()):
+            if position < queue.satisfied_count or not queue.added_weights[position]:
                 continue  # The request for this lock is satisfied.
-            mine = line.weights[place]
-            for hold in line.lock.each_hold():
+            weight = queue.weights[position]
+            for hold in queue.lock.iter_holds():
                 other = hold.client_id
-                if other == client or other in self.gone:
+                if other == client or other in self.removed:
                     continue
-                if self._clash(line, mine, hold.weight):
+                if self._conflicts(queue, weight, hold.weight):
                     yield other
-            for earlier in range(place):
-                other = line.clients[earlier]
-                if other not in self.gone and self._clash(line, mine, line.weights[earlier]):
+            for earlier in range(position):
+                other = queue.clients[earlier]
+                if other not in self.removed and self._conflicts(
+                    queue, weight, queue.weights[earlier]
+                ):
                     yield other
 
     @staticmethod
-    def _clash(line: _Line, mine: int, other: int) -> bool:
+    def _conflicts(queue: _QueueState, weight: int, other_weight: int) -> bool:
         """Return whether two weights conflict. On a semaphore, any other client is a blocker."""
-        return bool(line.lock.limit) or mine + other > line.capacity
+        return bool(queue.lock.limit) or weight + other_weight > queue.capacity

@@ -16,10 +16,10 @@ from lock_manager.core.locks.replies import Reply
 RETAIN_MS = 600_000
 # Each entry takes about 200 bytes. When the cache is full, new request IDs are rejected, because
 # evicting an entry early could let a retry take effect twice.
-MOST = 4_000_000
+MAX_CACHED_REPLIES = 4_000_000
 
 
-class Remembered(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class CachedReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The state of one request: either its reply, or the ticket on which it is waiting."""
 
     fingerprint: bytes
@@ -35,71 +35,71 @@ def request_key(client_id: str, request_id: str) -> str:
     return f"{len(client_id)}:{client_id}{request_id}" if request_id else ""
 
 
-class Requests:
+class ReplyCache:
     """The replies to recent requests, by request key."""
 
-    __slots__ = ("_answered", "_by_key")
+    __slots__ = ("_by_key", "_expiry_queue")
 
     def __init__(self) -> None:
-        self._by_key: dict[str, Remembered] = {}
-        self._answered: deque[tuple[int, str]] = deque()  # (expiry time, key), oldest first
+        self._by_key: dict[str, CachedReply] = {}
+        self._expiry_queue: deque[tuple[int, str]] = deque()  # (expiry time, key), oldest first
 
     def __len__(self) -> int:
         return len(self._by_key)
 
     @property
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Whether new request IDs must be rejected."""
-        return len(self._by_key) >= MOST
+        return len(self._by_key) >= MAX_CACHED_REPLIES
 
-    def get(self, key: str) -> Remembered | None:
+    def get(self, key: str) -> CachedReply | None:
         """Return the entry for a request key, or `None`."""
         return self._by_key.get(key)
 
-    def waits(self, key: str, fingerprint: bytes, ticket: int) -> None:
+    def add_waiting(self, key: str, fingerprint: bytes, ticket: int) -> None:
         """Record a request that is waiting on `ticket`."""
-        self._by_key[key] = Remembered(fingerprint, ticket)
+        self._by_key[key] = CachedReply(fingerprint, ticket)
 
-    def answered(self, key: str, fingerprint: bytes, reply: Reply, now_ms: int) -> None:
+    def add_reply(self, key: str, fingerprint: bytes, reply: Reply, now_ms: int) -> None:
         """Record the reply to a request."""
-        self._by_key[key] = Remembered(fingerprint, 0, reply)
-        self._answered.append((now_ms + RETAIN_MS, key))
+        self._by_key[key] = CachedReply(fingerprint, 0, reply)
+        self._expiry_queue.append((now_ms + RETAIN_MS, key))
 
-    def resolved(self, key: str, reply: Reply, now_ms: int) -> None:
+    def resolve(self, key: str, reply: Reply, now_ms: int) -> None:
         """Record the reply to a request that was waiting."""
         waiting = self._by_key[key]
-        self.answered(key, waiting.fingerprint, reply, now_ms)
+        self.add_reply(key, waiting.fingerprint, reply, now_ms)
 
-    def withdrawn(self, key: str) -> None:
+    def discard(self, key: str) -> None:
         """Remove a canceled waiting request, so that a retry is treated as a new request."""
         del self._by_key[key]
 
-    def forget_until(self, now_ms: int, most: int) -> None:
+    def evict_expired(self, now_ms: int, limit: int) -> None:
         """Evict up to `limit` expired replies.
 
         The limit bounds the work per batch, since many replies may expire during an idle period.
         """
-        answered = self._answered
-        while answered and answered[0][0] <= now_ms and most:
-            del self._by_key[answered.popleft()[1]]
-            most -= 1
+        expiry_queue = self._expiry_queue
+        while expiry_queue and expiry_queue[0][0] <= now_ms and limit:
+            del self._by_key[expiry_queue.popleft()[1]]
+            limit -= 1
 
     # Snapshots store the cache as rows of (expiry time, key, entry).
 
-    def waiting(self, keys: Iterable[str]) -> list[Row]:
+    def waiting_rows(self, keys: Iterable[str]) -> list[CacheRow]:
         """Return snapshot rows for the given waiting requests. Their expiry time is 0."""
         return [(0, key, self._by_key[key]) for key in keys]
 
-    def freeze(self) -> tuple[list[tuple[int, str]], dict[str, Remembered]]:
+    def freeze(self) -> tuple[list[tuple[int, str]], dict[str, CachedReply]]:
         """Return shallow copies of the expiry queue and the entries, at about 50 ns per item."""
-        return list(self._answered), self._by_key.copy()
+        return list(self._expiry_queue), self._by_key.copy()
 
-    def load(self, rows: Iterable[Row]) -> None:
+    def load(self, rows: Iterable[CacheRow]) -> None:
         """Add rows from a snapshot. They must be in order of expiry."""
-        for until, key, remembered in rows:
-            self._by_key[key] = remembered
-            if remembered.reply is not None:
-                self._answered.append((until, key))
+        for expires_ms, key, cached in rows:
+            self._by_key[key] = cached
+            if cached.reply is not None:
+                self._expiry_queue.append((expires_ms, key))
 
 
-Row = tuple[int, str, Remembered]
+CacheRow = tuple[int, str, CachedReply]

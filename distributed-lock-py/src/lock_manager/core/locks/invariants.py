@@ -21,14 +21,14 @@ def check(machine: LockMachine, *, lagging: bool = False) -> None:
         _check_queue(machine, lock)
     _check_index(machine, lagging=lagging)
     _check_tickets(machine)
-    _check_nobody_forgotten(machine)
+    _check_no_grantable_waiters(machine)
     _check_no_deadlock(machine)
 
 
 def _check_exclusion(lock: Lock) -> None:
     """Check guarantee 1: one exclusive holder, only shared holders, or permits within the limit."""
-    holds = list(lock.each_hold())
-    assert not lock.idle, f"{lock.name}: an idle lock was not deleted"
+    holds = list(lock.iter_holds())
+    assert not lock.is_idle, f"{lock.name}: an idle lock was not deleted"
     assert len({hold.client_id for hold in holds}) == len(holds)
     assert all(hold.weight > 0 and hold.lock_name == lock.name for hold in holds)
     assert lock.load == sum(hold.weight for hold in holds), f"{lock.name}: load is wrong"
@@ -41,20 +41,22 @@ def _check_exclusion(lock: Lock) -> None:
 
 def _check_queue(machine: LockMachine, lock: Lock) -> None:
     """Check that the client of a conversion holds the lock and that other waiters do not."""
-    for place in (lock.conversions or {}).values():
-        assert lock.hold_of(place.waiter.client_id) is not None, (
+    for entry in (lock.conversions or {}).values():
+        assert lock.hold_of(entry.waiter.client_id) is not None, (
             f"{lock.name}: conversion without a hold"
         )
-    for place in (lock.queue or {}).values():
-        assert lock.hold_of(place.waiter.client_id) is None, (
+    for entry in (lock.queue or {}).values():
+        assert lock.hold_of(entry.waiter.client_id) is None, (
             f"{lock.name}: a holder is in the normal queue"
         )
-    for place in lock.places():
-        waiter = place.waiter
+    for entry in lock.queue_entries():
+        waiter = entry.waiter
         assert machine.table.waiters.get(waiter.waiter_id) is waiter
-        ask = next(ask for ask in waiter.asks if ask.lock_name == lock.name)
-        assert place.weight == weight_of(ask)
-        assert ask.limit == lock.limit
+        request = next(
+            request for request in waiter.lock_requests if request.lock_name == lock.name
+        )
+        assert entry.weight == weight_of(request)
+        assert request.limit == lock.limit
         assert machine.table.waiter_of(waiter.client_id, lock.name) is waiter
 
 
@@ -64,27 +66,27 @@ def _check_index(machine: LockMachine, *, lagging: bool) -> None:
     by_lock = {
         (hold.lock_name, hold.client_id): hold
         for lock in table.locks.values()
-        for hold in lock.each_hold()
+        for hold in lock.iter_holds()
     }
     by_client = {
         (hold.lock_name, hold.client_id): hold
         for client in table.clients.values()
-        for hold in client.each_hold()
+        for hold in client.iter_holds()
     }
     assert by_lock.keys() == by_client.keys()
     assert all(by_client[key] is hold for key, hold in by_lock.items())
     for client in table.clients.values():
-        assert not client.idle, f"{client.client_id}: an idle client was not deleted"
+        assert not client.is_idle, f"{client.client_id}: an idle client was not deleted"
         for name, waiter in (client.waits or {}).items():
             assert table.waiters[waiter.waiter_id] is waiter
-            assert any(ask.lock_name == name for ask in waiter.asks)
+            assert any(request.lock_name == name for request in waiter.lock_requests)
     for hold in by_lock.values():
         assert 0 < hold.origin <= hold.token <= table.token
-        due = [at for at in (hold.expires_ms, hold.reap_ms) if at]
+        due = [deadline_ms for deadline_ms in (hold.expires_ms, hold.reap_ms) if deadline_ms]
         assert hold.due_ms == (min(due) if due else 0)
-        assert lagging or not table.is_over(hold), f"{hold.lock_name}: a hold outlived its lease"
+        assert lagging or not table.is_overdue(hold), f"{hold.lock_name}: a hold outlived its lease"
         assert bool(hold.ttl_ms) == bool(hold.expires_ms)
-        assert bool(hold.reap_ms) == (hold.told == 0), (
+        assert bool(hold.reap_ms) == (hold.deliveries == 0), (
             "exactly the undelivered grants must be scheduled for reaping"
         )
 
@@ -93,24 +95,24 @@ def _check_tickets(machine: LockMachine) -> None:
     """Check that waiters and tickets match and that no ticket is overdue (guarantee 9)."""
     waiting = {t for waiter in machine.table.waiters.values() for t in waiter.tickets}
     assert waiting == machine.tickets.keys()
-    for number, ticket in machine.tickets.items():
-        assert ticket.ticket_id == number < machine.next_ticket
+    for ticket_id, ticket in machine.tickets.items():
+        assert ticket.ticket_id == ticket_id < machine.next_ticket
         assert ticket.due_ms > machine.now_ms, "a waiter outlived its wait_ms"
-        assert number in machine.table.waiters[ticket.waiter_id].tickets
+        assert ticket_id in machine.table.waiters[ticket.waiter_id].tickets
         assert ticket.epoch <= machine.epoch
         if ticket.request_key:
-            known = machine.requests.get(ticket.request_key)
-            assert known is not None
-            assert known.ticket == number
+            cached = machine.reply_cache.get(ticket.request_key)
+            assert cached is not None
+            assert cached.ticket == ticket_id
     epochs = [ticket.epoch for ticket in machine.tickets.values()]
     assert epochs == sorted(epochs), "tickets are not ordered by epoch"
 
 
-def _check_nobody_forgotten(machine: LockMachine) -> None:
+def _check_no_grantable_waiters(machine: LockMachine) -> None:
     """Check guarantee 6: no waiter that could be granted its locks is still waiting."""
     table = machine.table
     for lock in table.locks.values():
-        ready = table.first_ready(lock)
+        ready = table.first_grantable(lock)
         assert ready is None, f"{lock.name}: {ready.client_id} is waiting although its request fits"
 
 

@@ -27,10 +27,10 @@ from lock_manager.core.locks.commands import (
     Release,
     ReleaseAll,
     Undelivered,
-    why_malformed,
+    validation_error,
 )
 from lock_manager.core.locks.deadlock import find_cycle
-from lock_manager.core.locks.dedup import RETAIN_MS, Remembered, Requests, request_key
+from lock_manager.core.locks.dedup import RETAIN_MS, CachedReply, ReplyCache, request_key
 from lock_manager.core.locks.replies import (
     Acquired,
     AlreadyWaiting,
@@ -38,9 +38,9 @@ from lock_manager.core.locks.replies import (
     Done,
     Expired,
     Granted,
-    Held,
     KindMismatch,
     LeaseLost,
+    LockBusy,
     Malformed,
     NotHeld,
     Outcomes,
@@ -54,14 +54,14 @@ from lock_manager.core.locks.replies import (
     TimedOut,
     TooManyRequests,
 )
-from lock_manager.core.locks.state import Hold, Ticket, Waiter, shown, weight_of
+from lock_manager.core.locks.state import Hold, Ticket, Waiter, holder_views, weight_of
 from lock_manager.core.locks.table import GRACE_MS, LockTable
-from lock_manager.core.locks.timers import MANY, Timers
+from lock_manager.core.locks.timers import NO_LIMIT, TimerHeap
 
 # Limits on the work done for one log entry. Expiring a lease takes about 7 µs. The excess is left
 # to later entries, so that a mass expiry does not block the event loop.
-ENDS_AT_ONCE = 1_000
-FORGET_AT_ONCE = 20_000
+MAX_EXPIRATIONS_PER_BATCH = 1_000
+MAX_EVICTIONS_PER_BATCH = 20_000
 
 
 class LockMachine:
@@ -70,17 +70,17 @@ class LockMachine:
     def __init__(self) -> None:
         self.applied_index = 0
         self.table = LockTable()
-        self.requests = Requests()
+        self.reply_cache = ReplyCache()
         self.next_ticket = 1
         self.epoch = 0  # The number of leaders so far.
         # All waiting requests, ordered by the epoch in which their client was last connected.
         self.tickets: OrderedDict[int, Ticket] = OrderedDict()
-        self.deadlines: Timers[Ticket] = Timers()
+        self.deadlines: TimerHeap[Ticket] = TimerHeap()
         # (time, epoch): at that time, tickets from earlier epochs are canceled.
         self.sweeps: deque[tuple[int, int]] = deque()
         # (expiry time, client, lock) for each lost hold that keepalives report, oldest first.
         self.lost: deque[tuple[int, str, str]] = deque()
-        self._out = Outcomes([], [], [])
+        self._outcomes = Outcomes([], [], [])
         # These two values come from the batch that is being applied.
         self._lock_delay_ms = 0
         self._rules = 0
@@ -97,7 +97,7 @@ class LockMachine:
         """
         dues = (
             self.deadlines.next_ms(),
-            self.table.ends.next_ms(),
+            self.table.expirations.next_ms(),
             self.table.delays.next_ms(),
             self.sweeps[0][0] if self.sweeps and self.tickets else None,
         )
@@ -108,18 +108,18 @@ class LockMachine:
 
         Each entry must be applied exactly once, in order. No batch makes this method raise.
         """
-        self._out = out = Outcomes([], [], [])
+        self._outcomes = outcomes = Outcomes([], [], [])
         self._lock_delay_ms = batch.lock_delay_ms
         self._rules = batch.rules
-        self._advance(batch.at_ms)
+        self._advance_time(batch.at_ms)
         for command in batch.commands:
-            if self._lagging:
-                self._end_what_is_over(command)
-            out.answers.append(self._dispatch(command))
-            if not self.table.is_tidy:
-                self._let_in()
+            if self._has_overdue_holds:
+                self._expire_holds_for_command(command)
+            outcomes.replies.append(self._dispatch(command))
+            if not self.table.is_clean:
+                self._grant_to_waiters()
         self.applied_index = index
-        return out
+        return outcomes
 
     def _dispatch(self, command: Command) -> Reply | Queued:
         match command:
@@ -145,222 +145,230 @@ class LockMachine:
     # Time
 
     @property
-    def _lagging(self) -> bool:
+    def _has_overdue_holds(self) -> bool:
         """Whether some holds are overdue because too many expired at once.
 
         A command that touches such a hold expires it first, so clients never observe it.
         """
-        due = self.table.ends.next_ms()
+        due = self.table.expirations.next_ms()
         return due is not None and due <= self.now_ms
 
-    def _advance(self, at_ms: int) -> None:
+    def _advance_time(self, at_ms: int) -> None:
         table = self.table
         if at_ms > table.now_ms:
             table.now_ms = at_ms
-        elif not self._lagging:
+        elif not self._has_overdue_holds:
             return
         now = table.now_ms
-        self.requests.forget_until(now, FORGET_AT_ONCE)
-        self._forget_lost(now, FORGET_AT_ONCE)
+        self.reply_cache.evict_expired(now, MAX_EVICTIONS_PER_BATCH)
+        self._evict_lost_records(now, MAX_EVICTIONS_PER_BATCH)
         for ticket in self.deadlines.take_due(now):
             waiter = table.waiters[ticket.waiter_id]
-            self._end_ticket(ticket, TimedOut(waiter.asks[0].lock_name))
+            self._end_ticket(ticket, TimedOut(waiter.lock_requests[0].lock_name))
         while self.sweeps and self.sweeps[0][0] <= now:
-            self._give_up_before(self.sweeps.popleft()[1])
-        for hold in table.ends.take_due(now, ENDS_AT_ONCE):
-            self._end(hold)
-        for lock in table.delays.take_due(now, MANY if self._rules >= 1 else ENDS_AT_ONCE):
+            self._cancel_tickets_before(self.sweeps.popleft()[1])
+        for hold in table.expirations.take_due(now, MAX_EXPIRATIONS_PER_BATCH):
+            self._expire(hold)
+        for lock in table.delays.take_due(
+            now, NO_LIMIT if self._rules >= 1 else MAX_EXPIRATIONS_PER_BATCH
+        ):
             table.end_delay(lock)
-        self._let_in()
+        self._grant_to_waiters()
 
-    def _end(self, hold: Hold) -> None:
+    def _expire(self, hold: Hold) -> None:
         """End a hold whose lease has expired, or whose undelivered grant was not claimed in time."""
         reaped = not 0 < hold.expires_ms <= self.now_ms
-        self._out.expired.append(Expired(hold.lock_name, hold.client_id, hold.token, reaped))
+        self._outcomes.expired.append(Expired(hold.lock_name, hold.client_id, hold.token, reaped))
         if reaped:
-            self._drop(hold)
+            self._drop_hold(hold)
         else:
-            self._lose(hold, self._lock_delay_ms)
+            self._revoke(hold, self._lock_delay_ms)
 
-    def _end_what_is_over(self, command: Command) -> None:
+    def _expire_holds_for_command(self, command: Command) -> None:
         """Expire the overdue holds of the command's client and of the locks that it names."""
         match command:
-            case Acquire(client_id=client_id, asks=asks):
-                self._end_over((client_id,), [ask.lock_name for ask in asks])
+            case Acquire(client_id=client_id, lock_requests=lock_requests):
+                self._expire_overdue((client_id,), [request.lock_name for request in lock_requests])
             case Release(client_id=client_id, lock_name=lock_name):
-                self._end_over((client_id,), (lock_name,))
+                self._expire_overdue((client_id,), (lock_name,))
             case ReleaseAll(client_id=client_id) | Keepalive(client_id=client_id):
-                self._end_over((client_id,))
+                self._expire_overdue((client_id,))
             case ForceRelease(lock_name=lock_name):
-                self._end_over((), (lock_name,))
+                self._expire_overdue((), (lock_name,))
             case Cancel() | Undelivered() | LeaderStarted():
                 pass
             case _:
                 assert_never(command)
 
-    def _end_over(self, clients: Iterable[str], locks: Iterable[str] = ()) -> bool:
+    def _expire_overdue(self, clients: Iterable[str], locks: Iterable[str] = ()) -> bool:
         """Expire the overdue holds of these clients and locks, and return whether there were any."""
         table = self.table
-        ended = False
-        for one in (*map(table.clients.get, clients), *map(table.locks.get, locks)):
-            over = [] if one is None else [hold for hold in one.each_hold() if table.is_over(hold)]
-            for hold in sorted(over, key=lambda hold: (hold.due_ms, hold.order)):
-                self._end(hold)
-                ended = True
-        return ended
+        expired_any = False
+        for owner in (*map(table.clients.get, clients), *map(table.locks.get, locks)):
+            overdue = (
+                []
+                if owner is None
+                else [hold for hold in owner.iter_holds() if table.is_overdue(hold)]
+            )
+            for hold in sorted(overdue, key=lambda hold: (hold.due_ms, hold.order)):
+                self._expire(hold)
+                expired_any = True
+        return expired_any
 
-    def _give_up_before(self, epoch: int) -> None:
+    def _cancel_tickets_before(self, epoch: int) -> None:
         while self.tickets:
             ticket = next(iter(self.tickets.values()))
             if ticket.epoch >= epoch:
                 return
             self._end_ticket(ticket, None)
 
-    def _lose(self, hold: Hold, delay_ms: int = 0) -> None:
+    def _revoke(self, hold: Hold, delay_ms: int = 0) -> None:
         """End a hold that its client did not release, and record the loss for its keepalives."""
-        until = self.table.now_ms + RETAIN_MS
-        client = self.table.client(hold.client_id)
+        until_ms = self.table.now_ms + RETAIN_MS
+        client = self.table.get_or_create_client(hold.client_id)
         if client.lost is None:
             client.lost = {}
-        client.lost[hold.lock_name] = until
-        self.lost.append((until, hold.client_id, hold.lock_name))
-        self._drop(hold, delay_ms)
+        client.lost[hold.lock_name] = until_ms
+        self.lost.append((until_ms, hold.client_id, hold.lock_name))
+        self._drop_hold(hold, delay_ms)
 
-    def _forget_lost(self, now_ms: int, most: int) -> None:
-        while self.lost and self.lost[0][0] <= now_ms and most:
-            until, client_id, lock_name = self.lost.popleft()
+    def _evict_lost_records(self, now_ms: int, limit: int) -> None:
+        while self.lost and self.lost[0][0] <= now_ms and limit:
+            until_ms, client_id, lock_name = self.lost.popleft()
             client = self.table.clients.get(client_id)
-            if client is not None and client.lost and client.lost.get(lock_name) == until:
+            if client is not None and client.lost and client.lost.get(lock_name) == until_ms:
                 # Stale records do not count toward the limit. Snapshots omit them, so counting them
                 # would make a restored node diverge.
-                most -= 1
+                limit -= 1
                 del client.lost[lock_name]
                 if not client.lost:
                     client.lost = None
-                    self.table.tidy_client(client_id)
+                    self.table.remove_client_if_idle(client_id)
 
     # Acquiring
 
     def _acquire(self, command: Acquire) -> Reply | Queued:
         key = request_key(command.client_id, command.request_id)
         if key:
-            known = self.requests.get(key)
-            if known is not None:
-                return self._again(command, known)
-            if self.requests.full:
+            cached = self.reply_cache.get(key)
+            if cached is not None:
+                return self._replay_acquire(command, cached)
+            if self.reply_cache.is_full:
                 return TooManyRequests()
-        problem = why_malformed(command.asks)
+        problem = validation_error(command.lock_requests)
         if problem:
             return Malformed(problem)
         client = self.table.clients.get(command.client_id)
         if client is not None and client.lost:
             client.lost = None
-            self.table.tidy_client(command.client_id)
-        answer = self._decide(command, key)
+            self.table.remove_client_if_idle(command.client_id)
+        result = self._grant_or_wait(command, key)
         if key:
-            if isinstance(answer, Queued):
-                self.requests.waits(key, command.fingerprint, answer.ticket)
+            if isinstance(result, Queued):
+                self.reply_cache.add_waiting(key, command.fingerprint, result.ticket)
             else:
-                self.requests.answered(key, command.fingerprint, answer, self.now_ms)
-        return answer
+                self.reply_cache.add_reply(key, command.fingerprint, result, self.now_ms)
+        return result
 
-    def _decide(self, command: Acquire, key: str) -> Reply | Queued:
-        table, client_id, asks = self.table, command.client_id, command.asks
+    def _grant_or_wait(self, command: Acquire, key: str) -> Reply | Queued:
+        table, client_id, lock_requests = self.table, command.client_id, command.lock_requests
         # The common case: one free lock.
-        if len(asks) == 1 and asks[0].lock_name not in table.locks:
-            granted_one = table.grant_free(client_id, asks[0], command.ttl_ms)
-            token = granted_one.fencing_token
-            return Acquired(client_id, (granted_one,), token, command.ttl_ms or None)
-        kept = 0
-        for ask in asks:
-            lock = table.locks.get(ask.lock_name)
+        if len(lock_requests) == 1 and lock_requests[0].lock_name not in table.locks:
+            grant = table.grant_unused(client_id, lock_requests[0], command.ttl_ms)
+            token = grant.fencing_token
+            return Acquired(client_id, (grant,), token, command.ttl_ms or None)
+        already_held = 0
+        for request in lock_requests:
+            lock = table.locks.get(request.lock_name)
             if lock is None:
                 continue
-            if lock.limit != ask.limit and (lock.holders or lock.waited_for):
-                return KindMismatch(ask.lock_name, lock.limit)
+            if lock.limit != request.limit and (lock.holders or lock.has_waiters):
+                return KindMismatch(request.lock_name, lock.limit)
             hold = lock.hold_of(client_id)
-            kept += hold is not None and hold.weight == weight_of(ask)
-        if kept < len(asks):
-            for ask in asks:
-                waiter = table.waiter_of(client_id, ask.lock_name)
+            already_held += hold is not None and hold.weight == weight_of(request)
+        if already_held < len(lock_requests):
+            for request in lock_requests:
+                waiter = table.waiter_of(client_id, request.lock_name)
                 if waiter is not None:
-                    return self._wait_too(command, key, waiter, ask.lock_name)
-            if not all(table.fits_now(client_id, ask) for ask in asks):
+                    return self._join_waiter(command, key, waiter, request.lock_name)
+            if not all(table.fits_now(client_id, request) for request in lock_requests):
                 return self._wait(command, key)
         # The locks are free or already held by this client. In the latter case, the client gets the
         # same tokens again and its lease is renewed.
-        granted = table.grant(client_id, asks, command.ttl_ms, told=1)
-        return self._acquired(client_id, granted)
+        granted = table.grant(client_id, lock_requests, command.ttl_ms, deliveries=1)
+        return self._acquired_reply(client_id, granted)
 
-    def _acquired(self, client_id: str, granted: tuple[Granted, ...]) -> Acquired:
+    def _acquired_reply(self, client_id: str, granted: tuple[Granted, ...]) -> Acquired:
         expires = [
             hold.expires_ms - self.now_ms
-            for hold in (self.table.hold_of(g.lock_name, client_id) for g in granted)
+            for hold in (self.table.hold_of(grant.lock_name, client_id) for grant in granted)
             if hold is not None and hold.ttl_ms
         ]
-        token = max([g.fencing_token for g in granted])
+        token = max([grant.fencing_token for grant in granted])
         return Acquired(client_id, granted, token, min(expires) if expires else None)
 
     def _wait(self, command: Acquire, key: str) -> Reply | Queued:
         table = self.table
         if not command.wait_ms:
-            return self._held(command)
+            return self._busy_reply(command)
         waiter = Waiter(
             self.next_ticket,
             command.client_id,
-            command.asks,
+            command.lock_requests,
             self.now_ms,
             command.ttl_ms,
             {},
         )
         table.enqueue(waiter)
         while cycle := find_cycle(table, command.client_id):
-            if not (self._lagging and self._end_over(cycle)):
+            if not (self._has_overdue_holds and self._expire_overdue(cycle)):
                 table.dequeue(waiter)
                 return Deadlock(cycle)
         return self._issue_ticket(waiter, key, command.wait_ms)
 
-    def _wait_too(
+    def _join_waiter(
         self, command: Acquire, key: str, waiter: Waiter, lock_name: str
     ) -> Reply | Queued:
         """Attach a request to the client's existing queue entry for the same locks (guarantee 6)."""
         if not command.wait_ms:
-            return self._held(command)
-        if waiter.asks != command.asks:
+            return self._busy_reply(command)
+        if waiter.lock_requests != command.lock_requests:
             return AlreadyWaiting(lock_name)
         return self._issue_ticket(waiter, key, command.wait_ms)
 
     def _issue_ticket(self, waiter: Waiter, key: str, wait_ms: int) -> Queued:
-        number = self.next_ticket
+        ticket_id = self.next_ticket
         self.next_ticket += 1
-        ticket = Ticket(number, waiter.waiter_id, key, self.now_ms + wait_ms, self.epoch)
-        waiter.tickets[number] = None
-        self.tickets[number] = ticket
-        self.deadlines.watch(ticket)
-        return Queued(number)
+        ticket = Ticket(ticket_id, waiter.waiter_id, key, self.now_ms + wait_ms, self.epoch)
+        waiter.tickets[ticket_id] = None
+        self.tickets[ticket_id] = ticket
+        self.deadlines.schedule(ticket)
+        return Queued(ticket_id)
 
-    def _held(self, command: Acquire) -> Held:
+    def _busy_reply(self, command: Acquire) -> LockBusy:
         table = self.table
-        for ask in command.asks:
-            if not table.fits_now(command.client_id, ask):
-                lock = table.locks[ask.lock_name]
-                return Held(ask.lock_name, tuple(shown(lock, lock.each_hold(), self.now_ms)))
+        for request in command.lock_requests:
+            if not table.fits_now(command.client_id, request):
+                lock = table.locks[request.lock_name]
+                return LockBusy(
+                    request.lock_name, tuple(holder_views(lock, lock.iter_holds(), self.now_ms))
+                )
         # All the locks are available, but the client is already waiting for one of them.
-        return Held(command.asks[0].lock_name)
+        return LockBusy(command.lock_requests[0].lock_name)
 
-    def _again(self, command: Acquire, known: Remembered) -> Reply | Queued:
+    def _replay_acquire(self, command: Acquire, cached: CachedReply) -> Reply | Queued:
         """Handle a retried acquire without executing it again (guarantee 5)."""
-        if known.fingerprint != command.fingerprint:
+        if cached.fingerprint != command.fingerprint:
             return RequestReused(command.request_id)
-        if known.reply is None:
-            ticket = self.tickets[known.ticket]
+        if cached.reply is None:
+            ticket = self.tickets[cached.ticket]
             ticket.epoch = self.epoch
-            self.tickets.move_to_end(known.ticket)
-            return Queued(known.ticket)
-        reply = known.reply
+            self.tickets.move_to_end(cached.ticket)
+            return Queued(cached.ticket)
+        reply = cached.reply
         if not isinstance(reply, Acquired):
             return reply
-        holds = [self.table.hold_of(g.lock_name, reply.client_id) for g in reply.locks]
+        holds = [self.table.hold_of(grant.lock_name, reply.client_id) for grant in reply.locks]
         lost = tuple(
             granted.lock_name
             for granted, hold in zip(reply.locks, holds, strict=True)
@@ -371,28 +379,35 @@ class LockMachine:
         for hold in holds:
             if hold is not None:
                 self.table.claim(hold)
-        return self._acquired(reply.client_id, reply.locks)
+        return self._acquired_reply(reply.client_id, reply.locks)
 
     # Waiting
 
-    def _let_in(self) -> None:
-        while (waiter := self.table.take_grantable()) is not None:
-            if self._rules >= 1 and self._lagging and self._end_over((waiter.client_id,)):
+    def _grant_to_waiters(self) -> None:
+        while (waiter := self.table.next_grantable()) is not None:
+            if (
+                self._rules >= 1
+                and self._has_overdue_holds
+                and self._expire_overdue((waiter.client_id,))
+            ):
                 continue  # Check again: expiring a hold also ends a conversion that depends on it.
-            tickets = [self.tickets[number] for number in waiter.tickets]
-            heard = any(ticket.epoch == self.epoch for ticket in tickets)
+            tickets = [self.tickets[ticket_id] for ticket_id in waiter.tickets]
+            is_connected = any(ticket.epoch == self.epoch for ticket in tickets)
             self.table.dequeue(waiter)
             granted = self.table.grant(
-                waiter.client_id, waiter.asks, waiter.ttl_ms, told=1 if heard else 0
+                waiter.client_id,
+                waiter.lock_requests,
+                waiter.ttl_ms,
+                deliveries=1 if is_connected else 0,
             )
-            self._resolve(tickets, self._acquired(waiter.client_id, granted))
+            self._resolve(tickets, self._acquired_reply(waiter.client_id, granted))
 
     def _resolve(self, tickets: list[Ticket], reply: Reply) -> None:
         for ticket in tickets:
             self._drop_ticket(ticket)
             if ticket.request_key:
-                self.requests.resolved(ticket.request_key, reply, self.now_ms)
-        self._out.resolutions.append(
+                self.reply_cache.resolve(ticket.request_key, reply, self.now_ms)
+        self._outcomes.resolutions.append(
             Resolution(tuple([ticket.ticket_id for ticket in tickets]), reply)
         )
 
@@ -408,20 +423,20 @@ class LockMachine:
         else:
             self._drop_ticket(ticket)
             if ticket.request_key:
-                self.requests.withdrawn(ticket.request_key)
+                self.reply_cache.discard(ticket.request_key)
         if not waiter.tickets:
             self.table.dequeue(waiter)
 
     def _drop_ticket(self, ticket: Ticket) -> None:
         del self.tickets[ticket.ticket_id]
-        self.deadlines.forget(ticket)
+        self.deadlines.cancel(ticket)
 
-    def _drop(self, hold: Hold, delay_ms: int = 0) -> None:
+    def _drop_hold(self, hold: Hold, delay_ms: int = 0) -> None:
         """Remove a hold, and fail any pending conversion of it with `LeaseLost`."""
         waiter = self.table.waiter_of(hold.client_id, hold.lock_name)
         if waiter is not None:
             self.table.dequeue(waiter)
-            tickets = [self.tickets[number] for number in waiter.tickets]
+            tickets = [self.tickets[ticket_id] for ticket_id in waiter.tickets]
             self._resolve(tickets, LeaseLost((hold.lock_name,)))
         self.table.drop(hold, delay_ms)
 
@@ -430,30 +445,30 @@ class LockMachine:
     def _release(self, command: Release) -> Reply:
         key = request_key(command.client_id, command.request_id)
         if key:
-            known = self.requests.get(key)
-            if known is not None:
-                if known.fingerprint != command.fingerprint or known.reply is None:
+            cached = self.reply_cache.get(key)
+            if cached is not None:
+                if cached.fingerprint != command.fingerprint or cached.reply is None:
                     return RequestReused(command.request_id)
-                return known.reply
-            if self.requests.full:
+                return cached.reply
+            if self.reply_cache.is_full:
                 return TooManyRequests()
         hold = self.table.hold_of(command.lock_name, command.client_id)
         reply: Reply
         if hold is None or command.fencing_token not in (0, hold.token):
             reply = NotHeld(command.lock_name, command.client_id)
         else:
-            self._drop(hold)
+            self._drop_hold(hold)
             reply = Released(command.lock_name, command.client_id)
         if key:
-            self.requests.answered(key, command.fingerprint, reply, self.now_ms)
+            self.reply_cache.add_reply(key, command.fingerprint, reply, self.now_ms)
         return reply
 
     def _release_all(self, command: ReleaseAll) -> Reply:
         client = self.table.clients.get(command.client_id)
         # Sort the holds, because snapshots do not preserve the order of the client's index.
-        holds = sorted(client.each_hold(), key=lambda hold: hold.order) if client else []
+        holds = sorted(client.iter_holds(), key=lambda hold: hold.order) if client else []
         for hold in holds:
-            self._drop(hold)
+            self._drop_hold(hold)
         return ReleasedMany(len(holds))
 
     def _keepalive(self, command: Keepalive) -> Reply:
@@ -462,30 +477,30 @@ class LockMachine:
         Time advances before commands run, so an expired lease cannot be renewed (guarantee 8).
         """
         if command.fencing_tokens:
-            return self._keep_named(command)
+            return self._renew_listed(command)
         client = self.table.clients.get(command.client_id)
         if client is None:
             return Renewed(0)
-        renewed = self.table.renew(client.each_hold(), command.ttl_ms)
+        renewed = self.table.renew(client.iter_holds(), command.ttl_ms)
         return Renewed(renewed, tuple(client.lost or ()))
 
-    def _keep_named(self, command: Keepalive) -> Reply:
+    def _renew_listed(self, command: Keepalive) -> Reply:
         """Renew the holds listed by fencing token, and report those that no longer exist.
 
         Comparing tokens detects a loss however old it is, even if the client has acquired the same
         lock again since.
         """
-        kept: list[Hold] = []
+        holds: list[Hold] = []
         lost: list[str] = []
         for lock_name, token in command.fencing_tokens.items():
             hold = self.table.hold_of(lock_name, command.client_id)
             if hold is None or not hold.origin <= token <= hold.token:
                 lost.append(lock_name)
                 continue
-            kept.append(hold)
-            if not hold.told:
+            holds.append(hold)
+            if not hold.deliveries:
                 self.table.claim(hold)  # The client knows the token, so the grant did arrive.
-        return Renewed(self.table.renew(kept, command.ttl_ms), tuple(lost))
+        return Renewed(self.table.renew(holds, command.ttl_ms), tuple(lost))
 
     def _cancel(self, command: Cancel) -> Reply:
         ticket = self.tickets.get(command.ticket)
@@ -497,15 +512,15 @@ class LockMachine:
         for lock_name, token in command.fencing_tokens.items():
             hold = self.table.hold_of(lock_name, command.client_id)
             if hold is not None and hold.token == token:
-                self.table.disclaim(hold)
+                self.table.mark_undelivered(hold)
         return Done()
 
     def _force_release(self, command: ForceRelease) -> Reply:
         lock = self.table.locks.get(command.lock_name)
-        holds = list(lock.each_hold()) if lock is not None else []
-        chosen = [h for h in holds if command.client_id in ("", h.client_id)]
+        holds = list(lock.iter_holds()) if lock is not None else []
+        chosen = [hold for hold in holds if command.client_id in ("", hold.client_id)]
         for hold in chosen:
-            self._lose(hold)
+            self._revoke(hold)
         return ReleasedMany(len(chosen))
 
     def _leader_started(self) -> Reply:

@@ -45,7 +45,7 @@ class Acquired(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     expires_in_ms: int | None = None
 
 
-class Held(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
+class LockBusy(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """The lock is unavailable and the request chose not to wait.
 
     `holders` may be empty, for example during a lock delay.
@@ -131,7 +131,7 @@ class Renewed(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
 class Malformed(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
     """The command is invalid and had no effect. The API never proposes such a command."""
 
-    what: str
+    problem: str
 
 
 class TooManyRequests(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
@@ -144,7 +144,7 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
 
 Reply = (
     Acquired
-    | Held
+    | LockBusy
     | TimedOut
     | Deadlock
     | LeaseLost
@@ -186,6 +186,6 @@ class Expired(msgspec.Struct, frozen=True, gc=False):
 class Outcomes(msgspec.Struct):
     """The results of one batch. `replies` has one element per command, in order."""
 
-    answers: list[Reply | Queued]
+    replies: list[Reply | Queued]
     resolutions: list[Resolution]
     expired: list[Expired]

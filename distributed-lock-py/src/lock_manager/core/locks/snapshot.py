@@ -19,10 +19,10 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from lock_manager.core.locks.commands import Ask
-from lock_manager.core.locks.dedup import Row
+from lock_manager.core.locks.commands import LockRequest
+from lock_manager.core.locks.dedup import CacheRow
 from lock_manager.core.locks.machine import LockMachine
-from lock_manager.core.locks.state import Hold, Lock, Place, Ticket, Waiter, weight_of
+from lock_manager.core.locks.state import Hold, Lock, Ticket, Waiter, WaitQueueEntry, weight_of
 
 FORMAT = 1
 
@@ -38,7 +38,7 @@ class _HoldRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     origin: int
     ttl_ms: int
     expires_ms: int
-    told: int
+    deliveries: int
     reap_ms: int
 
 
@@ -54,7 +54,7 @@ class _LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class _WaiterRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     waiter_id: int
     client_id: str
-    asks: tuple[Ask, ...]
+    lock_requests: tuple[LockRequest, ...]
     since_ms: int
     ttl_ms: int
     tickets: list[int]
@@ -86,7 +86,7 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(_Snapshot)
 _lock_rows = msgspec.msgpack.Decoder(list[_LockRow])
-_request_rows = msgspec.msgpack.Decoder(list[Row])
+_request_rows = msgspec.msgpack.Decoder(list[CacheRow])
 
 STEP_ROWS = 500
 
@@ -106,12 +106,14 @@ class SnapshotWriter:
         self.index = machine.applied_index
         self._machine = machine
         self._locks = list(table.locks.values())
-        self._before: dict[Lock, _LockRow] = {}  # Copies of locks made just before they changed.
-        self._answered, self._requests = machine.requests.freeze()
+        self._preserved_locks: dict[
+            Lock, _LockRow
+        ] = {}  # Copies of locks made just before they changed.
+        self._expiry_queue, self._cached_replies = machine.reply_cache.freeze()
         self._lock_chunks: list[bytes] = []
-        waiting = [t.request_key for t in machine.tickets.values() if t.request_key]
-        self._request_chunks = [_encoder.encode(machine.requests.waiting(waiting))]
-        self._rest = _Snapshot(
+        waiting = [ticket.request_key for ticket in machine.tickets.values() if ticket.request_key]
+        self._request_chunks = [_encoder.encode(machine.reply_cache.waiting_rows(waiting))]
+        self._header = _Snapshot(
             FORMAT,
             machine.applied_index,
             table.now_ms,
@@ -120,50 +122,65 @@ class SnapshotWriter:
             machine.epoch,
             [],  # Filled in from _lock_chunks.
             [
-                _WaiterRow(w.waiter_id, w.client_id, w.asks, w.since_ms, w.ttl_ms, list(w.tickets))
-                for w in table.waiters.values()
+                _WaiterRow(
+                    waiter.waiter_id,
+                    waiter.client_id,
+                    waiter.lock_requests,
+                    waiter.since_ms,
+                    waiter.ttl_ms,
+                    list(waiter.tickets),
+                )
+                for waiter in table.waiters.values()
             ],
             [
-                _TicketRow(t.ticket_id, t.waiter_id, t.request_key, t.due_ms, t.epoch)
-                for t in machine.tickets.values()
+                _TicketRow(
+                    ticket.ticket_id,
+                    ticket.waiter_id,
+                    ticket.request_key,
+                    ticket.due_ms,
+                    ticket.epoch,
+                )
+                for ticket in machine.tickets.values()
             ],
             [],  # Filled in from _request_chunks.
             list(machine.sweeps),
             [row for row in machine.lost if _still_lost(machine, row)],
         )
-        self._at = 0
+        self._offset = 0
         # Leases as they were before their first renewal. They are preserved separately because one
         # keepalive can renew a very large number, and copying all those locks would take most of a
         # second.
-        self._leases: dict[Hold, tuple[int, int]] = {}
+        self._preserved_leases: dict[Hold, tuple[int, int]] = {}
         table.before_change = self._preserve
         table.before_renewal = self._preserve_lease
 
     def _preserve(self, lock: Lock) -> None:
-        if lock not in self._before:
-            self._before[lock] = _lock_row(lock, self._leases)
+        if lock not in self._preserved_locks:
+            self._preserved_locks[lock] = _lock_row(lock, self._preserved_leases)
 
     def _preserve_lease(self, hold: Hold) -> None:
-        if hold not in self._leases:
-            self._leases[hold] = (hold.ttl_ms, hold.expires_ms)
+        if hold not in self._preserved_leases:
+            self._preserved_leases[hold] = (hold.ttl_ms, hold.expires_ms)
 
     def step(self) -> bool:
         """Encode the next chunk of rows. Return false if there was nothing left to encode."""
-        at, self._at = self._at, self._at + STEP_ROWS
-        if at < len(self._locks):
-            before, leases = self._before, self._leases
+        start, self._offset = self._offset, self._offset + STEP_ROWS
+        if start < len(self._locks):
+            preserved, leases = self._preserved_locks, self._preserved_leases
             rows = [
-                before.get(lock) or _lock_row(lock, leases) for lock in self._locks[at : self._at]
+                preserved.get(lock) or _lock_row(lock, leases)
+                for lock in self._locks[start : self._offset]
             ]
             self._lock_chunks.append(_encoder.encode(rows))
             return True
-        at -= -(-len(self._locks) // STEP_ROWS) * STEP_ROWS
-        if at < len(self._answered):
-            remembered = self._requests
-            rows_too = [
-                (until, key, remembered[key]) for until, key in self._answered[at : at + STEP_ROWS]
+        start -= -(-len(self._locks) // STEP_ROWS) * STEP_ROWS
+        if start < len(self._expiry_queue):
+            cached_replies = self._cached_replies
+            cache_rows = [
+                (until_ms, key, cached_replies[key])
+                for until_ms, key in self._expiry_queue[start : start + STEP_ROWS]
             ]
-            self._request_chunks.append(_encoder.encode(rows_too))
+            self._request_chunks.append(_encoder.encode(cache_rows))
             return True
         self.close()
         return False
@@ -191,7 +208,7 @@ class SnapshotWriter:
                     # The MessagePack "bin 32" format.
                     parts += (b"\xc6" + len(chunk).to_bytes(4, "big"), chunk)
             else:
-                parts.append(_encoder.encode(getattr(self._rest, name)))
+                parts.append(_encoder.encode(getattr(self._header, name)))
         return parts
 
 
@@ -226,8 +243,8 @@ class SnapshotReader:
         """
         try:
             return next(self._steps, False)
-        except (msgspec.DecodeError, KeyError) as e:
-            raise SnapshotError(f"cannot decode the lock machine snapshot: {e}") from e
+        except (msgspec.DecodeError, KeyError) as error:
+            raise SnapshotError(f"cannot decode the lock machine snapshot: {error}") from error
 
     def _rebuild(self, data: bytes) -> Iterator[bool]:
         rows = _decoder.decode(data)
@@ -237,9 +254,14 @@ class SnapshotReader:
         machine.applied_index = rows.applied_index
         machine.next_ticket, machine.epoch = rows.next_ticket, rows.epoch
         table.now_ms, table.token = rows.now_ms, rows.token
-        for w in rows.waiters:
-            table.waiters[w.waiter_id] = Waiter(
-                w.waiter_id, w.client_id, w.asks, w.since_ms, w.ttl_ms, dict.fromkeys(w.tickets)
+        for waiter_row in rows.waiters:
+            table.waiters[waiter_row.waiter_id] = Waiter(
+                waiter_row.waiter_id,
+                waiter_row.client_id,
+                waiter_row.lock_requests,
+                waiter_row.since_ms,
+                waiter_row.ttl_ms,
+                dict.fromkeys(waiter_row.tickets),
             )
         for chunk in rows.locks:
             rebuilt = [_rebuild_lock(machine, row) for row in _lock_rows.decode(chunk)]
@@ -248,26 +270,32 @@ class SnapshotReader:
             # is resized at the same row as the dict of locks, and each resize takes 25 ms at a
             # million entries.
             for lock in rebuilt:
-                for hold in lock.each_hold():
+                for hold in lock.iter_holds():
                     table.clients[hold.client_id].add(hold)
             yield True
         for waiter in table.waiters.values():
-            client = table.client(waiter.client_id)
+            client = table.get_or_create_client(waiter.client_id)
             client.waits = client.waits or {}
-            client.waits.update({ask.lock_name: waiter for ask in waiter.asks})
-        for t in rows.tickets:
-            ticket = Ticket(t.ticket_id, t.waiter_id, t.request_key, t.due_ms, t.epoch)
-            machine.tickets[t.ticket_id] = ticket
-            machine.deadlines.watch(ticket)
+            client.waits.update({request.lock_name: waiter for request in waiter.lock_requests})
+        for ticket_row in rows.tickets:
+            ticket = Ticket(
+                ticket_row.ticket_id,
+                ticket_row.waiter_id,
+                ticket_row.request_key,
+                ticket_row.due_ms,
+                ticket_row.epoch,
+            )
+            machine.tickets[ticket_row.ticket_id] = ticket
+            machine.deadlines.schedule(ticket)
         for chunk in rows.requests:
-            machine.requests.load(_request_rows.decode(chunk))
+            machine.reply_cache.load(_request_rows.decode(chunk))
             yield True
         machine.sweeps.extend(rows.sweeps)
-        for until, client_id, lock_name in rows.lost:
-            client = table.client(client_id)
+        for until_ms, client_id, lock_name in rows.lost:
+            client = table.get_or_create_client(client_id)
             client.lost = client.lost or {}
-            client.lost[lock_name] = until
-            machine.lost.append((until, client_id, lock_name))
+            client.lost[lock_name] = until_ms
+            machine.lost.append((until_ms, client_id, lock_name))
 
 
 def restore(data: bytes) -> LockMachine:
@@ -282,7 +310,7 @@ def restore(data: bytes) -> LockMachine:
     return reader.machine
 
 
-def scrap(machine: LockMachine) -> Iterator[None]:
+def dispose(machine: LockMachine) -> Iterator[None]:
     """Free a discarded machine incrementally, yielding between steps.
 
     Freeing a million locks at once would block the process for a third of a second.
@@ -291,10 +319,10 @@ def scrap(machine: LockMachine) -> Iterator[None]:
     while table.locks:
         for _ in range(min(STEP_ROWS, len(table.locks))):
             _, lock = table.locks.popitem()
-            for hold in lock.each_hold():
+            for hold in lock.iter_holds():
                 table.clients[hold.client_id].remove(hold)
         yield
-    while table.ends.scrap(STEP_ROWS):
+    while table.expirations.discard_entries(STEP_ROWS):
         yield
 
 
@@ -302,60 +330,60 @@ def _lock_row(lock: Lock, leases: Mapping[Hold, tuple[int, int]]) -> _LockRow:
     """Build the row for a lock, using the earlier `(ttl_ms, expires_ms)` of holds in `leases`."""
     holds = [
         _HoldRow(
-            h.client_id,
-            h.weight,
-            h.token,
-            h.origin,
-            *(leases.get(h) or (h.ttl_ms, h.expires_ms)),
-            h.told,
-            h.reap_ms,
+            hold.client_id,
+            hold.weight,
+            hold.token,
+            hold.origin,
+            *(leases.get(hold) or (hold.ttl_ms, hold.expires_ms)),
+            hold.deliveries,
+            hold.reap_ms,
         )
-        for h in lock.each_hold()
+        for hold in lock.iter_holds()
     ]
     conversions, queue = list(lock.conversions or ()), list(lock.queue or ())
     return _LockRow(lock.name, lock.limit, lock.free_from_ms, holds, conversions, queue)
 
 
 def _still_lost(machine: LockMachine, row: tuple[int, str, str]) -> bool:
-    until, client_id, lock_name = row
+    until_ms, client_id, lock_name = row
     client = machine.table.clients.get(client_id)
-    return client is not None and (client.lost or {}).get(lock_name) == until
+    return client is not None and (client.lost or {}).get(lock_name) == until_ms
 
 
 def _rebuild_lock(machine: LockMachine, row: _LockRow) -> Lock:
     """Rebuild a lock. The caller must still add its holds to their clients' indexes."""
     table = machine.table
     lock = table.locks[row.name] = Lock(row.name, row.limit, free_from_ms=row.free_from_ms)
-    for h in row.holds:
-        client = table.client(h.client_id)
+    for hold_row in row.holds:
+        client = table.get_or_create_client(hold_row.client_id)
         hold = Hold(
             lock.name,
             client.client_id,
-            h.weight,
-            h.token,
-            h.origin,
-            h.ttl_ms,
-            h.expires_ms,
-            h.told,
-            h.reap_ms,
+            hold_row.weight,
+            hold_row.token,
+            hold_row.origin,
+            hold_row.ttl_ms,
+            hold_row.expires_ms,
+            hold_row.deliveries,
+            hold_row.reap_ms,
         )
         lock.add(hold)
         if hold.expires_ms or hold.reap_ms:
             table.schedule(hold)
-    lock.conversions = _rebuild_places(machine, lock, row.conversions)
-    lock.queue = _rebuild_places(machine, lock, row.queue)
+    lock.conversions = _rebuild_queue(machine, lock, row.conversions)
+    lock.queue = _rebuild_queue(machine, lock, row.queue)
     if lock.free_from_ms:
         lock.due_ms = lock.free_from_ms
-        table.delays.watch(lock)
+        table.delays.schedule(lock)
     return lock
 
 
-def _rebuild_places(
+def _rebuild_queue(
     machine: LockMachine, lock: Lock, waiter_ids: list[int]
-) -> OrderedDict[int, Place] | None:
-    places: OrderedDict[int, Place] = OrderedDict()
+) -> OrderedDict[int, WaitQueueEntry] | None:
+    entries: OrderedDict[int, WaitQueueEntry] = OrderedDict()
     for waiter_id in waiter_ids:
         waiter = machine.table.waiters[waiter_id]
-        asks = {ask.lock_name: ask for ask in waiter.asks}
-        places[waiter_id] = Place(waiter, weight_of(asks[lock.name]))
-    return places or None
+        requests_by_name = {request.lock_name: request for request in waiter.lock_requests}
+        entries[waiter_id] = WaitQueueEntry(waiter, weight_of(requests_by_name[lock.name]))
+    return entries or None

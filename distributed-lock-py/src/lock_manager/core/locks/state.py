@@ -24,10 +24,10 @@ from itertools import chain
 
 import msgspec
 
-from lock_manager.core.locks.commands import Ask, LockType
+from lock_manager.core.locks.commands import LockRequest, LockType
 from lock_manager.core.locks.replies import HolderView
 
-WHOLE = 1 << 40
+FULL_WEIGHT = 1 << 40
 
 
 class Hold(msgspec.Struct, gc=False, eq=False):
@@ -45,7 +45,7 @@ class Hold(msgspec.Struct, gc=False, eq=False):
     expires_ms: int = 0  # In cluster time. 0 if there is no lease.
     # The number of responses that may have delivered this grant. If it drops to 0, the hold is
     # reaped at `reap_ms` unless a retry claims it first.
-    told: int = 1
+    deliveries: int = 1
     reap_ms: int = 0
     due_ms: int = 0
     timer_ms: int = 0  # Maintained by TimerHeap.
@@ -64,7 +64,7 @@ class Waiter(msgspec.Struct, gc=False, eq=False):
 
     waiter_id: int  # The ID of its first ticket.
     client_id: str
-    asks: tuple[Ask, ...]
+    lock_requests: tuple[LockRequest, ...]
     since_ms: int
     ttl_ms: int
     tickets: dict[int, None]  # The IDs of its tickets, as an ordered set.
@@ -86,7 +86,7 @@ class Ticket(msgspec.Struct, gc=False, eq=False):
         return (self.ticket_id, "")
 
 
-class Place(msgspec.Struct, gc=False, eq=False):
+class WaitQueueEntry(msgspec.Struct, gc=False, eq=False):
     """A waiter's entry in the queue of one lock."""
 
     waiter: Waiter
@@ -108,8 +108,8 @@ class Lock(msgspec.Struct, gc=False, eq=False):
     load: int = 0
     holders: Hold | dict[str, Hold] | None = None
     # Both queues are keyed by waiter ID. Conversions are served first.
-    conversions: OrderedDict[int, Place] | None = None
-    queue: OrderedDict[int, Place] | None = None
+    conversions: OrderedDict[int, WaitQueueEntry] | None = None
+    queue: OrderedDict[int, WaitQueueEntry] | None = None
     free_from_ms: int = 0  # The end of the lock delay. Nothing new is granted before then.
     # The fields that TimerHeap uses for the lock delay.
     due_ms: int = 0
@@ -123,7 +123,7 @@ class Lock(msgspec.Struct, gc=False, eq=False):
     @property
     def capacity(self) -> int:
         """The maximum total weight of the holders."""
-        return self.limit or WHOLE
+        return self.limit or FULL_WEIGHT
 
     def hold_of(self, client_id: str) -> Hold | None:
         """Return the client's hold on this lock, or `None`."""
@@ -134,7 +134,7 @@ class Lock(msgspec.Struct, gc=False, eq=False):
             return holders if holders.client_id == client_id else None
         return holders.get(client_id)
 
-    def each_hold(self) -> Iterator[Hold]:
+    def iter_holds(self) -> Iterator[Hold]:
         """Iterate over the holds in grant order."""
         holders = self.holders
         if holders is None:
@@ -165,35 +165,35 @@ class Lock(msgspec.Struct, gc=False, eq=False):
             self.holders = None
         self.load -= hold.weight
 
-    def places(self) -> Iterator[Place]:
+    def queue_entries(self) -> Iterator[WaitQueueEntry]:
         """Iterate over the queue entries in the order in which they are served."""
         if self.conversions:
             return chain(self.conversions.values(), self.queue.values() if self.queue else ())
         return iter(self.queue.values()) if self.queue else iter(())
 
     @property
-    def waited_for(self) -> bool:
+    def has_waiters(self) -> bool:
         """Whether any request or conversion is waiting."""
         return bool(self.queue or self.conversions)
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the lock is unused and can be deleted."""
-        return not (self.holders or self.waited_for or self.free_from_ms)
+        return not (self.holders or self.has_waiters or self.free_from_ms)
 
     def type_of(self, weight: int) -> LockType:
         """Return the lock type that a weight represents on this lock."""
         if self.limit:
             return LockType.SEMAPHORE
-        return LockType.EXCLUSIVE if weight == WHOLE else LockType.SHARED
+        return LockType.EXCLUSIVE if weight == FULL_WEIGHT else LockType.SHARED
 
-    def added_by(self, place: Place) -> int:
+    def added_weight(self, entry: WaitQueueEntry) -> int:
         """Return how much an entry would add to the load.
 
         A conversion replaces an existing hold.
         """
-        hold = self.hold_of(place.waiter.client_id)
-        return place.weight if hold is None else max(0, place.weight - hold.weight)
+        hold = self.hold_of(entry.waiter.client_id)
+        return entry.weight if hold is None else max(0, entry.weight - hold.weight)
 
 
 class Client(msgspec.Struct, gc=False, eq=False):
@@ -205,7 +205,7 @@ class Client(msgspec.Struct, gc=False, eq=False):
     # Lock name -> the time until which keepalives report the loss.
     lost: dict[str, int] | None = None
 
-    def each_hold(self) -> Iterator[Hold]:
+    def iter_holds(self) -> Iterator[Hold]:
         """Iterate over the client's holds."""
         holds = self.holds
         if holds is None:
@@ -235,12 +235,12 @@ class Client(msgspec.Struct, gc=False, eq=False):
             self.holds = None
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the record is empty and can be deleted."""
         return not (self.holds or self.waits or self.lost)
 
 
-def shown(lock: Lock, holds: Iterable[Hold], now_ms: int) -> Iterator[HolderView]:
+def holder_views(lock: Lock, holds: Iterable[Hold], now_ms: int) -> Iterator[HolderView]:
     """Yield the client-facing view of each of the given holds on `lock`."""
     for hold in holds:
         yield HolderView(
@@ -252,9 +252,9 @@ def shown(lock: Lock, holds: Iterable[Hold], now_ms: int) -> Iterator[HolderView
         )
 
 
-def weight_of(ask: Ask) -> int:
+def weight_of(request: LockRequest) -> int:
     """Return the share of a lock's capacity that a request needs."""
-    lock_type = ask.lock_type
+    lock_type = request.lock_type
     if lock_type is LockType.EXCLUSIVE:
-        return WHOLE
-    return 1 if lock_type is LockType.SHARED else ask.permits
+        return FULL_WEIGHT
+    return 1 if lock_type is LockType.SHARED else request.permits

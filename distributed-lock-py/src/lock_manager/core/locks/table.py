@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 
-from lock_manager.core.locks.commands import Ask
+from lock_manager.core.locks.commands import LockRequest
 from lock_manager.core.locks.replies import Granted
-from lock_manager.core.locks.state import Client, Hold, Lock, Place, Waiter, weight_of
-from lock_manager.core.locks.timers import Timers
+from lock_manager.core.locks.state import Client, Hold, Lock, Waiter, WaitQueueEntry, weight_of
+from lock_manager.core.locks.timers import TimerHeap
 
 # How long an undelivered grant, or a waiter queued under a previous leader, is kept so that its
 # client can retry (guarantee 9).
@@ -31,8 +31,8 @@ class LockTable:
         self.locks: dict[str, Lock] = {}
         self.clients: dict[str, Client] = {}
         self.waiters: dict[int, Waiter] = {}
-        self.ends: Timers[Hold] = Timers()  # For leases and undelivered grants.
-        self.delays: Timers[Lock] = Timers()
+        self.expirations: TimerHeap[Hold] = TimerHeap()  # For leases and undelivered grants.
+        self.delays: TimerHeap[Lock] = TimerHeap()
         # Called before a lock or one of its holds changes. SnapshotWriter uses this hook.
         self.before_change: Callable[[Lock], None] | None = None
         # Called instead of before_change if the only change is a lease renewal.
@@ -41,17 +41,17 @@ class LockTable:
 
     # Lookups
 
-    def client(self, client_id: str) -> Client:
+    def get_or_create_client(self, client_id: str) -> Client:
         """Return the record of a client, creating it if necessary."""
         client = self.clients.get(client_id)
         if client is None:
             client = self.clients[client_id] = Client(client_id)
         return client
 
-    def tidy_client(self, client_id: str) -> None:
+    def remove_client_if_idle(self, client_id: str) -> None:
         """Delete the record of a client if it is empty."""
         client = self.clients.get(client_id)
-        if client is not None and client.idle:
+        if client is not None and client.is_idle:
             del self.clients[client_id]
 
     def hold_of(self, lock_name: str, client_id: str) -> Hold | None:
@@ -64,58 +64,58 @@ class LockTable:
         client = self.clients.get(client_id)
         return client.waits.get(lock_name) if client is not None and client.waits else None
 
-    def _touch(self, lock: Lock) -> None:
+    def _notify_before_change(self, lock: Lock) -> None:
         """Run the hook. Call this before every change to a lock, its holds or its queues."""
         if self.before_change is not None:
             self.before_change(lock)
 
     # Deciding what can be granted
 
-    def fits_now(self, client_id: str, ask: Ask) -> bool:
+    def fits_now(self, client_id: str, request: LockRequest) -> bool:
         """Return whether a new request fits alongside the holders and the waiters ahead of it."""
-        lock = self.locks.get(ask.lock_name)
+        lock = self.locks.get(request.lock_name)
         if lock is None:
             return True
         hold = lock.hold_of(client_id)
-        extra = weight_of(ask) - (hold.weight if hold else 0)
+        extra = weight_of(request) - (hold.weight if hold else 0)
         if hold and extra <= 0:
             return True
         if lock.free_from_ms:
             return False
-        room = lock.capacity - lock.load - extra
-        ahead = iter((lock.conversions or {}).values()) if hold else lock.places()
-        return self._room_behind(lock, room, ahead) >= 0
+        available = lock.capacity - lock.load - extra
+        ahead = iter((lock.conversions or {}).values()) if hold else lock.queue_entries()
+        return self._available_after(lock, available, ahead) >= 0
 
-    def _may_enter(self, lock: Lock, waiter: Waiter) -> bool:
+    def _waiter_fits(self, lock: Lock, waiter: Waiter) -> bool:
         """Return whether a queued waiter fits alongside the holders and the waiters ahead of it."""
-        room = lock.capacity - lock.load
-        for place in (lock.conversions or {}).values():
-            extra = lock.added_by(place)
-            if place.waiter is waiter:
-                return extra == 0 or (extra <= room and not lock.free_from_ms)
-            room -= extra
-        for place in (lock.queue or {}).values():
-            if room <= 0 or lock.free_from_ms:
+        available = lock.capacity - lock.load
+        for entry in (lock.conversions or {}).values():
+            extra = lock.added_weight(entry)
+            if entry.waiter is waiter:
+                return extra == 0 or (extra <= available and not lock.free_from_ms)
+            available -= extra
+        for entry in (lock.queue or {}).values():
+            if available <= 0 or lock.free_from_ms:
                 break
-            if place.waiter is waiter:
-                return place.weight <= room
-            room -= place.weight
+            if entry.waiter is waiter:
+                return entry.weight <= available
+            available -= entry.weight
         return False
 
     @staticmethod
-    def _room_behind(lock: Lock, room: int, ahead: Iterable[Place]) -> int:
-        for place in ahead:
-            if room < 0:
+    def _available_after(lock: Lock, available: int, ahead: Iterable[WaitQueueEntry]) -> int:
+        for entry in ahead:
+            if available < 0:
                 break
-            room -= lock.added_by(place)
-        return room
+            available -= lock.added_weight(entry)
+        return available
 
     @property
-    def is_tidy(self) -> bool:
+    def is_clean(self) -> bool:
         """Whether no lock is marked as dirty."""
         return not self._dirty
 
-    def take_grantable(self) -> Waiter | None:
+    def next_grantable(self) -> Waiter | None:
         """Return the next waiter that can be granted its locks, or `None`.
 
         The caller must grant or dequeue the waiter before calling this again. Dirty locks that turn
@@ -123,81 +123,92 @@ class LockTable:
         """
         while self._dirty:
             lock = self.locks.get(self._dirty[0])
-            waiter = None if lock is None else self.first_ready(lock)
+            waiter = None if lock is None else self.first_grantable(lock)
             if waiter is not None:
                 return waiter
             name = self._dirty.popleft()
-            if lock is not None and lock.idle:
-                self.delays.forget(lock)
+            if lock is not None and lock.is_idle:
+                self.delays.cancel(lock)
                 del self.locks[name]
         return None
 
-    def first_ready(self, lock: Lock) -> Waiter | None:
+    def first_grantable(self, lock: Lock) -> Waiter | None:
         """Return the first waiter for `lock` that fits in all the locks that it requested."""
-        room = lock.capacity - lock.load
-        for place in (lock.conversions or {}).values():
-            extra = lock.added_by(place)
-            fits = extra == 0 or (extra <= room and not lock.free_from_ms)
-            if fits and self._may_enter_others(lock, place.waiter):
-                return place.waiter
-            room -= extra
-        for place in (lock.queue or {}).values():
-            if room <= 0 or lock.free_from_ms:
+        available = lock.capacity - lock.load
+        for entry in (lock.conversions or {}).values():
+            extra = lock.added_weight(entry)
+            fits = extra == 0 or (extra <= available and not lock.free_from_ms)
+            if fits and self._fits_other_locks(lock, entry.waiter):
+                return entry.waiter
+            available -= extra
+        for entry in (lock.queue or {}).values():
+            if available <= 0 or lock.free_from_ms:
                 break
-            if place.weight <= room and self._may_enter_others(lock, place.waiter):
-                return place.waiter
-            room -= place.weight
+            if entry.weight <= available and self._fits_other_locks(lock, entry.waiter):
+                return entry.waiter
+            available -= entry.weight
         return None
 
-    def _may_enter_others(self, lock: Lock, waiter: Waiter) -> bool:
-        return len(waiter.asks) == 1 or all(
-            self._may_enter(self.locks[ask.lock_name], waiter)
-            for ask in waiter.asks
-            if ask.lock_name != lock.name
+    def _fits_other_locks(self, lock: Lock, waiter: Waiter) -> bool:
+        return len(waiter.lock_requests) == 1 or all(
+            self._waiter_fits(self.locks[request.lock_name], waiter)
+            for request in waiter.lock_requests
+            if request.lock_name != lock.name
         )
 
     # Holds
 
     def grant(
-        self, client_id: str, asks: tuple[Ask, ...], ttl_ms: int, *, told: int
+        self,
+        client_id: str,
+        lock_requests: tuple[LockRequest, ...],
+        ttl_ms: int,
+        *,
+        deliveries: int,
     ) -> tuple[Granted, ...]:
         """Grant all the requested locks to a client.
 
         New holds and upgrades share one new fencing token. Unchanged and downgraded holds keep
         theirs.
         """
-        client = self.client(client_id)
+        client = self.get_or_create_client(client_id)
         grows = False
-        for ask in asks:
-            hold = self.hold_of(ask.lock_name, client_id)
-            grows = grows or hold is None or hold.weight < weight_of(ask)
+        for request in lock_requests:
+            hold = self.hold_of(request.lock_name, client_id)
+            grows = grows or hold is None or hold.weight < weight_of(request)
         if grows:
             self.token += 1
-        return tuple([self._give(client, ask, ttl_ms, told) for ask in asks])
+        return tuple(
+            [self._grant_one(client, request, ttl_ms, deliveries) for request in lock_requests]
+        )
 
-    def grant_free(self, client_id: str, ask: Ask, ttl_ms: int) -> Granted:
+    def grant_unused(self, client_id: str, request: LockRequest, ttl_ms: int) -> Granted:
         """Grant a single lock that is not in the table. This is a fast path for `grant`."""
         self.token = token = self.token + 1
-        name, weight = ask.lock_name, weight_of(ask)
-        hold = Hold(name, client_id, weight, token, token, told=1)
-        self.locks[name] = Lock(name, ask.limit, weight, hold)
-        self.client(client_id).add(hold)
+        name, weight = request.lock_name, weight_of(request)
+        hold = Hold(name, client_id, weight, token, token, deliveries=1)
+        self.locks[name] = Lock(name, request.limit, weight, hold)
+        self.get_or_create_client(client_id).add(hold)
         if ttl_ms:
             hold.ttl_ms = ttl_ms
             hold.expires_ms = self.now_ms + ttl_ms
             self.schedule(hold)
-        return Granted(name, ask.lock_type, token, token, ask.permits, ask.limit)
+        return Granted(name, request.lock_type, token, token, request.permits, request.limit)
 
-    def _give(self, client: Client, ask: Ask, ttl_ms: int, told: int) -> Granted:
-        lock = self._lock(ask)
-        self._touch(lock)
+    def _grant_one(
+        self, client: Client, request: LockRequest, ttl_ms: int, deliveries: int
+    ) -> Granted:
+        lock = self._get_or_create_lock(request)
+        self._notify_before_change(lock)
         hold = lock.hold_of(client.client_id)
-        weight = weight_of(ask)
+        weight = weight_of(request)
         if hold is None:
-            hold = Hold(lock.name, client.client_id, weight, self.token, self.token, told=told)
+            hold = Hold(
+                lock.name, client.client_id, weight, self.token, self.token, deliveries=deliveries
+            )
             lock.add(hold)
             client.add(hold)
-            if not told:
+            if not deliveries:
                 hold.reap_ms = self.now_ms + GRACE_MS
         else:
             lock.load += weight - hold.weight
@@ -206,37 +217,39 @@ class LockTable:
             elif weight > hold.weight:
                 hold.token = self.token
             hold.weight = weight
-            self.claim(hold, told)
+            self.claim(hold, deliveries)
         if ttl_ms:
             hold.ttl_ms = ttl_ms
             hold.expires_ms = self.now_ms + ttl_ms
         if hold.ttl_ms or hold.reap_ms:
             self.schedule(hold)
-        return Granted(lock.name, ask.lock_type, hold.token, hold.origin, ask.permits, ask.limit)
+        return Granted(
+            lock.name, request.lock_type, hold.token, hold.origin, request.permits, request.limit
+        )
 
-    def claim(self, hold: Hold, answers: int = 1) -> None:
+    def claim(self, hold: Hold, count: int = 1) -> None:
         """Record that `count` more responses are about to deliver this hold, and cancel its
         reaping.
         """
-        self._touch(self.locks[hold.lock_name])
-        hold.told += answers
-        if hold.told and hold.reap_ms:
+        self._notify_before_change(self.locks[hold.lock_name])
+        hold.deliveries += count
+        if hold.deliveries and hold.reap_ms:
             hold.reap_ms = 0
             self.schedule(hold)
 
-    def disclaim(self, hold: Hold) -> None:
+    def mark_undelivered(self, hold: Hold) -> None:
         """Record that one response was lost.
 
         If no delivery remains, schedule the hold for reaping.
         """
-        if hold.told:
-            self._touch(self.locks[hold.lock_name])
-            hold.told -= 1
-            if not hold.told:
+        if hold.deliveries:
+            self._notify_before_change(self.locks[hold.lock_name])
+            hold.deliveries -= 1
+            if not hold.deliveries:
                 hold.reap_ms = self.now_ms + GRACE_MS
                 self.schedule(hold)
 
-    def is_over(self, hold: Hold) -> bool:
+    def is_overdue(self, hold: Hold) -> bool:
         """Return whether the hold's deadline has passed, although it has not been removed yet."""
         return 0 < hold.due_ms <= self.now_ms
 
@@ -267,72 +280,74 @@ class LockTable:
         """Update the hold's timer after a change to `expires_ms` or `reap_ms`."""
         expires, reap = hold.expires_ms, hold.reap_ms
         hold.due_ms = min(expires, reap) if expires and reap else expires or reap
-        self.ends.watch(hold)
+        self.expirations.schedule(hold)
 
     def drop(self, hold: Hold, delay_ms: int = 0) -> None:
         """Remove a hold. The lock cannot be granted again for `delay_ms`."""
         lock = self.locks[hold.lock_name]
-        self._touch(lock)
+        self._notify_before_change(lock)
         lock.remove(hold)
         client = self.clients[hold.client_id]
         client.remove(hold)
-        if client.idle:
+        if client.is_idle:
             del self.clients[hold.client_id]
         if hold.due_ms:
-            self.ends.forget(hold)
+            self.expirations.cancel(hold)
         if delay_ms:
             lock.free_from_ms = lock.due_ms = self.now_ms + delay_ms
-            self.delays.watch(lock)
-        if lock.idle and not lock.due_ms:
+            self.delays.schedule(lock)
+        if lock.is_idle and not lock.due_ms:
             del self.locks[lock.name]  # Delete it now instead of marking it dirty.
         else:
             self._dirty.append(lock.name)
 
     def end_delay(self, lock: Lock) -> None:
         """End a lock delay, so that waiters can be granted the lock."""
-        self._touch(lock)
+        self._notify_before_change(lock)
         lock.free_from_ms = lock.due_ms = 0
         self._dirty.append(lock.name)
 
-    def _lock(self, ask: Ask) -> Lock:
-        lock = self.locks.get(ask.lock_name)
+    def _get_or_create_lock(self, request: LockRequest) -> Lock:
+        lock = self.locks.get(request.lock_name)
         if lock is None:
-            lock = self.locks[ask.lock_name] = Lock(ask.lock_name, ask.limit)
-        elif lock.limit != ask.limit:  # The lock exists only for its delay, so its kind may change.
-            self._touch(lock)
-            lock.limit = ask.limit
+            lock = self.locks[request.lock_name] = Lock(request.lock_name, request.limit)
+        elif (
+            lock.limit != request.limit
+        ):  # The lock exists only for its delay, so its kind may change.
+            self._notify_before_change(lock)
+            lock.limit = request.limit
         return lock
 
     # Queues
 
     def enqueue(self, waiter: Waiter) -> None:
         """Add a waiter to the queue of each lock that it requested."""
-        client = self.client(waiter.client_id)
+        client = self.get_or_create_client(waiter.client_id)
         if client.waits is None:
             client.waits = {}
         self.waiters[waiter.waiter_id] = waiter
-        for ask in waiter.asks:
-            lock = self._lock(ask)
-            self._touch(lock)
-            place = Place(waiter, weight_of(ask))
+        for request in waiter.lock_requests:
+            lock = self._get_or_create_lock(request)
+            self._notify_before_change(lock)
+            entry = WaitQueueEntry(waiter, weight_of(request))
             if lock.hold_of(waiter.client_id) is None:
                 lock.queue = lock.queue if lock.queue is not None else OrderedDict()
-                lock.queue[waiter.waiter_id] = place
+                lock.queue[waiter.waiter_id] = entry
             else:
                 lock.conversions = (
                     lock.conversions if lock.conversions is not None else OrderedDict()
                 )
-                lock.conversions[waiter.waiter_id] = place
-            client.waits[ask.lock_name] = waiter
+                lock.conversions[waiter.waiter_id] = entry
+            client.waits[request.lock_name] = waiter
 
     def dequeue(self, waiter: Waiter) -> None:
         """Remove a waiter from all its queues."""
         client = self.clients[waiter.client_id]
         waits = client.waits or {}
         del self.waiters[waiter.waiter_id]
-        for ask in waiter.asks:
-            lock = self.locks[ask.lock_name]
-            self._touch(lock)
+        for request in waiter.lock_requests:
+            lock = self.locks[request.lock_name]
+            self._notify_before_change(lock)
             if lock.queue is not None and waiter.waiter_id in lock.queue:
                 del lock.queue[waiter.waiter_id]
                 if not lock.queue:
@@ -341,8 +356,8 @@ class LockTable:
                 del lock.conversions[waiter.waiter_id]
                 if not lock.conversions:
                     lock.conversions = None
-            del waits[ask.lock_name]
+            del waits[request.lock_name]
             self._dirty.append(lock.name)
         if not waits:
             client.waits = None
-            self.tidy_client(waiter.client_id)
+            self.remove_client_if_idle(waiter.client_id)

@@ -13,8 +13,8 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from typing import Generic, Protocol, TypeVar
 
-_FEW = 1024  # Fewer stale entries than this are not worth removing.
-MANY = 1 << 62
+_MIN_STALE_ENTRIES = 1024  # Fewer stale entries than this are not worth removing.
+NO_LIMIT = 1 << 62
 
 
 class Timed(Protocol):
@@ -32,72 +32,72 @@ class Timed(Protocol):
 T = TypeVar("T", bound=Timed)
 
 
-class Timers(Generic[T]):
+class TimerHeap(Generic[T]):
     """A priority queue of items, ordered by deadline."""
 
-    __slots__ = ("_dead", "_heap", "_pushed")
+    __slots__ = ("_heap", "_push_count", "_stale_count")
 
     def __init__(self) -> None:
         # Entries are (due, *order, push count, item). The count prevents comparisons of items.
         self._heap: list[tuple[int, int, str, int, T]] = []
-        self._pushed = 0
-        self._dead = 0  # An upper bound on the number of stale entries.
+        self._push_count = 0
+        self._stale_count = 0  # An upper bound on the number of stale entries.
 
-    def watch(self, item: T) -> None:
+    def schedule(self, item: T) -> None:
         """Track an item's deadline. Call this after setting `item.due_ms`."""
         due = item.due_ms
         if not due:
-            self.forget(item)
+            self.cancel(item)
         elif not item.timer_ms or due < item.timer_ms:
             if item.timer_ms:
-                self._bury()
+                self._mark_stale()
             item.timer_ms = due
-            self._pushed += 1
-            heappush(self._heap, (due, *item.order, self._pushed, item))
+            self._push_count += 1
+            heappush(self._heap, (due, *item.order, self._push_count, item))
 
-    def forget(self, item: T) -> None:
+    def cancel(self, item: T) -> None:
         """Clear an item's deadline."""
         item.due_ms = 0
         if item.timer_ms:
-            self._bury()
+            self._mark_stale()
 
-    def take_due(self, now_ms: int, most: int = MANY) -> list[T]:
+    def take_due(self, now_ms: int, limit: int = NO_LIMIT) -> list[T]:
         """Remove and return up to `limit` items that are due, sorted by `(due_ms, order)`."""
         heap = self._heap
         due: list[T] = []
-        while heap and heap[0][0] <= now_ms and len(due) < most:
-            at, rank, name, _, item = heappop(heap)
-            if item.timer_ms != at:
+        while heap and heap[0][0] <= now_ms and len(due) < limit:
+            entry_ms, rank, name, _, item = heappop(heap)
+            if item.timer_ms != entry_ms:
                 continue  # An earlier entry superseded this one.
             item.timer_ms = 0
-            if item.due_ms == at and item.order == (rank, name):
+            if item.due_ms == entry_ms and item.order == (rank, name):
                 due.append(item)
             elif item.due_ms:
-                self.watch(item)  # The item's deadline or order has changed.
+                self.schedule(item)  # The item's deadline or order has changed.
         return due
 
     def next_ms(self) -> int | None:
         """Return a lower bound on the next deadline, or `None` if there are no deadlines."""
         heap = self._heap
         while heap:
-            at, _, _, _, item = heap[0]
-            if item.timer_ms == at and item.due_ms:
-                return at
+            entry_ms, _, _, _, item = heap[0]
+            if item.timer_ms == entry_ms and item.due_ms:
+                return entry_ms
             heappop(heap)
-            if item.timer_ms == at:
+            if item.timer_ms == entry_ms:
                 item.timer_ms = 0
         return None
 
-    def scrap(self, most: int) -> bool:
+    def discard_entries(self, limit: int) -> bool:
         """Discard up to `limit` arbitrary entries, and return whether any remain."""
-        del self._heap[-most:]
+        del self._heap[-limit:]
         return bool(self._heap)
 
-    def _bury(self) -> None:
+    def _mark_stale(self) -> None:
         """Count one more stale entry, and rebuild the heap if most entries may be stale."""
-        self._dead += 1
-        if self._dead > _FEW and self._dead > len(self._heap) // 2:
-            self._dead = 0
+        self._stale_count += 1
+        if self._stale_count > _MIN_STALE_ENTRIES and self._stale_count > len(self._heap) // 2:
+            self._stale_count = 0
             live = [
                 entry for entry in self._heap if entry[-1].due_ms and entry[-1].timer_ms == entry[0]
             ]

@@ -9,7 +9,7 @@ import msgspec
 from lock_manager.core.locks.commands import LockType
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.replies import HolderView
-from lock_manager.core.locks.state import Lock, Place, shown
+from lock_manager.core.locks.state import Lock, WaitQueueEntry, holder_views
 
 
 class WaiterView(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -39,37 +39,41 @@ class Edge(msgspec.Struct, frozen=True, gc=False):
     lock_name: str
 
 
-def lock(machine: LockMachine, lock_name: str, now_ms: int) -> LockView:
+def lock_view(machine: LockMachine, lock_name: str, now_ms: int) -> LockView:
     """Return a view of one lock at cluster time `now_ms`.
 
     An unused name is shown as a free lock.
     """
-    found = machine.table.locks.get(lock_name)
-    if found is None:
+    lock = machine.table.locks.get(lock_name)
+    if lock is None:
         return LockView(lock_name, [], [])
-    holders = list(shown(found, found.each_hold(), now_ms))
-    return LockView(lock_name, holders, list(waiting(found, found.places(), now_ms)), found.limit)
+    holders = list(holder_views(lock, lock.iter_holds(), now_ms))
+    return LockView(
+        lock_name, holders, list(waiter_views(lock, lock.queue_entries(), now_ms)), lock.limit
+    )
 
 
 def validate(machine: LockMachine, lock_name: str, fencing_token: int) -> bool:
     """Return whether the token belongs to a current hold on the lock."""
     table = machine.table
-    found = table.locks.get(lock_name)
-    return found is not None and any(
-        hold.token == fencing_token and not table.is_over(hold) for hold in found.each_hold()
+    lock = table.locks.get(lock_name)
+    return lock is not None and any(
+        hold.token == fencing_token and not table.is_overdue(hold) for hold in lock.iter_holds()
     )
 
 
-def waiting(lock: Lock, places: Iterable[Place], now_ms: int) -> Iterator[WaiterView]:
+def waiter_views(
+    lock: Lock, entries: Iterable[WaitQueueEntry], now_ms: int
+) -> Iterator[WaiterView]:
     """Yield the client-facing view of each queue entry.
 
     `entries` must start at the queue's head.
     """
-    for position, place in enumerate(places, 1):
+    for position, entry in enumerate(entries, 1):
         yield WaiterView(
-            place.waiter.client_id,
-            lock.type_of(place.weight),
+            entry.waiter.client_id,
+            lock.type_of(entry.weight),
             position,
-            max(0, now_ms - place.waiter.since_ms),
-            place.weight if lock.limit else 0,
+            max(0, now_ms - entry.waiter.since_ms),
+            entry.weight if lock.limit else 0,
         )
