@@ -11,7 +11,7 @@ import logging
 from collections.abc import Sequence
 
 from mesi_cache import config as configuration
-from mesi_cache.node.member import Member, Opened, open_member
+from mesi_cache.node.member import Member, MemberResources, open_member
 from mesi_cache.vendor.nodekit.observability import logs
 from mesi_cache.vendor.nodekit.system import process
 
@@ -29,16 +29,16 @@ def run(argv: Sequence[str]) -> int:
     config.check_tokens("--addr", config.addr)
     logs.configure(config.node_id, config.log_format, config.log_level)
     configuration.warn(config)
-    most_connections = process.raise_descriptor_limit()
-    opened = open_member(config)
+    max_connections = process.raise_descriptor_limit()
+    resources = open_member(config)
     try:
         with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
-            return runner.run(serve(opened, most_connections))
+            return runner.run(serve(resources, max_connections))
     finally:
-        opened.close()
+        resources.close()
 
 
-async def serve(opened: Opened, most_connections: int) -> int:
+async def serve(resources: MemberResources, max_connections: int) -> int:
     """Serve until a stop is requested or a fatal error occurs. Return the exit status."""
     stop, halted = process.stop_requested(), asyncio.Event()
 
@@ -46,7 +46,9 @@ async def serve(opened: Opened, most_connections: int) -> int:
         halted.set()
         stop.set()
 
-    member = await Member.start(opened, halt, most_connections=most_connections, offloads=True)
+    member = await Member.start(
+        resources, halt, max_connections=max_connections, offload_parsing=True
+    )
     process.tune_garbage_collector()
     await stop.wait()
     if halted.is_set():

@@ -12,7 +12,7 @@ from mesi_cache.core.step import Found, Missing, Response, Unavailable, WriteRes
 from mesi_cache.vendor.nodekit.http.errors import ApiError
 
 
-class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
+class ReadResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     """The body of a `GET /read` response. `ttl_ms` is the remaining time to live, if any."""
 
     key: str
@@ -24,7 +24,7 @@ class Shown(msgspec.Struct, frozen=True, omit_defaults=True):
     ttl_ms: int | None = None
 
 
-class Written(msgspec.Struct, frozen=True):
+class WriteResponse(msgspec.Struct, frozen=True):
     """The body of a `POST /write`, `/cas` or `/incr` response."""
 
     status: str
@@ -34,7 +34,7 @@ class Written(msgspec.Struct, frozen=True):
     version: int
 
 
-class Deleted(msgspec.Struct, frozen=True):
+class DeleteResponse(msgspec.Struct, frozen=True):
     """The body of a `POST /delete` response. `deleted` is false if the key was absent."""
 
     status: str
@@ -42,71 +42,71 @@ class Deleted(msgspec.Struct, frozen=True):
     deleted: bool
 
 
-Body = Shown | Written | Deleted
+ResponseBody = ReadResponse | WriteResponse | DeleteResponse
 
 
-def shown(key: str, found: Found) -> Shown:
+def read_body(key: str, found: Found) -> ReadResponse:
     """Return the response body for a successful read."""
     source = "cache" if found.hit else "memory"
     value = msgspec.Raw(found.value)
     ttl_ms = max(0, found.expires_ms - int(time.time() * 1000)) if found.expires_ms else None
-    return Shown(key, value, found.state, found.hit, source, found.version, ttl_ms)
+    return ReadResponse(key, value, found.state, found.hit, source, found.version, ttl_ms)
 
 
-def answer_of(key: str, operation: Operation | None, answer: Response) -> Body:
+def response_body(key: str, operation: Operation | None, response: Response) -> ResponseBody:
     """Return the body for a read (`operation` is None) or a write, or raise `ApiError`."""
-    match answer:
+    match response:
         case Found():
-            return shown(key, answer)
+            return read_body(key, response)
         case WriteResult():
             if operation is None:
                 raise TypeError("received a write result for a read")
-            return _changed(key, operation, answer)
+            return _write_body(key, operation, response)
         case Missing():
             raise ApiError(404, "Key not found")
         case Unavailable():
-            raise unavailable(answer, key)
+            raise unavailable(response, key)
         case _:
-            assert_never(answer)
+            assert_never(response)
 
 
-def _changed(key: str, operation: Operation, answer: WriteResult) -> Body:
-    outcome = answer.outcome
+def _write_body(key: str, operation: Operation, response: WriteResult) -> ResponseBody:
+    outcome = response.outcome
     if outcome.status == "mismatch":
         raise ApiError(409, "Version mismatch", key=key, version=outcome.version)
     if outcome.status == "reused":
         raise ApiError(422, "Idempotency-Key was used for another request", key=key)
     match operation:
         case Delete():
-            return Deleted("ok", key, outcome.status == "done")
+            return DeleteResponse("ok", key, outcome.status == "done")
         case Write(value) | Cas(_, value):
-            return Written("ok", key, msgspec.Raw(value), "M", outcome.version)
+            return WriteResponse("ok", key, msgspec.Raw(value), "M", outcome.version)
         case Incr() | Claim():
             if outcome.status == "not_integer" or outcome.value is None:
                 error = "Value is not an integer in range"
                 raise ApiError(409, error, key=key, version=outcome.version)
-            return Written("ok", key, msgspec.Raw(outcome.value), "M", outcome.version)
+            return WriteResponse("ok", key, msgspec.Raw(outcome.value), "M", outcome.version)
         case _:
             assert_never(operation)
 
 
-def unavailable(answer: Unavailable, key: str) -> ApiError:
+def unavailable(response: Unavailable, key: str) -> ApiError:
     """Return the 503 error for a request that could not be served."""
     return ApiError(
         503,
         "Unavailable",
         headers={"Retry-After": "1"},
-        definite=answer.definite,
-        reason=answer.reason,
+        definite=response.definite,
+        reason=response.reason,
         key=key,
     )
 
 
-def one_of_many(
-    key: str, operation: Operation | None, answer: Response
-) -> Body | dict[str, object]:
+def batch_item(
+    key: str, operation: Operation | None, response: Response
+) -> ResponseBody | dict[str, object]:
     """Return one key's result in a batch. An error is returned instead of being raised."""
     try:
-        return answer_of(key, operation, answer)
+        return response_body(key, operation, response)
     except ApiError as e:
         return {"key": key, "error": e.error, **e.details}

@@ -15,7 +15,7 @@ from typing import Any, Literal, cast
 import msgspec
 
 from mesi_cache.api import schemas
-from mesi_cache.api.responses import answer_of, one_of_many, shown, unavailable
+from mesi_cache.api.responses import batch_item, read_body, response_body, unavailable
 from mesi_cache.api.schemas import check_key, convert, decode_json, idempotency_key
 from mesi_cache.api.service import Service
 from mesi_cache.clock import now_ms
@@ -28,9 +28,9 @@ from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Handler, Route
 from mesi_cache.vendor.nodekit.system.offload import is_expensive_to_parse, run_offloaded
 
-CLUSTER_SECRET = "X-Cluster-Secret"  # noqa: S105 - a header name
-MOST_READ_BYTES = 4 << 20  # Per /mread response. The last value may exceed it.
-FIRST_READ, MOST_READ_AT_ONCE = 64, 256  # In keys. Value sizes are not known in advance.
+CLUSTER_SECRET_HEADER = "X-Cluster-Secret"  # noqa: S105 - a header name
+MAX_READ_BYTES = 4 << 20  # Per /mread response. The last value may exceed it.
+FIRST_READ_CHUNK, MAX_READ_CHUNK = 64, 256  # In keys. Value sizes are not known in advance.
 PEER_NAME, PEER_JOIN = "/peer/name", "/peer/join"
 _PLAIN_READ = re.compile(r"/read\?key=([A-Za-z0-9._~:/@,-]{1,64})", re.ASCII)
 _read_many = msgspec.json.Decoder(schemas.ReadMany)
@@ -38,7 +38,7 @@ _join = msgspec.json.Decoder(schemas.Join)
 _leave = msgspec.json.Decoder(schemas.Leave)
 _encode = msgspec.json.Encoder().encode
 
-Maybe = Coroutine[Any, Any, None] | None  # None if the handler did not need to await.
+MaybeCoroutine = Coroutine[Any, Any, None] | None  # None if the handler did not need to await.
 
 
 class Handlers:
@@ -59,9 +59,9 @@ class Handlers:
         scheme: str,
         secret: bytes | None,
         *,
-        offloads: bool = False,
+        offload_parsing: bool = False,
     ) -> None:
-        self._offloads = offloads
+        self._offload_parsing = offload_parsing
         self._service = service
         self._metrics = metrics
         self._scheme = scheme
@@ -75,64 +75,68 @@ class Handlers:
         key = plain[1] if plain else check_key(convert(call.query(), schemas.KeyQuery).key)
         found = self._service.lookup(key)
         if found is not None:
-            call.respond(_encode(shown(key, found)))
+            call.respond(_encode(read_body(key, found)))
         else:
-            self._service.begin(key, None, _Waiting(call, key, None, self._metrics))
+            self._service.begin(key, None, _ResponseWriter(call, key, None, self._metrics))
 
-    def write(self, call: Request) -> Maybe:
+    def write(self, call: Request) -> MaybeCoroutine:
         """Handle `POST /write`."""
         return self._change(call, schemas.decode_write)
 
-    def cas(self, call: Request) -> Maybe:
+    def cas(self, call: Request) -> MaybeCoroutine:
         """Handle `POST /cas`."""
         return self._change(call, schemas.decode_cas)
 
-    def delete(self, call: Request) -> Maybe:
+    def delete(self, call: Request) -> MaybeCoroutine:
         """Handle `POST /delete`."""
         return self._change(call, schemas.decode_delete)
 
-    def incr(self, call: Request) -> Maybe:
+    def incr(self, call: Request) -> MaybeCoroutine:
         """Handle `POST /incr`."""
         return self._change(call, schemas.decode_incr)
 
-    def _change(self, call: Request, decode: Callable[[bytes], schemas.Asked]) -> Maybe:
-        if self._offloads and is_expensive_to_parse(call.body):
+    def _change(
+        self, call: Request, decode: Callable[[bytes], schemas.KeyOperation]
+    ) -> MaybeCoroutine:
+        if self._offload_parsing and is_expensive_to_parse(call.body):
             return self._change_large(call, decode)
         key, operation = decode(call.body)
         name = idempotency_key(call.headers) if call.headers else None
         if name is not None:
-            return self._change_once(call, key, operation, name)
-        self._service.begin(key, operation, _Waiting(call, key, operation, self._metrics))
+            return self._change_async(call, key, operation, name)
+        self._service.begin(key, operation, _ResponseWriter(call, key, operation, self._metrics))
         return None
 
-    async def _change_large(self, call: Request, decode: Callable[[bytes], schemas.Asked]) -> None:
+    async def _change_large(
+        self, call: Request, decode: Callable[[bytes], schemas.KeyOperation]
+    ) -> None:
         key, operation = await run_offloaded(decode, call.body)
-        await self._change_once(call, key, operation, idempotency_key(call.headers))
+        await self._change_async(call, key, operation, idempotency_key(call.headers))
 
-    async def _change_once(
+    async def _change_async(
         self, call: Request, key: str, operation: Operation, name: str | None
     ) -> None:
-        answer = await self._service.change(key, operation, name)
-        call.respond(_encode(answer_of(key, operation, answer)))
+        response = await self._service.change(key, operation, name)
+        call.respond(_encode(response_body(key, operation, response)))
 
     # --- Batches ---
 
     async def mread(self, call: Request) -> None:
         """Handle `POST /mread`. Read in chunks until the response reaches its size limit."""
-        asked = decode_json(call.body, _read_many).keys
-        keys = [check_key(key, f"keys[{i}]") for i, key in enumerate(asked)]
+        requested = decode_json(call.body, _read_many).keys
+        keys = [check_key(key, f"keys[{i}]") for i, key in enumerate(requested)]
         results: list[object] = []
-        size, most = 0, FIRST_READ
-        while len(results) < len(keys) and size < MOST_READ_BYTES:
-            part = keys[len(results) : len(results) + most]
-            answers = await self._service.read_many(part)
-            for key, answer in zip(part, answers, strict=True):
-                if size < MOST_READ_BYTES:
-                    results.append(one_of_many(key, None, answer))
-                    size += len(answer.value) if isinstance(answer, Found) else 0
+        size, chunk_size = 0, FIRST_READ_CHUNK
+        while len(results) < len(keys) and size < MAX_READ_BYTES:
+            chunk = keys[len(results) : len(results) + chunk_size]
+            responses = await self._service.read_many(chunk)
+            for key, response in zip(chunk, responses, strict=True):
+                if size < MAX_READ_BYTES:
+                    results.append(batch_item(key, None, response))
+                    size += len(response.value) if isinstance(response, Found) else 0
             # Estimate how many more values fit from the average size so far.
-            most = (MOST_READ_BYTES - size) * len(results) // max(1, size)
-            most = min(max(1, most), MOST_READ_AT_ONCE)
+            chunk_size = (MAX_READ_BYTES - size) * len(results) // max(1, size)
+            chunk_size = min(max(1, chunk_size), MAX_READ_CHUNK)
         results += [{"key": key, "error": "Answer is full"} for key in keys[len(results) :]]
         call.respond(_encode({"results": results}))
 
@@ -142,11 +146,13 @@ class Handlers:
             field = schemas.IDEMPOTENCY_KEY
             raise ApiError(400, "Idempotency-Key is for single changes", field=field)
         decode = schemas.decode_write_many
-        changes = await run_offloaded(decode, call.body) if self._offloads else decode(call.body)
-        answers = await self._service.change_many(changes)
+        changes = (
+            await run_offloaded(decode, call.body) if self._offload_parsing else decode(call.body)
+        )
+        responses = await self._service.change_many(changes)
         results = [
-            one_of_many(key, operation, answer)
-            for (key, operation), answer in zip(changes, answers, strict=True)
+            batch_item(key, operation, response)
+            for (key, operation), response in zip(changes, responses, strict=True)
         ]
         call.respond(_encode({"results": results}))
 
@@ -156,8 +162,8 @@ class Handlers:
         """Handle `GET /lines`."""
         # Ignore unknown parameters, for compatibility with the first release.
         query = {name: value for name, value in call.query().items() if name in ("most", "after")}
-        asked = convert(query, schemas.LinesQuery)
-        call.respond(await self._service.lines(asked.most, asked.after))
+        params = convert(query, schemas.LinesQuery)
+        call.respond(await self._service.lines(params.most, params.after))
 
     async def directory(self, call: Request) -> None:
         """Handle `GET /directory`."""
@@ -169,8 +175,8 @@ class Handlers:
 
     async def copies(self, call: Request) -> None:
         """Handle `GET /copies`."""
-        asked = convert(call.query(), schemas.CopiesQuery)
-        call.respond(_encode(await self._service.copies(asked.search, asked.after)))
+        params = convert(call.query(), schemas.CopiesQuery)
+        call.respond(_encode(await self._service.copies(params.search, params.after)))
 
     def readyz(self, call: Request) -> None:
         """Handle `GET /readyz`."""
@@ -192,16 +198,16 @@ class Handlers:
 
     async def leave(self, call: Request) -> None:
         """Handle `POST /admin/leave`."""
-        asked = decode_json(call.body, _leave)
-        await self._change_members(call, "leave", asked.addr, lost=asked.lost)
+        body = decode_json(call.body, _leave)
+        await self._change_members(call, "leave", body.addr, lost=body.lost)
 
     async def _change_members(
         self, call: Request, kind: Literal["join", "leave"], addr: str, *, lost: bool
     ) -> None:
         check_secret(call, self._secret)
         urls = ",".join(
-            f"{self._scheme}://{one}" if ":" in one and "://" not in one else one
-            for one in (part.strip().rstrip("/") for part in addr.split(","))
+            f"{self._scheme}://{address}" if ":" in address and "://" not in address else address
+            for address in (part.strip().rstrip("/") for part in addr.split(","))
         )
         status, body = await self._service.change_members(kind, urls, lost=lost)
         call.respond(_encode(body), status)
@@ -234,47 +240,61 @@ class Handlers:
                 self.read,
                 "Read a key",
                 query=schemas.KeyQuery,
-                responses={200: "The value", 404: "Key not found", **_FAILS},
+                responses={200: "The value", 404: "Key not found", **_COMMON_ERRORS},
             ),
             Route(
                 "POST",
                 "/write",
-                _either(self.write),
+                _as_handler(self.write),
                 "Write a key",
                 "write",
                 body=schemas.Write,
-                responses={200: "Written", **_NAMED, **_FAILS},
-                headers=(schemas.NAME,),
+                responses={200: "Written", **_IDEMPOTENCY_ERRORS, **_COMMON_ERRORS},
+                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
             ),
             Route(
                 "POST",
                 "/cas",
-                _either(self.cas),
+                _as_handler(self.cas),
                 "Write if the version matches",
                 "write",
                 body=schemas.Cas,
-                headers=(schemas.NAME,),
-                responses={200: "Written", 409: "Version mismatch", **_NAMED, **_FAILS},
+                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
+                responses={
+                    200: "Written",
+                    409: "Version mismatch",
+                    **_IDEMPOTENCY_ERRORS,
+                    **_COMMON_ERRORS,
+                },
             ),
             Route(
                 "POST",
                 "/delete",
-                _either(self.delete),
+                _as_handler(self.delete),
                 "Delete a key",
                 "write",
                 body=schemas.Delete,
-                responses={200: "The key no longer exists", **_NAMED, **_FAILS},
-                headers=(schemas.NAME,),
+                responses={
+                    200: "The key no longer exists",
+                    **_IDEMPOTENCY_ERRORS,
+                    **_COMMON_ERRORS,
+                },
+                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
             ),
             Route(
                 "POST",
                 "/incr",
-                _either(self.incr),
+                _as_handler(self.incr),
                 "Add to an integer",
                 "write",
                 body=schemas.Incr,
-                headers=(schemas.NAME,),
-                responses={200: "The new value", 409: "Not an integer", **_NAMED, **_FAILS},
+                headers=(schemas.IDEMPOTENCY_KEY_PARAMETER,),
+                responses={
+                    200: "The new value",
+                    409: "Not an integer",
+                    **_IDEMPOTENCY_ERRORS,
+                    **_COMMON_ERRORS,
+                },
             ),
             Route(
                 "POST",
@@ -282,7 +302,7 @@ class Handlers:
                 self.mread,
                 "Read many keys",
                 body=schemas.ReadMany,
-                responses={200: "One result per key", **_FAILS},
+                responses={200: "One result per key", **_COMMON_ERRORS},
             ),
             Route(
                 "POST",
@@ -291,7 +311,7 @@ class Handlers:
                 "Write many keys",
                 "write",
                 body=schemas.WriteMany,
-                responses={200: "One result per item", **_FAILS},
+                responses={200: "One result per item", **_COMMON_ERRORS},
             ),
             Route(
                 "GET",
@@ -306,7 +326,7 @@ class Handlers:
                 self.directory,
                 "Get the directory entry of a key",
                 query=schemas.KeyQuery,
-                responses={200: "Home, owner, sharers, version", **_FAILS},
+                responses={200: "Home, owner, sharers, version", **_COMMON_ERRORS},
             ),
             Route(
                 "GET",
@@ -323,7 +343,7 @@ class Handlers:
                 "Add a member",
                 "admin",
                 body=schemas.Join,
-                responses=_CHANGES,
+                responses=_MEMBERSHIP_RESPONSES,
             ),
             Route(
                 "POST",
@@ -332,7 +352,7 @@ class Handlers:
                 "Remove a member",
                 "admin",
                 body=schemas.Leave,
-                responses={404: "No such member", **_CHANGES},
+                responses={404: "No such member", **_MEMBERSHIP_RESPONSES},
             ),
         )
 
@@ -341,23 +361,23 @@ def check_secret(call: Request, secret: bytes | None) -> None:
     """Raise a 403 `ApiError` unless the request carries the cluster secret."""
     if secret is None:
         return
-    given = call.headers.get(CLUSTER_SECRET, "")
+    header = call.headers.get(CLUSTER_SECRET_HEADER, "")
     # For a non-ASCII secret, curl sends the raw bytes, whereas a node sends each byte as one
     # Latin-1 character.
-    spellings = given.encode("utf-8", "surrogateescape"), given.encode("latin-1", "replace")
-    if not any(hmac.compare_digest(each, secret) for each in spellings):
-        raise ApiError(403, "Cluster secret required", header=CLUSTER_SECRET)
+    encodings = header.encode("utf-8", "surrogateescape"), header.encode("latin-1", "replace")
+    if not any(hmac.compare_digest(candidate, secret) for candidate in encodings):
+        raise ApiError(403, "Cluster secret required", header=CLUSTER_SECRET_HEADER)
 
 
-def _either(handler: Callable[[Request], Maybe]) -> Handler:
+def _as_handler(handler: Callable[[Request], MaybeCoroutine]) -> Handler:
     """Cast a handler that is sometimes asynchronous, which `Handler` cannot express."""
     return cast("Handler", handler)
 
 
-class _Waiting:
+class _ResponseWriter:
     """A `Listener` that sends the result as the HTTP response."""
 
-    __slots__ = ("_began_ms", "_call", "_key", "_metrics", "_operation")
+    __slots__ = ("_call", "_key", "_metrics", "_operation", "_started_ms")
 
     def __init__(
         self, call: Request, key: str, operation: Operation | None, metrics: Metrics
@@ -366,30 +386,30 @@ class _Waiting:
         self._key = key
         self._operation = operation
         self._metrics = metrics
-        self._began_ms = now_ms()
+        self._started_ms = now_ms()
 
     def done(self) -> bool:
         return not self._call.is_open
 
-    def set_result(self, answer: Response, /) -> None:
+    def set_result(self, response: Response, /) -> None:
         operation = self._operation
-        kind = self._metrics.miss_ms if operation is None else self._metrics.write_ms
-        kind.observe(now_ms() - self._began_ms)
+        latency = self._metrics.miss_ms if operation is None else self._metrics.write_ms
+        latency.observe(now_ms() - self._started_ms)
         try:
-            self._call.respond(_encode(answer_of(self._key, operation, answer)))
+            self._call.respond(_encode(response_body(self._key, operation, response)))
         except ApiError as e:
             self._call.reject(e)
 
 
-_FAILS = {
+_COMMON_ERRORS = {
     400: "Invalid request",
     503: "Unavailable. If `definite` is true, the request had no effect",
 }
-_CHANGES = {
+_MEMBERSHIP_RESPONSES = {
     200: "No change was needed",
     202: "The change has started",
     403: "Cluster secret required",
     409: "The change is not possible now. See `error`",
-    **_FAILS,
+    **_COMMON_ERRORS,
 }
-_NAMED = {422: "Idempotency-Key was used for another request"}
+_IDEMPOTENCY_ERRORS = {422: "Idempotency-Key was used for another request"}

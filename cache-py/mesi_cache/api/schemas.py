@@ -19,7 +19,7 @@ MAX_KEY_BYTES = 256
 MAX_BATCH = 1000
 MAX_DIGITS = 308  # Longer integers overflow a double (RFC 8259, section 6).
 IDEMPOTENCY_KEY = "Idempotency-Key"
-NAME: dict[str, object] = {
+IDEMPOTENCY_KEY_PARAMETER: dict[str, object] = {
     "name": IDEMPOTENCY_KEY, "in": "header", "required": False,
     "schema": {"type": "string", "minLength": 1, "maxLength": 256, "pattern": "^[!-~ ]+$"},
     "description": "Makes the request safe to retry on any node for one hour",
@@ -30,9 +30,9 @@ Ttl = Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
 Address = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_BYTES)]
 Version = Annotated[int, Meta(ge=0, le=1 << 62)]
 
-Asked = tuple[str, records.Operation]
+KeyOperation = tuple[str, records.Operation]
 T = TypeVar("T")
-_VISIBLE = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
+_VISIBLE_ASCII = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 _DIGITS = bytes.maketrans(b"123456789", b"000000000")
 _LONG_RUN = b"0" * (MAX_DIGITS + 1)  # A cheap test that lets most values skip the regex.
 _LONG_INTEGER = re.compile(rb"(?:^|[,:\[])-?\d{%d,}+(?![.eE])" % len(_LONG_RUN))
@@ -127,8 +127,8 @@ def decode_json(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     value = json_body.decode(body, decoder)
     body = encoding.to_utf8(body)
     if json_body.is_too_deep(body):  # Empty arrays and objects do not count as a level.
-        filled = body.translate(None, b" \t\r\n").replace(b"[]", b"0").replace(b"{}", b"0")
-        if json_body.is_too_deep(filled):
+        flattened = body.translate(None, b" \t\r\n").replace(b"[]", b"0").replace(b"{}", b"0")
+        if json_body.is_too_deep(flattened):
             raise ApiError(400, "JSON nested too deeply")
     return value
 
@@ -141,7 +141,7 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
             with more than `MAX_DIGITS` digits.
     """
     try:
-        kept = records.compact(value)
+        compacted = records.compact(value)
     except (msgspec.MsgspecError, UnicodeError) as e:  # The type depends on the msgspec version.
         try:
             bytes(value).decode()
@@ -152,13 +152,13 @@ def compact(value: msgspec.Raw, field: str = "value") -> bytes:
             raise ApiError(400, "Invalid field", field=field, detail=detail) from None
         raise ApiError(400, "Invalid JSON", field=field, detail=str(e)) from None
     if (
-        len(kept) > MAX_DIGITS
-        and _LONG_RUN in kept.translate(_DIGITS)
-        and _LONG_INTEGER.search(json_body.strip_strings(kept))
+        len(compacted) > MAX_DIGITS
+        and _LONG_RUN in compacted.translate(_DIGITS)
+        and _LONG_INTEGER.search(json_body.strip_strings(compacted))
     ):
         detail = f"An integer has more than {MAX_DIGITS} digits"
         raise ApiError(400, "Invalid JSON", field=field, detail=detail)
-    return kept
+    return compacted
 
 
 _write = msgspec.json.Decoder(Write)
@@ -168,13 +168,13 @@ _write_many = msgspec.json.Decoder(WriteMany)
 _incr = msgspec.json.Decoder(Incr)
 
 
-def decode_write(body: bytes) -> Asked:
+def decode_write(body: bytes) -> KeyOperation:
     """Decode the body of `POST /write`."""
     write = decode_json(body, _write)
     return check_key(write.key), records.Write(compact(write.value), write.ttl_ms or 0)
 
 
-def decode_write_many(body: bytes) -> list[Asked]:
+def decode_write_many(body: bytes) -> list[KeyOperation]:
     """Decode the body of `POST /mwrite`."""
     return [
         (
@@ -185,19 +185,19 @@ def decode_write_many(body: bytes) -> list[Asked]:
     ]
 
 
-def decode_cas(body: bytes) -> Asked:
+def decode_cas(body: bytes) -> KeyOperation:
     """Decode the body of `POST /cas`."""
     cas = decode_json(body, _cas)
     ttl_ms = records.KEEP_TTL if cas.ttl_ms is None else cas.ttl_ms
     return check_key(cas.key), records.Cas(cas.expected_version, compact(cas.value), ttl_ms)
 
 
-def decode_delete(body: bytes) -> Asked:
+def decode_delete(body: bytes) -> KeyOperation:
     """Decode the body of `POST /delete`."""
     return check_key(decode_json(body, _delete).key), records.Delete()
 
 
-def decode_incr(body: bytes) -> Asked:
+def decode_incr(body: bytes) -> KeyOperation:
     """Decode the body of `POST /incr`."""
     incr = decode_json(body, _incr)
     return check_key(incr.key), records.Incr(incr.by, incr.ttl_ms or 0)
@@ -220,7 +220,7 @@ def idempotency_key(headers: Mapping[str, str]) -> str | None:
         if isinstance(headers, MultiMapping)
         else [headers[IDEMPOTENCY_KEY]]
     )
-    if len(values) != 1 or not _VISIBLE.fullmatch(values[0]):
+    if len(values) != 1 or not _VISIBLE_ASCII.fullmatch(values[0]):
         detail = "Expected a single header with 1 to 256 visible ASCII characters"
         raise ApiError(400, "Invalid field", field=IDEMPOTENCY_KEY, detail=detail)
     return values[0]

@@ -16,7 +16,7 @@ class Listener(Protocol):
     def done(self) -> bool:
         """Return whether the response is no longer needed."""
 
-    def set_result(self, answer: Response, /) -> None:
+    def set_result(self, response: Response, /) -> None:
         """Deliver the response. This is called at most once, and only if `done` is false."""
 
 
@@ -57,7 +57,7 @@ class Service(MonitoredNode, Protocol):
     ) -> list[WriteResult | Unavailable]:
         """Apply several writes, with one round trip to each home, in order for each key."""
 
-    async def lines(self, most: int, after: int) -> bytes:
+    async def lines(self, limit: int, after: int) -> bytes:
         """Return the body of `GET /lines`."""
 
     async def directory(self, key: str) -> dict[str, object] | Unavailable:

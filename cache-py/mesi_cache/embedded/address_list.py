@@ -51,4 +51,4 @@ def _members(place: Config) -> set[str]:
         return set()
     except (OSError, msgspec.MsgspecError) as e:
         raise ConfigError(f"{place.data_dir / MEMBERS_FILE} is not readable: {e}") from e
-    return {*kept.places.values()} if kept.cluster else set()
+    return {*kept.addresses.values()} if kept.cluster else set()

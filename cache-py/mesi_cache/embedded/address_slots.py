@@ -19,10 +19,10 @@ from typing import Any
 
 import aiohttp
 
-from mesi_cache.api.routes import CLUSTER_SECRET, check_secret
+from mesi_cache.api.routes import CLUSTER_SECRET_HEADER, check_secret
 from mesi_cache.config import Config, ConfigError
 from mesi_cache.embedded.address_list import as_they_begin, put_away, was_here
-from mesi_cache.node.member import Member, Opened, PlaceTaken, bind, open_member
+from mesi_cache.node.member import Member, MemberResources, SlotInUseError, bind, open_member
 from mesi_cache.vendor.nodekit.config.tls import TlsContexts
 from mesi_cache.vendor.nodekit.http.request import Request
 from mesi_cache.vendor.nodekit.http.routes import Route
@@ -35,7 +35,7 @@ ABSENT_S = 0.25  # who serves an address must have been absent for between one a
 ROOM_PATH = "/peer/room"
 
 
-async def take(places: Sequence[Config], within_s: float) -> Opened:
+async def take(places: Sequence[Config], within_s: float) -> MemberResources:
     """The first of `places` that is free or gets free. Raises PlaceTaken if none does, ConfigError
     for what waiting does not help."""
     loop = asyncio.get_running_loop()
@@ -44,7 +44,7 @@ async def take(places: Sequence[Config], within_s: float) -> Opened:
         for place in await asyncio.to_thread(as_they_begin, places):
             try:
                 return await _open(place)
-            except PlaceTaken as e:
+            except SlotInUseError as e:
                 taken = e
         now = loop.time()
         if now >= began + within_s:
@@ -55,7 +55,7 @@ async def take(places: Sequence[Config], within_s: float) -> Opened:
         await asyncio.sleep(LOOK_AGAIN_S)
 
 
-async def _open(place: Config) -> Opened:
+async def _open(place: Config) -> MemberResources:
     opening = asyncio.ensure_future(asyncio.to_thread(open_member, place))
     try:
         return await asyncio.shield(opening)
@@ -64,7 +64,7 @@ async def _open(place: Config) -> Opened:
         raise
 
 
-def _close_after_all(opening: asyncio.Future[Opened]) -> None:
+def _close_after_all(opening: asyncio.Future[MemberResources]) -> None:
     """Whoever started it has gone meanwhile."""
     if not opening.cancelled() and opening.exception() is None:
         opening.result().close()
@@ -77,7 +77,9 @@ async def _ask_for(place: Config) -> None:
     try:
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(ASK_AGAIN_S)) as http,
-            http.post(place.url + ROOM_PATH, headers={CLUSTER_SECRET: secret}, ssl=context) as said,
+            http.post(
+                place.url + ROOM_PATH, headers={CLUSTER_SECRET_HEADER: secret}, ssl=context
+            ) as said,
         ):
             log.debug("%s: %s to a request for its place", place.url, said.status)
     except (aiohttp.ClientError, OSError, TimeoutError) as e:
@@ -87,7 +89,7 @@ async def _ask_for(place: Config) -> None:
 class _StandIn:
     """A member for an address that is another process's by right."""
 
-    def __init__(self, opened: Opened) -> None:
+    def __init__(self, opened: MemberResources) -> None:
         self.opened = opened
         self.wanted = asyncio.Event()
         self._member: Member | None = None
@@ -97,9 +99,9 @@ class _StandIn:
         self._member = await Member.start(
             self.opened,
             self.wanted.set,
-            transitions_at=logging.DEBUG,
+            transition_log_level=logging.DEBUG,
             routes=[route],
-            replaced=True,
+            expect_replacement=True,
         )
 
     async def leave(self) -> None:
@@ -126,7 +128,7 @@ class StandIns:
         self._parting: asyncio.Future[None] | None = None
 
     @property
-    def opened(self) -> list[Opened]:
+    def opened(self) -> list[MemberResources]:
         """What they hold."""
         return [each.opened for each in self._members.values()]
 

@@ -144,7 +144,7 @@ class CacheNode:
             self._hit = _NO_HIT
             return
         cache, counts = node.machine.cache, node.machine.counts
-        self._hit = cache.lines, cache.lines.touch, counts, node.differ, host.thread, _decode
+        self._hit = cache.lines, cache.lines.touch, counts, node.conflicts, host.thread, _decode
 
     async def __aenter__(self) -> Self:
         return await self.start()
@@ -197,7 +197,7 @@ class CacheNode:
                 counts.hits += 1
                 if now_ms > self._timed_ms:
                     self._timed_ms = now_ms + TIMED_MS
-                    self._member.running().timed_hit(now_ms)
+                    self._member.running().record_hit_latency(now_ms)
                 try:
                     return quickly(line.record.value)  # type: ignore[arg-type]  # a slot has one
                 except msgspec.ValidationError:

@@ -16,8 +16,8 @@ from mesi_cache.core.step import Unavailable
 from mesi_cache.embedded.address_slots import StandIns, take
 from mesi_cache.embedded.host_loop import HostLoop, hosts
 from mesi_cache.errors import CacheUnavailable, NotRunning
-from mesi_cache.node import Node
-from mesi_cache.node.member import Member, Opened, PlaceTaken
+from mesi_cache.node import NodeDriver
+from mesi_cache.node.member import Member, MemberResources, SlotInUseError
 
 log = logging.getLogger(__name__)
 
@@ -41,12 +41,12 @@ class EmbeddedMember:
         place_at: Callable[[str], Config] | None,
         changed: Callable[[], None],
     ) -> None:
-        self.node: Node | None = None
+        self.node: NodeDriver | None = None
         self.host: HostLoop | None = None
         self._places = places
         self._place_at = place_at
         self._changed = changed
-        self._opened: Opened | None = None
+        self._opened: MemberResources | None = None
         self._member: Member | None = None
         self._stand_ins: StandIns | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -54,7 +54,7 @@ class EmbeddedMember:
         self.halted = False
         self._why_not = "it has not been started"
         self._was_started = False  # never to have been is a mistake, to be no longer is none
-        self._of_parent: list[Opened] = []
+        self._of_parent: list[MemberResources] = []
 
     @property
     def config(self) -> Config:
@@ -75,7 +75,7 @@ class EmbeddedMember:
         within_s = 0.0 if here else TAKE_PLACE_S if several else TAKE_ONLY_PLACE_S
         try:
             await self._serve(await take(self._places, within_s))
-        except PlaceTaken:
+        except SlotInUseError:
             if here or not several:
                 self.host = None
                 raise
@@ -90,7 +90,7 @@ class EmbeddedMember:
         try:
             try:
                 opened = await take(self._places, USUAL_S)
-            except PlaceTaken:
+            except SlotInUseError:
                 log.warning("cache node: %s", self._why_not)
                 opened = await take(self._places, float("inf"))
             await self._serve(opened)
@@ -99,12 +99,12 @@ class EmbeddedMember:
             self._why_not = str(e)
             self._tasks.clear()  # nobody need wait for it
 
-    async def _serve(self, opened: Opened) -> None:
+    async def _serve(self, opened: MemberResources) -> None:
         try:
             # In somebody else's log, each line's life is a detail.
             shared = self._place_at is not None
             member = await Member.start(
-                opened, self._halt, transitions_at=logging.DEBUG, replaced=shared
+                opened, self._halt, transition_log_level=logging.DEBUG, expect_replacement=shared
             )
         except BaseException:
             await asyncio.to_thread(opened.close)
@@ -125,7 +125,7 @@ class EmbeddedMember:
 
     # --- being there ----------------------------------------------------------------------------
 
-    def running(self) -> Node:
+    def running(self) -> NodeDriver:
         """The node. Raises RuntimeError if it is not running, CacheUnavailable if it has failed."""
         if self.halted:
             raise CacheUnavailable(Unavailable(True, "The data directory failed"), self.config.url)
@@ -134,7 +134,7 @@ class EmbeddedMember:
             raise NotRunning(why) if self._was_started else RuntimeError(why)
         return self.node
 
-    async def arrived(self) -> Node:
+    async def arrived(self) -> NodeDriver:
         """`running`, after a wait for a place if it has none yet."""
         if self.node is None and self._tasks:
             try:
@@ -144,7 +144,7 @@ class EmbeddedMember:
                 raise CacheUnavailable(Unavailable(True, self._why_not), self.config.url) from None
         return self.running()
 
-    def here(self) -> Node | None:
+    def here(self) -> NodeDriver | None:
         """The node, if the caller can use it as it stands: all that most calls need to know."""
         host = self.host
         return None if host is None or self.halted or not host.is_here() else self.node
@@ -204,10 +204,10 @@ class EmbeddedMember:
         """This process is a fork of the one whose node it is, which goes on there."""
         self._of_parent = self._leave("it runs in the process that this one was forked from")
         for opened in self._of_parent:  # SQLite's files must not be closed here
-            opened.listening.close()  # or the port would stay taken for as long as this process is
+            opened.listener.close()  # or the port would stay taken for as long as this process is
             opened.data_dir.close()
 
-    def _leave(self, why: str) -> list[Opened]:
+    def _leave(self, why: str) -> list[MemberResources]:
         """Nothing is shown from here on. What is still to be closed."""
         opened = [self._opened] if self._opened is not None else []
         if self._stand_ins is not None:
@@ -224,7 +224,7 @@ class EmbeddedMember:
 async def _let_in(member: Member) -> None:
     """A newcomer on the list has to become a member first, which takes all others."""
     for _ in range(100):
-        if member.node.membership.refusal() is None:
+        if member.node.membership.rejection_reason() is None:
             return
         await asyncio.sleep(LET_IN_S / 100)
 

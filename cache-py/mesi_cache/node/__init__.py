@@ -5,6 +5,6 @@ executes joins and leaves. `inspection.py` and `cluster_view.py` serve the diagn
 dashboard. `member.py` assembles all of this into a running server.
 """
 
-from mesi_cache.node.node import Node
+from mesi_cache.node.node import NodeDriver
 
-__all__ = ["Node"]
+__all__ = ["NodeDriver"]

@@ -19,14 +19,14 @@ from mesi_cache.core.records import Record
 from mesi_cache.core.sequence import counter_of, epoch_of
 from mesi_cache.core.step import Unavailable
 from mesi_cache.metrics import Metrics
-from mesi_cache.node.queries import Replies
+from mesi_cache.node.queries import PendingReplies
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import StoreUnavailableError
-from mesi_cache.transport.wire import AskEntry, TellEntry, Wire
+from mesi_cache.transport.wire import EntryRequest, EntryResponse, WireMessage
 from mesi_cache.vendor.nodekit.http.chunking import join_chunks
 
-ASK_S = 2.0
-MOST_ANSWERING = 1_000
+REPLY_TIMEOUT_S = 2.0
+MAX_REPLY_TASKS = 1_000
 
 
 class Inspection:
@@ -38,32 +38,32 @@ class Inspection:
         machine: Machine,
         memory: MainMemory,
         counters: Metrics,
-        send: Callable[[str, Wire], None],
+        send: Callable[[str, WireMessage], None],
     ) -> None:
         self._config = config
         self._machine = machine
         self._memory = memory
         self._metrics = counters
         self._send = send
-        self._replies = Replies[bytes]()
-        self._answering: set[asyncio.Task[None]] = set()
+        self._replies = PendingReplies[bytes]()
+        self._reply_tasks: set[asyncio.Task[None]] = set()
 
-    async def lines(self, most: int, after: int) -> bytes:
+    async def lines(self, limit: int, after: int) -> bytes:
         """Return the body of `GET /lines`. Lines that are dropped meanwhile are omitted."""
-        return await join_chunks(self._lines(most, after))
+        return await join_chunks(self._encode_lines(limit, after))
 
-    def _lines(self, most: int, after: int) -> Iterator[bytes]:
-        slots, end = self._machine.cache.lines, after + most
-        rest = b',"next":%d' % end if len(slots) > end else b""
-        few = min(end, len(slots)) <= SORT_CHUNK_SIZE
-        ranked = list(islice(slots.in_order(), end)) if few else slots.ranked()
+    def _encode_lines(self, limit: int, after: int) -> Iterator[bytes]:
+        slots, end = self._machine.cache.lines, after + limit
+        next_field = b',"next":%d' % end if len(slots) > end else b""
+        is_small = min(end, len(slots)) <= SORT_CHUNK_SIZE
+        ranked = list(islice(slots.in_order(), end)) if is_small else slots.ranked()
         yield b'{"lines":['
-        place, comma = 0, b""
+        position, comma = 0, b""
         for line in ranked:
-            place += line is not None
-            if place > end:
+            position += line is not None
+            if position > end:
                 break
-            if line is None or place <= after or line.state not in MESI_LETTER:
+            if line is None or position <= after or line.state not in MESI_LETTER:
                 yield b""
                 continue
             row = {
@@ -74,7 +74,7 @@ class Inspection:
             }
             yield comma + msgspec.json.encode(row)
             comma = b","
-        yield b"]%b}" % rest
+        yield b"]%b}" % next_field
 
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
@@ -86,14 +86,16 @@ class Inspection:
 
     def status(self, connected: frozenset[str], *, ready: bool) -> dict[str, object]:
         """Return the body of `GET /status`."""
-        kept = self._memory.members_file.state
-        places = {**kept.places, kept.me: self._config.url}
+        state = self._memory.members_file.state
+        addresses = {**state.addresses, state.me: self._config.url}
         return {
             "id": self._config.node_id,
             "url": self._config.url,
-            "members": sorted(places.get(name, name) for name in self._machine.placement.members),
+            "members": sorted(
+                addresses.get(name, name) for name in self._machine.placement.members
+            ),
             "list": self._machine.membership.members.version,
-            "peers_connected": sorted(places.get(name, name) for name in connected),
+            "peers_connected": sorted(addresses.get(name, name) for name in connected),
             "epoch": self._machine.epoch,
             "lines": len(self._machine.cache.lines),
             "bytes": self._machine.cache.bytes,
@@ -116,34 +118,36 @@ class Inspection:
         home = self._machine.placement.home(key)
         if home == self._machine.settings.me:
             return await self._entry(key)
-        if why := self._machine.cache.unreachable_reason(home):
-            return Unavailable(True, why)
+        if reason := self._machine.cache.unreachable_reason(home):
+            return Unavailable(True, reason)
         try:
-            with self._replies.expect() as (number, reply):
-                self._send(home, AskEntry(key, number))
-                entry: dict[str, object] = msgspec.json.decode(await asyncio.wait_for(reply, ASK_S))
+            with self._replies.expect() as (request_id, reply):
+                self._send(home, EntryRequest(key, request_id))
+                entry: dict[str, object] = msgspec.json.decode(
+                    await asyncio.wait_for(reply, REPLY_TIMEOUT_S)
+                )
             if "unavailable" in entry:
                 return Unavailable(True, str(entry["unavailable"]))
             return entry
         except TimeoutError:
             return Unavailable(True, f"The key's home {home} is not responding")
 
-    def on_ask(self, source: str, ask: AskEntry) -> None:
+    def on_request(self, source: str, request: EntryRequest) -> None:
         """Reply to a peer that has forwarded `GET /directory`."""
-        if len(self._answering) < MOST_ANSWERING:
-            task = asyncio.ensure_future(self._answer(source, ask))
-            self._answering.add(task)
-            task.add_done_callback(self._answering.discard)
+        if len(self._reply_tasks) < MAX_REPLY_TASKS:
+            task = asyncio.ensure_future(self._reply(source, request))
+            self._reply_tasks.add(task)
+            task.add_done_callback(self._reply_tasks.discard)
 
-    def on_tell(self, tell: TellEntry) -> None:
+    def on_response(self, response: EntryResponse) -> None:
         """Deliver a home's reply to the waiting `directory` call."""
-        self._replies.arrived(tell.request, tell.entry)
+        self._replies.resolve(response.request, response.entry)
 
-    async def _answer(self, source: str, ask: AskEntry) -> None:
-        entry = await self._entry(ask.key)
+    async def _reply(self, source: str, request: EntryRequest) -> None:
+        entry = await self._entry(request.key)
         if isinstance(entry, Unavailable):
             entry = {"unavailable": entry.reason}
-        self._send(source, TellEntry(ask.request, msgspec.json.encode(entry)))
+        self._send(source, EntryResponse(request.request, msgspec.json.encode(entry)))
 
     async def _entry(self, key: str) -> dict[str, object] | Unavailable:
         """Describe `key` from its directory entry, or from main memory if it is not loaded.
@@ -158,20 +162,22 @@ class Inspection:
                 return Unavailable(True, f"The store is unavailable: {record}")
         else:
             record = entry.record
-        return _shown(key, self._name(self._machine.settings.me), entry, record, self._name)
+        return _describe_entry(
+            key, self._name(self._machine.settings.me), entry, record, self._name
+        )
 
     def _name(self, url: str) -> str:
         return self._machine.names.get(url, url)
 
 
-def _shown(
+def _describe_entry(
     key: str,
     home: str,
     entry: DirectoryEntry | None,
     record: Record | None,
     name: Callable[[str], str],
 ) -> dict[str, object]:
-    answer: dict[str, object] = {
+    body: dict[str, object] = {
         "key": key,
         "home": home,
         "state": "U",
@@ -181,14 +187,14 @@ def _shown(
         "transaction": None,
     }
     if entry is None:
-        return answer
+        return body
     copies = {name(url): copy.state for url, copy in entry.copies.items()}
-    answer["state"] = "U" if entry.state == "N" else str(entry.state)
-    answer["owner"] = next((who for who, state in copies.items() if state != "S"), None)
-    answer["sharers"] = [who for who, state in copies.items() if state == "S"]
+    body["state"] = "U" if entry.state == "N" else str(entry.state)
+    body["owner"] = next((node_id for node_id, state in copies.items() if state != "S"), None)
+    body["sharers"] = [node_id for node_id, state in copies.items() if state == "S"]
     current = entry.current
     if current is not None:
-        answer["transaction"] = {
+        body["transaction"] = {
             "by": name(current.source),
             "request": type(current.message).__name__,
             "epoch": epoch_of(entry.number),
@@ -196,4 +202,4 @@ def _shown(
             "waits_for": [name(url) for url in entry.waits],
             "queued": len(entry.queue),
         }
-    return answer
+    return body

@@ -17,7 +17,7 @@ from mesi_cache import __version__
 from mesi_cache.api.routes import Handlers
 from mesi_cache.config import Address, Config, ConfigError
 from mesi_cache.metrics import Metrics
-from mesi_cache.node import Node
+from mesi_cache.node import NodeDriver
 from mesi_cache.storage.data_dir import DataDir, DirectoryInUseError, Identity, open_directory
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.members_file import fingerprint
@@ -34,21 +34,21 @@ from mesi_cache.vendor.nodekit.system import process
 
 log = logging.getLogger(__name__)
 
-HAND_OVER_WITHIN_S = 3.0
-CLOSE_WITHIN_S = 1.5
-BACK_WITHIN_S = 5.0
-NAME = "mesi-cache"  # The value of the Server header.
-_PAGES = StaticFiles("mesi_cache.dashboard")
+STOP_TIMEOUT_S = 3.0
+CLOSE_TIMEOUT_S = 1.5
+REPLACEMENT_TIMEOUT_S = 5.0
+SERVER_NAME = "mesi-cache"  # The value of the Server header.
+_DASHBOARD_FILES = StaticFiles("mesi_cache.dashboard")
 
 
-class Opened:
+class MemberResources:
     """The socket, data directory and main memory that a member opens before it runs."""
 
     def __init__(
-        self, config: Config, listening: socket.socket, data_dir: DataDir, memory: MainMemory
+        self, config: Config, listener: socket.socket, data_dir: DataDir, memory: MainMemory
     ) -> None:
         self.config = config
-        self.listening = listening
+        self.listener = listener
         self.data_dir = data_dir
         self.memory = memory
 
@@ -56,10 +56,10 @@ class Opened:
         """Release everything, after waiting for worker threads. The member must be stopped."""
         self.memory.close()
         self.data_dir.close()
-        self.listening.close()
+        self.listener.close()
 
 
-def open_member(config: Config) -> Opened:
+def open_member(config: Config) -> MemberResources:
     """Bind the port, lock the data directory and recover its state. This blocks on disk I/O.
 
     The port is bound first, so that a port conflict leaves no files behind.
@@ -67,16 +67,16 @@ def open_member(config: Config) -> Opened:
     Raises:
         ConfigError: The port or the directory is unavailable, or the directory is unusable.
     """
-    listening = bind(config.addr, "--addr")
+    listener = bind(config.addr, "--addr")
     try:
-        data_dir = _own_directory(config)
+        data_dir = _lock_directory(config)
         try:
-            return Opened(config, listening, data_dir, MainMemory.open(config))
+            return MemberResources(config, listener, data_dir, MainMemory.open(config))
         except BaseException:
             data_dir.close()
             raise
     except BaseException:
-        listening.close()
+        listener.close()
         raise
 
 
@@ -84,25 +84,25 @@ class Member:
     """A running member. Create one with `Member.start`."""
 
     def __init__(
-        self, url: str, node: Node, peers: Peers, front: HttpServer, hub: EventHub
+        self, url: str, node: NodeDriver, peers: Peers, server: HttpServer, hub: EventHub
     ) -> None:
         self.url = url
         self.node = node
         self._peers = peers
-        self._front = front
+        self._server = server
         self._hub = hub
 
     @classmethod
     async def start(
         cls,
-        opened: Opened,
-        halted: Callable[[], None],
+        resources: MemberResources,
+        on_halt: Callable[[], None],
         *,
-        transitions_at: int = logging.INFO,
+        transition_log_level: int = logging.INFO,
         routes: Sequence[Route] = (),
-        replaced: bool = False,
-        most_connections: int = 1 << 20,
-        offloads: bool = False,
+        expect_replacement: bool = False,
+        max_connections: int = 1 << 20,
+        offload_parsing: bool = False,
     ) -> Member:
         """Start serving on the running event loop.
 
@@ -116,27 +116,31 @@ class Member:
             max_connections: The maximum number of HTTP connections.
             offload_parsing: Whether a child process may parse large request bodies.
         """
-        config, memory = opened.config, opened.memory
+        config, memory = resources.config, resources.memory
         if len(memory.members_file.members.names) > 1:
             await memory.wait_for_epoch()
-        counted, hub = Metrics(), EventHub()
+        counters, hub = Metrics(), EventHub()
         tls = TlsContexts(config.tls) if config.tls else None
-        node = Node(config, memory, counted, hub, halted, transitions_at=transitions_at)
-        kept = memory.members_file.state
-        me = Hello(kept.me, config.node_id, kept.cluster, memory.epoch, config.url)
+        node = NodeDriver(
+            config, memory, counters, hub, on_halt, transition_log_level=transition_log_level
+        )
+        state = memory.members_file.state
+        me = Hello(state.me, config.node_id, state.cluster, memory.epoch, config.url)
         client_ssl = tls.client if tls else None
         peers = Peers(me, node, config.cluster_secret, client_ssl, slow_motion=config.classroom)
-        if replaced:
-            peers.on_out_of_reach = _told_later(peers, config.addr.host)
-        front = HttpServer(NAME, most_connections)
-        handlers = Handlers(node, counted, config.scheme, config.cluster_secret, offloads=offloads)
-        own = (*handlers.routes(), *routes)
-        front.serve(
+        if expect_replacement:
+            peers.on_unreachable = _delay_unreachable(peers, config.addr.host)
+        server = HttpServer(SERVER_NAME, max_connections)
+        handlers = Handlers(
+            node, counters, config.scheme, config.cluster_secret, offload_parsing=offload_parsing
+        )
+        all_routes = (*handlers.routes(), *routes)
+        server.serve(
             Api(
-                NAME,
+                SERVER_NAME,
                 (
                     *health.with_common_routes(
-                        node, hub, _PAGES, own, "Coherent cache", __version__
+                        node, hub, _DASHBOARD_FILES, all_routes, "Coherent cache", __version__
                     ),
                     *handlers.peer_routes(),
                     Route(
@@ -144,16 +148,16 @@ class Member:
                     ),
                     Route("GET", LINK_PATH, peers.links.accept, "", None, streams=True),
                 ),
-                counted,
+                counters,
                 origins=Origins(config.scheme, config.addr, config.advertise_addr or config.addr),
-                tokens=Tokens.load(config.tokens_file, NAME) if config.tokens_file else None,
+                tokens=Tokens.load(config.tokens_file, SERVER_NAME) if config.tokens_file else None,
                 max_body_bytes=config.max_body_bytes,
             )
         )
         node.start(peers)
-        await front.listen(opened.listening, tls.server if tls else None)
+        await server.listen(resources.listener, tls.server if tls else None)
         log.info("node %s listening on %s", config.node_id, config.url)
-        return cls(config.url, node, peers, front, hub)
+        return cls(config.url, node, peers, server, hub)
 
     @property
     def connected(self) -> frozenset[str]:
@@ -163,30 +167,32 @@ class Member:
     async def stop(self) -> None:
         """Evict all lines, save logged writes and close all connections, within 4.5 s."""
         try:
-            async with asyncio.timeout(HAND_OVER_WITHIN_S):
+            async with asyncio.timeout(STOP_TIMEOUT_S):
                 await self.node.stop()
         except TimeoutError:
             log.warning("stopped before all writes reached the store: they remain in the log")
             await self.node.abandon()
         self._hub.close()
         await self._peers.links.stop()  # First, because the server waits for its handlers.
-        await self._front.stop(CLOSE_WITHIN_S)
+        await self._server.stop(CLOSE_TIMEOUT_S)
 
 
-def _told_later(peers: Peers, host: str) -> Callable[[str, str], None]:
+def _delay_unreachable(peers: Peers, host: str) -> Callable[[str, str], None]:
     """Wrap `peers.on_unreachable` to give members on `host` time to be replaced."""
-    tell = peers.on_out_of_reach
+    report = peers.on_unreachable
     loop = asyncio.get_running_loop()
 
-    def after_a_while(name: str, why: str) -> None:
+    def report_if_still_down(name: str, reason: str) -> None:
         if name not in peers.connected:
-            tell(name, why)
+            report(name, reason)
 
-    def out_of_reach(name: str, why: str) -> None:
-        near = urlsplit(peers.places.get(name, name)).hostname == host
-        loop.call_later(BACK_WITHIN_S if near else 0, after_a_while, name, why)
+    def on_unreachable(name: str, reason: str) -> None:
+        is_local = urlsplit(peers.addresses.get(name, name)).hostname == host
+        loop.call_later(
+            REPLACEMENT_TIMEOUT_S if is_local else 0, report_if_still_down, name, reason
+        )
 
-    return out_of_reach
+    return on_unreachable
 
 
 def bind(addr: Address, flag: str) -> socket.socket:
@@ -194,21 +200,21 @@ def bind(addr: Address, flag: str) -> socket.socket:
     try:
         return process.bind(addr, flag)
     except process.PortInUseError as e:
-        raise PortTaken(str(e)) from e
+        raise PortInUseError(str(e)) from e
 
 
-def _own_directory(config: Config) -> DataDir:
+def _lock_directory(config: Config) -> DataDir:
     try:
         return open_directory(config.data_dir, identity(config))
     except DirectoryInUseError as e:
-        raise PlaceTaken(str(e)) from None
+        raise SlotInUseError(str(e)) from None
 
 
-class PlaceTaken(ConfigError):
+class SlotInUseError(ConfigError):
     """Another process holds the port or the data directory, and may release it soon."""
 
 
-class PortTaken(PlaceTaken):
+class PortInUseError(SlotInUseError):
     """Another process is listening on the port."""
 
 

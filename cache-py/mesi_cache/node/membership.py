@@ -17,7 +17,7 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from mesi_cache.api.routes import CLUSTER_SECRET, PEER_JOIN, PEER_NAME
+from mesi_cache.api.routes import CLUSTER_SECRET_HEADER, PEER_JOIN, PEER_NAME
 from mesi_cache.config import Config
 from mesi_cache.core.machine import Machine
 from mesi_cache.core.membership.members import Members
@@ -30,22 +30,22 @@ from mesi_cache.core.messages import (
 )
 from mesi_cache.core.placement import Placement
 from mesi_cache.core.step import Step
-from mesi_cache.node.queries import Replies
+from mesi_cache.node.queries import PendingReplies
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.members_file import StoredMembership, is_initial_member
 from mesi_cache.storage.store import StoreUnavailableError
 from mesi_cache.transport.peers import Hello, Peers
-from mesi_cache.transport.wire import AskChange, TellChange, Wire
+from mesi_cache.transport.wire import MembershipRequest, MembershipResponse, WireMessage
 
 log = logging.getLogger(__name__)
 
-ASK_S = 4.0
-JOIN_AGAIN_S = 0.5
-LOOK_S = 0.05  # While waiting for a connection.
-FAREWELL_S = 5.0  # How long a departed member can still poll for the final list.
-SAME, BEGUN, BUSY = 200, 202, 409
+REQUEST_TIMEOUT_S = 4.0
+JOIN_RETRY_S = 0.5
+POLL_INTERVAL_S = 0.05  # While waiting for a connection.
+LEAVE_GRACE_S = 5.0  # How long a departed member can still poll for the final list.
+HTTP_OK, HTTP_ACCEPTED, HTTP_CONFLICT = 200, 202, 409
 
-Answer = tuple[int, dict[str, object]]
+HttpResult = tuple[int, dict[str, object]]
 
 
 class Driver(Protocol):
@@ -54,13 +54,13 @@ class Driver(Protocol):
     def step(self) -> Step:
         """Create an empty step at the current time."""
 
-    def carry_out(self, step: Step) -> None:
+    def execute(self, step: Step) -> None:
         """Execute the effects of `step`."""
 
-    def forget_what_waits(self) -> None:
+    def discard_unsent(self) -> None:
         """Discard all messages that were decided earlier and have not been sent yet."""
 
-    def load_here(self, keys: Sequence[str]) -> None:
+    def load_locally(self, keys: Sequence[str]) -> None:
         """Load `keys` from this node's own main memory."""
 
     def on_conflict(self, reason: str) -> None:
@@ -86,25 +86,25 @@ class MembershipChanges:
         self._adoption: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._loads: set[asyncio.Task[None]] = set()
-        self._replies = Replies[TellChange]()
-        self._let_in_by = ""  # ID of the cluster that sent us a member list.
-        self._loss: asyncio.Task[None] | None = None
+        self._replies = PendingReplies[MembershipResponse]()
+        self._joining_cluster = ""  # ID of the cluster that sent us a member list.
+        self._disk_loss_task: asyncio.Task[None] | None = None
         # A data directory without known peers may replace a lost one. Grant nothing until every
         # peer has been dialed.
-        self.looking = not memory.members_file.state.met and bool(config.peers)
+        self.is_discovering = not memory.members_file.state.known_peers and bool(config.peers)
         self._grants_from_ms = machine.directory.grants_from_ms
-        if self.looking:
+        if self.is_discovering:
             machine.directory.pause_grants()
 
     def start(self, peers: Peers) -> None:
         """Connect to the stored members, and start joining if `--join` was given."""
         self._peers = peers
-        peers.met = {**self._memory.members_file.state.met}
-        self._introduce(self._machine.membership.members)
+        peers.known_peers = {**self._memory.members_file.state.known_peers}
+        self._connect_members(self._machine.membership.members)
         if self._config.join and not self._cluster:
-            self._spawn(self._ask_to_join())
-        if self.looking:
-            self._spawn(self._look_around())
+            self._spawn(self._join_loop())
+        if self.is_discovering:
+            self._spawn(self._discover_peers())
 
     async def stop(self) -> None:
         """Cancel all background tasks."""
@@ -118,15 +118,15 @@ class MembershipChanges:
     def _me(self) -> str:
         return self._machine.settings.me
 
-    def _introduce(self, members: Members, also: Iterable[str] = ()) -> None:
-        peers, kept = self._link(), self._memory.members_file.state
-        others = sorted({*members.names, *members.participants, *also} - {self._me})
+    def _connect_members(self, members: Members, extra_names: Iterable[str] = ()) -> None:
+        peers, state = self._require_peers(), self._memory.members_file.state
+        others = sorted({*members.names, *members.participants, *extra_names} - {self._me})
         peers.me.cluster = self._cluster
-        known = kept.places | peers.places  # Includes members that are leaving.
-        places = {name: known.get(name, name) for name in others}
-        peers.connect(places, self._config.dial, self._config.peers)
+        known = state.addresses | peers.addresses  # Includes members that are leaving.
+        addresses = {name: known.get(name, name) for name in others}
+        peers.connect(addresses, self._config.dial, self._config.peers)
 
-    def refusal(self) -> str | None:
+    def rejection_reason(self) -> str | None:
         """Return why this node cannot serve clients as a member, or None if it can."""
         members = self._machine.membership.members
         if self._me in members.names and members.version:
@@ -137,60 +137,60 @@ class MembershipChanges:
 
     def on_up(self, hello: Hello) -> None:
         """Send the member list to a newly connected peer, and check for a lost disk."""
-        self._link().send(hello.name, MemberList(self._machine.membership.members))
-        if hello.known and self.may_know_more(hello.name):
-            self._loss = self._loss or self._spawn(self._begin_after_a_loss(hello))
-            self._spawn(self._meet_after(self._loss, hello))
-        elif hello.name not in self._link().met:
-            self._meet(hello)
+        self._require_peers().send(hello.name, MemberList(self._machine.membership.members))
+        if hello.known and self.may_reveal_disk_loss(hello.name):
+            self._disk_loss_task = self._disk_loss_task or self._spawn(
+                self._recover_from_disk_loss(hello)
+            )
+            self._spawn(self._record_peer_after(self._disk_loss_task, hello))
+        elif hello.name not in self._require_peers().known_peers:
+            self._record_peer(hello)
 
-    def may_know_more(self, name: str) -> bool:
+    def may_reveal_disk_loss(self, name: str) -> bool:
         """Return whether member `name` may know an incarnation that this disk has no record of.
 
         Only initial members keep their name after losing their disk.
         """
-        return name not in self._link().met and is_initial_member(self._me)
+        return name not in self._require_peers().known_peers and is_initial_member(self._me)
 
-    async def _meet_after(self, loss: asyncio.Task[None], hello: Hello) -> None:
+    async def _record_peer_after(self, loss: asyncio.Task[None], hello: Hello) -> None:
         await loss  # Store the version floor first, because known peers are not checked again.
-        self._meet(hello)
+        self._record_peer(hello)
 
-    def _meet(self, hello: Hello) -> None:
+    def _record_peer(self, hello: Hello) -> None:
         first = {hello.name: hello.incarnation}
-        self._link().met |= first
-        self._remember(lambda kept: replace(kept, met={**first, **kept.met}))
+        self._require_peers().known_peers |= first
+        self._store_later(lambda state: replace(state, met={**first, **state.met}))
 
-    def _remember(self, change: Callable[[StoredMembership], StoredMembership]) -> None:
-        self._spawn(self._try_to_remember(change))
+    def _store_later(self, update: Callable[[StoredMembership], StoredMembership]) -> None:
+        self._spawn(self._try_store(update))
 
-    async def _try_to_remember(
-        self, change: Callable[[StoredMembership], StoredMembership]
-    ) -> None:
+    async def _try_store(self, update: Callable[[StoredMembership], StoredMembership]) -> None:
         try:
-            await self._memory.update_membership(change)
+            await self._memory.update_membership(update)
         except OSError as e:  # Harmless: peers send this information again.
             log.warning("cannot store the members' addresses: %s", e.strerror or e)
 
-    def on_moved(self, name: str, at: str) -> None:
+    def on_moved(self, name: str, url: str) -> None:
         """Store the new address of a member."""
-        log.info("%s has moved to %s", self._machine.names.get(name, name), at)
-        self._remember(lambda kept: replace(kept, places={**kept.places, name: at}))
+        log.info("%s has moved to %s", self._machine.names.get(name, name), url)
+        self._store_later(lambda state: replace(state, places={**state.places, name: url}))
 
-    async def _look_around(self) -> None:
+    async def _discover_peers(self) -> None:
         """Resume grants once all peers were dialed. They may report a lost disk or a new list."""
-        await self._link().looked_around.wait()
-        if self._loss is not None:
-            await self._loss
-        self.looking = False
+        await self._require_peers().all_dialed.wait()
+        if self._disk_loss_task is not None:
+            await self._disk_loss_task
+        self.is_discovering = False
         step = self._driver.step()
         # A partitioned member may still hold copies that were granted before the disk was lost.
-        wait_ms = self._config.lease_ms if self._loss is not None else 0
+        wait_ms = self._config.lease_ms if self._disk_loss_task is not None else 0
         self._machine.directory.resume_grants(
             step, max(self._grants_from_ms, step.now_ms + wait_ms)
         )
-        self._driver.carry_out(step)
+        self._driver.execute(step)
 
-    async def _begin_after_a_loss(self, hello: Hello) -> None:
+    async def _recover_from_disk_loss(self, hello: Hello) -> None:
         log.warning(
             "this data directory is new, but %s knows this node: the values that it was the home "
             "of are lost, unless --store is external",
@@ -200,17 +200,17 @@ class MembershipChanges:
 
     # --- Effects requested by the core ---
 
-    def carry_out(self, step: Step) -> None:
+    def execute(self, step: Step) -> None:
         """Start background tasks for the membership effects of `step`."""
-        if step.adopt is not None and self._is_next(step.adopt):
+        if step.adopt is not None and self._is_newer(step.adopt):
             self._adopting = step.adopt
             self._adoption = self._spawn(self._adopt(step.adopt))
-        for target, ask in step.hand_over:
-            self._spawn(self._hand_over(target, ask))
+        for target, request in step.hand_over:
+            self._spawn(self._hand_over(target, request))
         for source, page in step.take_over:
             self._spawn(self._take_over(source, page))
 
-    def _is_next(self, members: Members) -> bool:
+    def _is_newer(self, members: Members) -> bool:
         known = self._adopting or self._machine.membership.members
         return members.version > known.version
 
@@ -218,36 +218,36 @@ class MembershipChanges:
         """Store the member list durably, and then switch to it."""
         memory, machine = self._memory, self._machine
         old = machine.membership.members
-        begins = machine.needs_new_epoch(members)
-        if begins and self._me in old.names:
+        resets = machine.needs_new_epoch(members)
+        if resets and self._me in old.names:
             # Delete leftovers from earlier lists. They are stale, and those keys may now return.
-            mine = Placement(list(old.names))
-            await memory.keep_only(lambda key: mine.home(key) == self._me)
+            old_placement = Placement(list(old.names))
+            await memory.keep_only(lambda key: old_placement.home(key) == self._me)
         if members.lost:
             await memory.set_version_floor(int(time.time() * 1000))
-        cluster = self._cluster or self._let_in_by
-        await memory.update_membership(lambda kept: kept.with_members(members, cluster))
-        epoch = await memory.next_epoch() if begins else memory.epoch
+        cluster = self._cluster or self._joining_cluster
+        await memory.update_membership(lambda state: state.with_members(members, cluster))
+        epoch = await memory.next_epoch() if resets else memory.epoch
         # There is no await below, so the switch is atomic.
         self._adopting, self._cluster = None, cluster
         step = self._driver.step()
-        if begins:
+        if resets:
             for task in self._loads:
                 task.cancel()
             memory.cancel_loads()
-            self._driver.forget_what_waits()
-            self._link().begin_again(epoch)
+            self._driver.discard_unsent()
+            self._require_peers().set_incarnation(epoch)
         machine.adopt(step, members, epoch)
-        self._introduce(members, old.participants)  # Notify departed members too.
-        self._driver.carry_out(step)
-        self._tell(old, members)
+        self._connect_members(members, old.participants)  # Notify departed members too.
+        self._driver.execute(step)
+        self._log_change(old, members)
         if not members.previous:
             self._spawn(self._clean_up(members))
 
-    def on_list(self, hello: Hello, members: Members) -> None:
+    def on_member_list(self, hello: Hello, members: Members) -> None:
         """Note the sender's cluster while joining, and detect conflicting member lists."""
         if not self._cluster:
-            self._let_in_by = hello.cluster
+            self._joining_cluster = hello.cluster
         ours = self._machine.membership.members
         if members.version == ours.version and members.previous != ours.previous:
             self._driver.on_conflict(
@@ -255,7 +255,7 @@ class MembershipChanges:
                 "empty all data directories except one"
             )
 
-    def _tell(self, old: Members, members: Members) -> None:
+    def _log_change(self, old: Members, members: Members) -> None:
         names = self._machine.names
         for name in sorted({*members.names} - {*old.names}):
             log.info("%s is joining (member list %d)", names.get(name, name), members.version)
@@ -266,33 +266,35 @@ class MembershipChanges:
 
     async def _clean_up(self, members: Members) -> None:
         """After a change, disconnect departed members and delete the keys that moved away."""
-        await asyncio.sleep(FAREWELL_S)
+        await asyncio.sleep(LEAVE_GRACE_S)
         if self._machine.membership.members == members and self._adopting is None:
-            self._introduce(members)
+            self._connect_members(members)
             await self._memory.keep_only(lambda key: self._machine.placement.home(key) == self._me)
 
-    async def _hand_over(self, target: str, ask: RecordRequest | PageRequest) -> None:
-        if isinstance(ask, RecordRequest):
-            record = await self._memory.peek(ask.key)
+    async def _hand_over(self, target: str, request: RecordRequest | PageRequest) -> None:
+        if isinstance(request, RecordRequest):
+            record = await self._memory.peek(request.key)
             if isinstance(record, StoreUnavailableError):
                 return  # The new home will retry.
-            self._link().send(target, RecordResponse(ask.version, ask.key, record))
+            self._require_peers().send(target, RecordResponse(request.version, request.key, record))
             return
         home = self._machine.placement.home
-        rows, after = await self._memory.page(ask.after, lambda key: home(key) == target)
-        self._link().send(target, PageResponse(ask.version, ask.after, rows, after))
+        rows, after = await self._memory.page(request.after, lambda key: home(key) == target)
+        self._require_peers().send(
+            target, PageResponse(request.version, request.after, rows, after)
+        )
 
     async def _take_over(self, source: str, page: PageResponse) -> None:
         await self._memory.import_page(page.rows)
         if page.next is None:
             await self._memory.update_membership(
-                lambda kept: replace(kept, taken=[*kept.taken, source])
+                lambda state: replace(state, received_from=[*state.received_from, source])
             )
         step = self._driver.step()
         self._machine.page_stored(step, source, page)
-        self._driver.carry_out(step)
+        self._driver.execute(step)
 
-    def load(self, keys: Sequence[str]) -> list[str]:
+    def route_loads(self, keys: Sequence[str]) -> list[str]:
         """Return the keys that local main memory can load.
 
         The other keys may still be at their old home, and are loaded in background tasks.
@@ -300,39 +302,43 @@ class MembershipChanges:
         membership = self._machine.membership
         if not membership.pending_sources:
             return list(keys)
-        away = [key for key in keys if membership.old_home_of(key) is not None]
-        for key in away:
-            self._loads.add(self._spawn(self._find(key)))
-        return [key for key in keys if key not in away]
+        moving = [key for key in keys if membership.old_home_of(key) is not None]
+        for key in moving:
+            self._loads.add(self._spawn(self._load_moving_key(key)))
+        return [key for key in keys if key not in moving]
 
-    async def _find(self, key: str) -> None:
+    async def _load_moving_key(self, key: str) -> None:
         if await self._memory.has(key):
-            self._driver.load_here([key])
+            self._driver.load_locally([key])
             return
         step = self._driver.step()
         self._machine.fetch_from_old_home(step, key)
-        self._driver.carry_out(step)
+        self._driver.execute(step)
 
     # --- Operator requests ---
 
-    def shown(self) -> dict[str, object]:
+    def describe(self) -> dict[str, object]:
         """Return the body of `GET /members`."""
-        membership, connected = self._machine.membership, self._link().connected
+        membership, connected = self._machine.membership, self._require_peers().connected
         members, names = membership.members, self._machine.names
-        places = {**self._memory.members_file.state.places, self._me: self._config.url}
+        addresses = {**self._memory.members_file.state.addresses, self._me: self._config.url}
         change = None
         if members.previous:
             change = {
-                "joining": [places.get(n, n) for n in members.names if n not in members.previous],
-                "leaving": [places.get(n, n) for n in members.previous if n not in members.names],
-                "waits_for": [places.get(n, n) for n in membership.pending_sources],
+                "joining": [
+                    addresses.get(n, n) for n in members.names if n not in members.previous
+                ],
+                "leaving": [
+                    addresses.get(n, n) for n in members.previous if n not in members.names
+                ],
+                "waits_for": [addresses.get(n, n) for n in membership.pending_sources],
             }
         return {
             "version": members.version,
             "members": [
                 {
                     "id": names.get(name),
-                    "url": places.get(name, name),
+                    "url": addresses.get(name, name),
                     "connected": name == self._me or name in connected,
                 }
                 for name in members.names
@@ -340,84 +346,96 @@ class MembershipChanges:
             "change": change,
         }
 
-    async def ask(self, kind: Literal["join", "leave"], url: str, *, lost: bool) -> Answer:
+    async def request_change(
+        self, kind: Literal["join", "leave"], url: str, *, lost: bool
+    ) -> HttpResult:
         """Handle a join or leave request, forwarding it to the coordinator if necessary."""
         members = self._machine.membership.members
-        decider = members.coordinator_without(*(self._all_named(url) if lost else ()))
-        if decider == self._me:
+        coordinator = members.coordinator_without(*(self._resolve_all(url) if lost else ()))
+        if coordinator == self._me:
             return await self._decide(kind, url, lost=lost)
         try:
-            with self._replies.expect() as (number, reply):
-                async with asyncio.timeout(ASK_S):
-                    await self._send_soon(decider, AskChange(kind, url, lost, number))
-                    answer = await reply
-            return answer.status, msgspec.json.decode(answer.body)
+            with self._replies.expect() as (request_id, reply):
+                async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                    await self._send_when_connected(
+                        coordinator, MembershipRequest(kind, url, lost, request_id)
+                    )
+                    response = await reply
+            return response.status, msgspec.json.decode(response.body)
         except TimeoutError:
             return 503, {
                 "error": "Unavailable",
                 "definite": False,
-                "reason": f"The coordinator {decider} is not responding",
+                "reason": f"The coordinator {coordinator} is not responding",
             }
 
-    def on_ask(self, source: str, ask: AskChange) -> None:
+    def on_request(self, source: str, request: MembershipRequest) -> None:
         """Handle a join or leave request that a peer has forwarded."""
-        self._spawn(self._answer(source, ask))
+        self._spawn(self._reply(source, request))
 
-    def on_tell(self, tell: TellChange) -> None:
+    def on_response(self, response: MembershipResponse) -> None:
         """Deliver the coordinator's reply to the waiting `request_change` call."""
-        self._replies.arrived(tell.request, tell)
+        self._replies.resolve(response.request, response)
 
-    async def _answer(self, source: str, ask: AskChange) -> None:
-        status, body = await self._decide(ask.kind, ask.url, lost=ask.lost)
-        answer = TellChange(ask.request, status, msgspec.json.encode(body))
-        await self._send_soon(source, answer)
+    async def _reply(self, source: str, request: MembershipRequest) -> None:
+        status, body = await self._decide(request.kind, request.url, lost=request.lost)
+        response = MembershipResponse(request.request, status, msgspec.json.encode(body))
+        await self._send_when_connected(source, response)
 
-    async def _send_soon(self, name: str, message: Wire) -> None:
+    async def _send_when_connected(self, name: str, message: WireMessage) -> None:
         """Wait for a connection before sending, because these messages are not retried."""
-        for _ in range(int(ASK_S / LOOK_S)):
-            if name in self._link().connected:
+        for _ in range(int(REQUEST_TIMEOUT_S / POLL_INTERVAL_S)):
+            if name in self._require_peers().connected:
                 break
-            await asyncio.sleep(LOOK_S)
-        self._link().send(name, message)
+            await asyncio.sleep(POLL_INTERVAL_S)
+        self._require_peers().send(name, message)
 
-    def _all_named(self, urls: str) -> list[str]:
+    def _resolve_all(self, urls: str) -> list[str]:
         """Resolve comma-separated URLs or IDs to member names. Return [] if any is unknown."""
-        names = {self._named(url) or "" for url in urls.split(",")}
+        names = {self._resolve(url) or "" for url in urls.split(",")}
         return [] if "" in names else sorted(names)
 
-    def _named(self, url: str) -> str | None:
+    def _resolve(self, url: str) -> str | None:
         """Return the name of the member with the given URL or node ID, or None."""
-        places = {**self._memory.members_file.state.places, self._me: self._config.url}
+        addresses = {**self._memory.members_file.state.addresses, self._me: self._config.url}
         for name in self._machine.membership.members.names:
-            if url in (places.get(name, name), self._machine.names.get(name)):
+            if url in (addresses.get(name, name), self._machine.names.get(name)):
                 return name
         return None
 
-    async def _decide(self, kind: Literal["join", "leave"], url: str, *, lost: bool) -> Answer:
+    async def _decide(self, kind: Literal["join", "leave"], url: str, *, lost: bool) -> HttpResult:
         membership = self._machine.membership
-        names = self._all_named(url)
+        names = self._resolve_all(url)
         addr = {"addr": url}
         if not names and kind == "leave":
             return 404, {"error": "No such member", **addr}
         if kind == "join":
             try:
-                there = await self._who_is(url)
+                new_name = await self._fetch_name(url)
             except (OSError, TimeoutError, aiohttp.ClientError, msgspec.MsgspecError) as e:
-                return BUSY, {"error": "Nobody there wants to join", "detail": str(e), **addr}
-            if there in (*names, self._me):
-                return SAME, {"status": "joined", **addr, "version": membership.members.version}
+                return HTTP_CONFLICT, {
+                    "error": "Nobody there wants to join",
+                    "detail": str(e),
+                    **addr,
+                }
+            if new_name in (*names, self._me):
+                return HTTP_OK, {"status": "joined", **addr, "version": membership.members.version}
             if names:
                 detail = "Remove that member first, with lost=true if its data is gone"
-                return BUSY, {"error": "A member has that address", "detail": detail, **addr}
-            names = [there]
+                return HTTP_CONFLICT, {
+                    "error": "A member has that address",
+                    "detail": detail,
+                    **addr,
+                }
+            names = [new_name]
         absent = [
-            each
-            for each in membership.members.participants
-            if each not in (self._me, *(names if lost else ()))
-            and each not in self._link().connected
+            member
+            for member in membership.members.participants
+            if member not in (self._me, *(names if lost else ()))
+            and member not in self._require_peers().connected
         ]
         if absent and self._adopting is None and not membership.members.previous:
-            return BUSY, {
+            return HTTP_CONFLICT, {
                 "error": "A member is absent",
                 "detail": "Every member must take part in the handover. Start the absent member, "
                 "or remove it with lost=true (separate several addresses with commas)",
@@ -425,84 +443,84 @@ class MembershipChanges:
             }
         step = self._driver.step()
         if self._adopting is not None:
-            verdict = "busy"
+            result = "busy"
         elif kind == "join":
-            verdict = membership.join(step, names[0], url)
+            result = membership.join(step, names[0], url)
         else:
-            verdict = membership.leave(step, *names, lost=lost)
+            result = membership.leave(step, *names, lost=lost)
         version = step.adopt.version if step.adopt else membership.members.version
-        self._driver.carry_out(step)
-        if verdict == "begun" and self._adoption is not None:
+        self._driver.execute(step)
+        if result == "begun" and self._adoption is not None:
             await asyncio.wait((self._adoption,))  # Respond only once the change is durable.
-        match verdict:
+        match result:
             case "begun" | "done":
                 status = {"join": "joining", "leave": "leaving"}[kind]
-                return BEGUN if verdict == "begun" else SAME, {
+                return HTTP_ACCEPTED if result == "begun" else HTTP_OK, {
                     "status": status,
                     **addr,
                     "version": version,
                 }
             case "last":
-                return BUSY, {"error": "The last member cannot leave", **addr}
+                return HTTP_CONFLICT, {"error": "The last member cannot leave", **addr}
             case _:
-                return BUSY, {"error": "Another change is in progress", **addr}
+                return HTTP_CONFLICT, {"error": "Another change is in progress", **addr}
 
-    async def _who_is(self, url: str) -> str:
+    async def _fetch_name(self, url: str) -> str:
         """Request the member name of the node at `url`."""
-        async with self._session() as session, session.get(f"{url}{PEER_NAME}") as answer:
-            answer.raise_for_status()
-            return msgspec.json.decode(await answer.read(), type=_Named).name
+        async with self._session() as session, session.get(f"{url}{PEER_NAME}") as response:
+            response.raise_for_status()
+            return msgspec.json.decode(await response.read(), type=_NameResponse).name
 
-    async def _ask_to_join(self) -> None:
+    async def _join_loop(self) -> None:
         """Send join requests to the `--join` URLs until this node has been admitted."""
-        said = ""
+        last_logged = ""
         async with self._session() as session:
             while not self._cluster:
                 for url in self._config.join:
                     try:
                         body = {"addr": self._config.url}
-                        async with session.post(f"{url}{PEER_JOIN}", json=body) as answer:
-                            text = f"{answer.status} {(await answer.text())[:300]}"
-                            if answer.status in (SAME, BEGUN):
+                        async with session.post(f"{url}{PEER_JOIN}", json=body) as response:
+                            text = f"{response.status} {(await response.text())[:300]}"
+                            if response.status in (HTTP_OK, HTTP_ACCEPTED):
                                 break
                     except (aiohttp.ClientError, OSError, TimeoutError) as e:
                         text = str(e) or type(e).__name__
-                    if text != said:
-                        said = text
+                    if text != last_logged:
+                        last_logged = text
                         log.warning("cannot join through %s yet: %s", url, text)
-                await asyncio.sleep(JOIN_AGAIN_S)
+                await asyncio.sleep(JOIN_RETRY_S)
 
     def _session(self) -> aiohttp.ClientSession:
         secret = self._config.cluster_secret
-        client_ssl = self._link().client_ssl
+        client_ssl = self._require_peers().client_ssl
         return aiohttp.ClientSession(
-            headers={CLUSTER_SECRET: secret.decode("latin-1")} if secret else {},
+            headers={CLUSTER_SECRET_HEADER: secret.decode("latin-1")} if secret else {},
             connector=aiohttp.TCPConnector(ssl=True if client_ssl is None else client_ssl),
-            timeout=aiohttp.ClientTimeout(ASK_S + 1),
+            timeout=aiohttp.ClientTimeout(REQUEST_TIMEOUT_S + 1),
         )
 
     # --- Helpers ---
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(work)
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._done)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         self._loads.discard(task)
         if not task.cancelled() and task.exception() is not None:
             log.error("a membership change failed", exc_info=task.exception())
             self._driver.halt()
 
-    def _link(self) -> Peers:
+    def _require_peers(self) -> Peers:
         if self._peers is None:
             raise RuntimeError("call start() first")
         return self._peers
 
 
-class _Named(msgspec.Struct):
+class _NameResponse(msgspec.Struct):
     """The body of a `/peer/name` response."""
 
     name: str

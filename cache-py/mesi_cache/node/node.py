@@ -37,44 +37,49 @@ from mesi_cache.core.step import (
 )
 from mesi_cache.metrics import Metrics
 from mesi_cache.node.cluster_view import ClusterView
-from mesi_cache.node.commit_queue import PATIENCE_MS, CommitQueue, instead, tellable
+from mesi_cache.node.commit_queue import (
+    COMMIT_TIMEOUT_MS,
+    CommitQueue,
+    fail_responses,
+    take_failures,
+)
 from mesi_cache.node.inspection import Inspection
 from mesi_cache.node.membership import MembershipChanges
-from mesi_cache.node.transition_log import Narrator
+from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.storage.main_memory import MainMemory
 from mesi_cache.storage.store import RESERVED_PREFIX, LoadResult, StoreUnavailableError
 from mesi_cache.transport.peers import Hello, Peers
 from mesi_cache.transport.wire import (
-    Anew,
-    AskChange,
-    AskEntry,
-    AskLines,
-    Seen,
-    TellChange,
-    TellEntry,
-    TellLines,
+    Activity,
+    EntryRequest,
+    EntryResponse,
+    LinesRequest,
+    LinesResponse,
+    MembershipRequest,
+    MembershipResponse,
+    NewIncarnation,
     Watch,
-    Wire,
+    WireMessage,
 )
 from mesi_cache.vendor.nodekit.http.events import EventHub
 
 log = logging.getLogger(__name__)
 
 MAX_CALLS = 20_000
-NAMED_S = 4.5
+IDEMPOTENT_WRITE_TIMEOUT_S = 4.5
 CLAIM_PREFIX = RESERVED_PREFIX + "once" + RESERVED_PREFIX
-CLAIM_MS = 3_600_000  # Idempotency keys are retained for one hour.
-MEMBERS_DIFFER_S = 2.0
-OTHER_PEERS = "Started with different --peers than"
-HAND_OVER = 10_000
-HIT_SAMPLE = 7  # Time one hit in eight. Timing every hit would double its cost.
+CLAIM_TTL_MS = 3_600_000  # Idempotency keys are retained for one hour.
+CONFLICT_TTL_S = 2.0
+PEERS_MISMATCH = "Started with different --peers than"
+MAX_EVICTIONS_AT_STOP = 10_000
+HIT_SAMPLE_MASK = 7  # Time one hit in eight. Timing every hit would double its cost.
 STARTUP_GRACE_MS = 20
-TICK_S = 0.005
-RESEND_IN_CLASS_MS = 3_000  # Longer than any round trip.
-CALL_IN_CLASS_MS = 12_000  # Longer than any lease.
+MIN_TICK_S = 0.005
+CLASSROOM_RESEND_MS = 3_000  # Longer than any round trip.
+CLASSROOM_CALL_TIMEOUT_MS = 12_000  # Longer than any lease.
 
 
-class Node:
+class NodeDriver:
     """One member's runtime.
 
     It implements `api.service.Service` for the HTTP handlers, `PeerListener` for the peer
@@ -87,15 +92,15 @@ class Node:
         memory: MainMemory,
         counters: Metrics,
         events: EventHub,
-        halted: Callable[[], None],
+        on_halt: Callable[[], None],
         *,
-        transitions_at: int = logging.INFO,
+        transition_log_level: int = logging.INFO,
     ) -> None:
         self._config = config
         self._memory = memory
         self._metrics = counters
         self._events = events
-        self._halted = halted
+        self._on_halt = on_halt
         wait_ms, self._me = memory.lease_wait_ms, memory.members_file.state.me
         settings = Settings(
             self._me,
@@ -106,7 +111,7 @@ class Node:
         )
         if config.classroom:
             settings = replace(
-                settings, resend_ms=RESEND_IN_CLASS_MS, call_timeout_ms=CALL_IN_CLASS_MS
+                settings, resend_ms=CLASSROOM_RESEND_MS, call_timeout_ms=CLASSROOM_CALL_TIMEOUT_MS
             )
         self.machine = Machine(
             settings,
@@ -115,39 +120,43 @@ class Node:
             applied=memory.restored.applied,
             idempotency_rows=memory.restored.idempotency_rows,
             grants_from_ms=now_ms() + wait_ms + STARTUP_GRACE_MS if wait_ms else 0.0,
-            received_from=memory.members_file.state.taken,
+            received_from=memory.members_file.state.received_from,
         )
         self._cache = self.machine.cache
         self._peers: Peers | None = None
         self._calls: dict[int, Listener] = {}
         self._drained: asyncio.Future[None] | None = None  # Resolved when `_calls` is empty.
         self._commit_queue = CommitQueue()
-        self._hurry: asyncio.TimerHandle | None = None
-        self._own: list[Message] = []  # Messages addressed to this member.
+        self._overdue_timer: asyncio.TimerHandle | None = None
+        self._loopback: list[Message] = []  # Messages addressed to this member.
         self._ready_records: list[tuple[str, LoadResult]] = []
-        self._running_own = False
+        self._draining_loopback = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_ms = float("inf")
         self._ids = self.machine.names
         self._ids[self._me] = config.node_id
-        self.differ: dict[str, float] = {}  # Reason not to serve -> when it was last seen.
+        self.conflicts: dict[str, float] = {}  # Reason not to serve -> when it was last seen.
         self._watchers: dict[str, list[asyncio.Future[None]]] = {}
         self._stopping = False
-        self._narrator = Narrator(events.publish, transitions_at, self._name)
+        self._transition_log = TransitionLogger(events.publish, transition_log_level, self._name)
         self._inspection = Inspection(
-            config, self.machine, memory, counters, lambda url, m: self._link().send(url, m)
+            config,
+            self.machine,
+            memory,
+            counters,
+            lambda url, m: self._require_peers().send(url, m),
         )
         self.membership = MembershipChanges(config, self.machine, memory, self)
         self._cluster_view = ClusterView(
-            config.node_id, self.machine, counters, events, self.membership.shown
+            config.node_id, self.machine, counters, events, self.membership.describe
         )
 
     def start(self, peers: Peers) -> None:
         """Start the background tasks and connect to the other members."""
         self._peers = peers
         self._memory.start(
-            on_committed=self._settled,
-            on_loaded=self._loaded,
+            on_committed=self._on_committed,
+            on_loaded=self._on_loaded,
             applied_rows=lambda: list(self.machine.directory.applied.rows()),
             on_failure=lambda _: self.halt(),
         )
@@ -155,14 +164,14 @@ class Node:
         self._cluster_view.start(peers)
         if self._memory.lease_wait_ms:
             self._wait_for_leases()
-        self._arm()
+        self._schedule_tick()
 
     def _wait_for_leases(self) -> None:
         """Poll until the leases from before the restart have expired or been recalled."""
         if self._stopping:  # A stopping node never grants again.
             return
         if now_ms() >= self.machine.directory.grants_from_ms:
-            self._leases_over()
+            self._on_leases_expired()
         else:
             asyncio.get_running_loop().call_later(0.01, self._wait_for_leases)
 
@@ -170,113 +179,115 @@ class Node:
 
     def lookup(self, key: str) -> Found | None:
         """Return a cache hit for `key`, or None if the read must go through `begin`."""
-        began = now_ms()
-        line = self._cache.lookup(key, began)
-        if line is None or self.differ:
+        started_ms = now_ms()
+        line = self._cache.lookup(key, started_ms)
+        if line is None or self.conflicts:
             return None
         record = line.record
         if record.value is None:
             return None  # Unreachable: a cached line always has a value.
-        if self.machine.counts.hits & HIT_SAMPLE == 1:
-            self.timed_hit(began)
+        if self.machine.counts.hits & HIT_SAMPLE_MASK == 1:
+            self.record_hit_latency(started_ms)
         return Found(record.value, record.version, MESI_LETTER[line.state], True, record.expires_ms)
 
-    def timed_hit(self, began_ms: float) -> None:
+    def record_hit_latency(self, started_ms: float) -> None:
         """Record the latency of a hit that started at `started_ms`."""
-        self._metrics.hit_ms.observe(now_ms() - began_ms)
+        self._metrics.hit_ms.observe(now_ms() - started_ms)
 
     def begin(self, key: str, operation: Operation | None, listener: Listener) -> None:
         """Start a read or write, and report its response to `listener`."""
-        reason = self._refusal(1) or self._no_room_for(key, operation)
+        reason = self._rejection_reason(1) or self._write_block_reason(key, operation)
         if reason:
             listener.set_result(Unavailable(True, reason))
             return
         step = self.step()
         self._calls[self._cache.submit(step, key, operation)] = listener
-        self.carry_out(step)
+        self.execute(step)
 
     async def read(self, key: str) -> Found | Missing | Unavailable:
         """Read `key`, from its home if necessary."""
-        began = now_ms()
-        answer = await self._ask(key, None)
-        self._metrics.miss_ms.observe(now_ms() - began)
-        return _as_read(answer)
+        started_ms = now_ms()
+        response = await self._submit(key, None)
+        self._metrics.miss_ms.observe(now_ms() - started_ms)
+        return _as_read(response)
 
     async def change(
         self, key: str, operation: Operation, name: str | None = None
     ) -> WriteResult | Unavailable:
         """Apply `operation` to `key`. `name` is an optional idempotency key."""
-        began = now_ms()
+        started_ms = now_ms()
         if name is None:
-            answer = await self._ask(key, operation)
+            response = await self._submit(key, operation)
         else:
             try:
-                async with asyncio.timeout(NAMED_S):
-                    answer = await self._change_once(
+                async with asyncio.timeout(IDEMPOTENT_WRITE_TIMEOUT_S):
+                    response = await self._write_idempotently(
                         key, operation, IdempotencyKey.for_operation(name, key, operation)
                     )
             except TimeoutError:
-                answer = Unavailable(False, "The key's home is not responding")
-        self._metrics.write_ms.observe(now_ms() - began)
-        return _as_change(answer)
+                response = Unavailable(False, "The key's home is not responding")
+        self._metrics.write_ms.observe(now_ms() - started_ms)
+        return _as_change(response)
 
-    async def _change_once(self, key: str, operation: Operation, once: IdempotencyKey) -> Response:
+    async def _write_idempotently(
+        self, key: str, operation: Operation, once: IdempotencyKey
+    ) -> Response:
         """Claim the idempotency key at its own home, and then apply the write.
 
         The claim ensures that the idempotency key identifies only one write. The cache key's home
         ensures that this write is applied only once.
         """
-        claim = Claim(once.fingerprint.encode(), CLAIM_MS)
-        (answer,) = await self._ask_many(((CLAIM_PREFIX + once.name, claim),))
-        if not isinstance(answer, WriteResult):
+        claim = Claim(once.fingerprint.encode(), CLAIM_TTL_MS)
+        (response,) = await self._submit_many(((CLAIM_PREFIX + once.name, claim),))
+        if not isinstance(response, WriteResult):
             return Unavailable(True, "The home of the Idempotency-Key is not responding")
-        if answer.outcome.value != claim.value:
+        if response.outcome.value != claim.value:
             return WriteResult(REUSED)
-        (answer,) = await self._ask_many(((key, operation),), once)
-        if isinstance(answer, WriteResult) and answer.outcome == FULL:
+        (response,) = await self._submit_many(((key, operation),), once)
+        if isinstance(response, WriteResult) and response.outcome == FULL:
             return Unavailable(True, "The key's home has too many Idempotency-Keys")
-        return answer
+        return response
 
     async def read_many(self, keys: Sequence[str]) -> list[Found | Missing | Unavailable]:
         """Read several keys, with one round trip to each home."""
         found = [self.lookup(key) for key in keys]
-        began = now_ms()
-        wanted = [(key, None) for key, hit in zip(keys, found, strict=True) if hit is None]
-        answers = iter(await self._ask_many(wanted) if wanted else ())
-        self._metrics.miss_ms.observe(now_ms() - began)
-        return [hit or _as_read(next(answers)) for hit in found]
+        started_ms = now_ms()
+        misses = [(key, None) for key, hit in zip(keys, found, strict=True) if hit is None]
+        responses = iter(await self._submit_many(misses) if misses else ())
+        self._metrics.miss_ms.observe(now_ms() - started_ms)
+        return [hit or _as_read(next(responses)) for hit in found]
 
     async def change_many(
         self, changes: Sequence[tuple[str, Operation]]
     ) -> list[WriteResult | Unavailable]:
         """Apply several writes, with one round trip to each home."""
-        began = now_ms()
-        answers = await self._ask_many(changes)
-        self._metrics.write_ms.observe(now_ms() - began)
-        return [_as_change(answer) for answer in answers]
+        started_ms = now_ms()
+        responses = await self._submit_many(changes)
+        self._metrics.write_ms.observe(now_ms() - started_ms)
+        return [_as_change(response) for response in responses]
 
-    async def _ask(self, key: str, operation: Operation | None) -> Response:
+    async def _submit(self, key: str, operation: Operation | None) -> Response:
         future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self.begin(key, operation, future)
         return await future
 
-    async def _ask_many(
-        self, asked: Sequence[tuple[str, Operation | None]], once: IdempotencyKey | None = None
+    async def _submit_many(
+        self, requests: Sequence[tuple[str, Operation | None]], once: IdempotencyKey | None = None
     ) -> list[Response]:
         """Submit all requests in one step, so that each home receives them in one frame."""
-        reason = self._refusal(len(asked))
+        reason = self._rejection_reason(len(requests))
         if reason is not None:
-            return [Unavailable(True, reason)] * len(asked)
+            return [Unavailable(True, reason)] * len(requests)
         step, futures = self.step(), list[asyncio.Future[Response]]()
         loop = asyncio.get_running_loop()
-        for key, operation in asked:
+        for key, operation in requests:
             future: asyncio.Future[Response] = loop.create_future()
-            if why := self._no_room_for(key, operation):
+            if why := self._write_block_reason(key, operation):
                 future.set_result(Unavailable(True, why))
             else:
                 self._calls[self._cache.submit(step, key, operation, once)] = future
             futures.append(future)
-        self.carry_out(step)
+        self.execute(step)
         return [await future for future in futures]
 
     def watch(self, key: str) -> asyncio.Future[None]:
@@ -297,22 +308,22 @@ class Node:
             if not watchers:
                 del self._watchers[key]
 
-    def _refusal(self, calls: int) -> str | None:
+    def _rejection_reason(self, calls: int) -> str | None:
         if self._stopping:
             return "This node is stopping"
         if len(self._calls) + calls > MAX_CALLS:
             return "Too many requests in flight"
-        return self.membership.refusal() or self._members_differ()
+        return self.membership.rejection_reason() or self._conflict_reason()
 
-    def _no_room_for(self, key: str, operation: Operation | None) -> str:
+    def _write_block_reason(self, key: str, operation: Operation | None) -> str:
         """Return why a write must be rejected if this node is the key's home, or else ""."""
-        if operation is None or not (why := self._memory.write_block_reason):
+        if operation is None or not (reason := self._memory.write_block_reason):
             return ""
-        return why if self.machine.placement.home(key) == self._me else ""
+        return reason if self.machine.placement.home(key) == self._me else ""
 
-    async def lines(self, most: int, after: int) -> bytes:
+    async def lines(self, limit: int, after: int) -> bytes:
         """Return the body of `GET /lines`."""
-        return await self._inspection.lines(most, after)
+        return await self._inspection.lines(limit, after)
 
     async def directory(self, key: str) -> dict[str, object] | Unavailable:
         """Return the body of `GET /directory`."""
@@ -324,12 +335,15 @@ class Node:
 
     def metrics_json(self) -> dict[str, object]:
         """Return the body of `GET /metrics`."""
-        links, counted = self._link().links, self._metrics
-        counted.peer_frames_sent, counted.peer_messages_sent = (
+        links, counters = self._require_peers().links, self._metrics
+        counters.peer_frames_sent, counters.peer_messages_sent = (
             links.frames_sent,
             links.messages_sent,
         )
-        counted.peer_messages_dropped, counted.peers_connected = links.dropped, len(links.outgoing)
+        counters.peer_messages_dropped, counters.peers_connected = (
+            links.dropped,
+            len(links.outgoing),
+        )
         return self._inspection.metrics_json()
 
     def metrics_prometheus(self) -> bytes:
@@ -343,13 +357,13 @@ class Node:
 
     def members(self) -> dict[str, object]:
         """Return the body of `GET /members`."""
-        return self.membership.shown()
+        return self.membership.describe()
 
     async def change_members(
         self, kind: Literal["join", "leave"], url: str, *, lost: bool
     ) -> tuple[int, dict[str, object]]:
         """Handle a join or leave request, and return an HTTP status and body."""
-        return await self.membership.ask(kind, url, lost=lost)
+        return await self.membership.request_change(kind, url, lost=lost)
 
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
@@ -360,9 +374,9 @@ class Node:
         """Return the reason why the node is not ready, or None if it is."""
         if self._stopping:
             return "This node is stopping"
-        if refusal := self.membership.refusal():
-            return refusal
-        if not self._link().settled or self.membership.looking:
+        if reason := self.membership.rejection_reason():
+            return reason
+        if not self._require_peers().has_tried_all or self.membership.is_discovering:
             return "Looking for the other members"
         left_ms = self.machine.directory.grants_from_ms - now_ms()
         if left_ms > 0:
@@ -371,115 +385,117 @@ class Node:
             return "Connecting to the store"
         if self._memory.outage_reason:
             return f"The store is unavailable: {self._memory.outage_reason}"
-        return self._members_differ()
+        return self._conflict_reason()
 
     def warnings(self) -> Sequence[str]:
         """Return descriptions of problems that do not prevent the node from serving."""
         return self._memory.warnings
 
-    def _members_differ(self) -> str | None:
-        if not self.differ:
+    def _conflict_reason(self) -> str | None:
+        if not self.conflicts:
             return None
-        seen = now_ms() - MEMBERS_DIFFER_S * 1000
-        for reason in [reason for reason, at in self.differ.items() if at <= seen]:
-            del self.differ[reason]
-        return ", ".join(sorted(self.differ)).replace(f", {OTHER_PEERS}", ",") or None
+        cutoff_ms = now_ms() - CONFLICT_TTL_S * 1000
+        for reason in [
+            reason for reason, seen_ms in self.conflicts.items() if seen_ms <= cutoff_ms
+        ]:
+            del self.conflicts[reason]
+        return ", ".join(sorted(self.conflicts)).replace(f", {PEERS_MISMATCH}", ",") or None
 
     # --- Peer callbacks ---
 
-    def on_batch(self, hello: Hello, messages: Sequence[Wire]) -> None:
+    def on_batch(self, hello: Hello, messages: Sequence[WireMessage]) -> None:
         """Dispatch a batch of messages from one peer, and execute the resulting step."""
         self._ids[hello.name] = hello.node_id
-        step, unmet = self.step(), self.membership.may_know_more(hello.name)
+        step, unverified = self.step(), self.membership.may_reveal_disk_loss(hello.name)
         self.machine.directory.write_block_reason = self._memory.write_block_reason
         for message in messages:
             match message:
-                case Anew(incarnation):
+                case NewIncarnation(incarnation):
                     hello.incarnation = incarnation
-                case AskChange():
-                    self.membership.on_ask(hello.name, message)
-                case TellChange():
-                    self.membership.on_tell(message)
-                case AskEntry():
-                    self._inspection.on_ask(hello.name, message)
-                case TellEntry():
-                    self._inspection.on_tell(message)
+                case MembershipRequest():
+                    self.membership.on_request(hello.name, message)
+                case MembershipResponse():
+                    self.membership.on_response(message)
+                case EntryRequest():
+                    self._inspection.on_request(hello.name, message)
+                case EntryResponse():
+                    self._inspection.on_response(message)
                 case Watch():
                     self._cluster_view.on_watch(hello.name)
-                case Seen():
-                    self._cluster_view.on_seen(hello.name, message)
-                case AskLines():
-                    self._cluster_view.on_ask(hello.name, message)
-                case TellLines():
-                    self._cluster_view.on_tell(message)
-                case GetS() | GetM() | Recalled() if unmet:
+                case Activity():
+                    self._cluster_view.on_activity(hello.name, message)
+                case LinesRequest():
+                    self._cluster_view.on_request(hello.name, message)
+                case LinesResponse():
+                    self._cluster_view.on_response(message)
+                case GetS() | GetM() | Recalled() if unverified:
                     pass  # Drop it. This peer may yet reveal that we have lost a disk.
                 case MemberList(members):
-                    self.membership.on_list(hello, members)
+                    self.membership.on_member_list(hello, members)
                     self.machine.receive(step, hello.name, hello.incarnation, message)
                 case _:
                     self.machine.receive(step, hello.name, hello.incarnation, message)
-        self.carry_out(step)
+        self.execute(step)
 
     def on_up(self, hello: Hello) -> None:
         """Handle a new connection to a peer."""
         self._ids[hello.name] = hello.node_id
-        self.differ.clear()
+        self.conflicts.clear()
         self._events.publish("peer_up", url=hello.at, id=hello.node_id)
         step = self.step()
         self._cache.mark_home_reachable(hello.name)
         self.membership.on_up(hello)
         self.machine.receive(step, hello.name, hello.incarnation, CoreHello())
-        self.carry_out(step)
+        self.execute(step)
 
     def on_down(self, name: str) -> None:
         """Publish the loss of a connection."""
-        self._events.publish("peer_down", url=self._link().places.get(name, name))
+        self._events.publish("peer_down", url=self._require_peers().addresses.get(name, name))
 
-    def on_out_of_reach(self, url: str, why: str) -> None:
+    def on_unreachable(self, url: str, reason: str) -> None:
         """Fail the calls that need an unreachable member."""
         step = self.step()
-        self._cache.mark_home_unreachable(step, url, why)
-        self.carry_out(step)
+        self._cache.mark_home_unreachable(step, url, reason)
+        self.execute(step)
 
-    def on_in_reach(self, name: str) -> None:
+    def on_reachable(self, name: str) -> None:
         """Resume sending requests to a member."""
         self._cache.mark_home_reachable(name)
 
-    def on_moved(self, name: str, at: str) -> None:
+    def on_moved(self, name: str, url: str) -> None:
         """Store a member's new address."""
-        self.membership.on_moved(name, at)
+        self.membership.on_moved(name, url)
 
     def on_conflict(self, reason: str) -> None:
         """Stop serving while `reason` is reported, because our keys may have a second home."""
-        self.differ[reason] = now_ms()
+        self.conflicts[reason] = now_ms()
 
     def latest_epoch(self, name: str) -> int:
         """Return the latest known epoch of a member, or 0."""
         return self.machine.incarnations.get(name, 0)
 
-    def on_other_members(self, url: str) -> None:
+    def on_cluster_mismatch(self, url: str) -> None:
         """Handle a node that was started with a different member list.
 
         A node that has connected to its peers before keeps serving, because the other node must be
         the misconfigured one. If neither node has, they cannot tell which list is right, and both
         stop.
         """
-        if not self._link().met and len(self.machine.placement.members) > 1:
-            self.on_conflict(f"{OTHER_PEERS} {url}")
+        if not self._require_peers().known_peers and len(self.machine.placement.members) > 1:
+            self.on_conflict(f"{PEERS_MISMATCH} {url}")
 
     # --- Storage callbacks ---
 
-    def _settled(self) -> None:
-        for step in self._commit_queue.committed(self._memory.committed):
+    def _on_committed(self) -> None:
+        for step in self._commit_queue.pop_committed(self._memory.committed):
             self._release(step)
 
-    def _loaded(self, records: Iterable[tuple[str, LoadResult]]) -> None:
+    def _on_loaded(self, records: Iterable[tuple[str, LoadResult]]) -> None:
         step = self.step()
-        self._take_in(step, records)
-        self.carry_out(step)
+        self._deliver_records(step, records)
+        self.execute(step)
 
-    def _take_in(self, step: Step, records: Iterable[tuple[str, LoadResult]]) -> None:
+    def _deliver_records(self, step: Step, records: Iterable[tuple[str, LoadResult]]) -> None:
         for key, record in records:
             if isinstance(record, StoreUnavailableError):
                 self._metrics.store_failures += 1
@@ -487,15 +503,15 @@ class Node:
             else:
                 self.machine.loaded(step, key, record)
 
-    def _leases_over(self) -> None:
+    def _on_leases_expired(self) -> None:
         log.info("leases from before the restart have expired: granting copies again")
         if self._timer is not None:  # `_tick` drops the only reference to the timer.
             self._timer.cancel()
         self._tick()
         task = asyncio.ensure_future(self._memory.reset_longest_lease())
-        task.add_done_callback(self._check_done)
+        task.add_done_callback(self._halt_on_error)
 
-    def _check_done(self, task: asyncio.Future[None]) -> None:
+    def _halt_on_error(self, task: asyncio.Future[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
             log.error("cannot write to the data directory: %s", task.exception())
             self.halt()
@@ -506,7 +522,7 @@ class Node:
         """Create an empty step at the current time."""
         return Step(now_ms(), time.time() * 1000)
 
-    def carry_out(self, step: Step) -> None:
+    def execute(self, step: Step) -> None:
         """Append the step's log entries, and release its other effects once they are durable."""
         if step.log:
             try:
@@ -516,118 +532,120 @@ class Node:
                 self.halt()
                 return
         else:
-            position = self._commit_queue.last  # It may reveal an earlier, uncommitted write.
+            position = (
+                self._commit_queue.last_position
+            )  # It may reveal an earlier, uncommitted write.
         if position <= self._memory.committed:
             self._release(step)
             return
-        self._answer(tellable(step))
+        self._respond(take_failures(step))
         if self._memory.is_stalled:  # The stall may be long, and reads must continue.
-            self._overtake(position, step)
+            self._release_around_stall(position, step)
             return
         if not self._commit_queue.add(position, step):
-            self._answer(instead(step))
+            self._respond(fail_responses(step))
             self._load(step)
-        elif self._hurry is None:
+        elif self._overdue_timer is None:
             loop = asyncio.get_running_loop()
-            self._hurry = loop.call_later(PATIENCE_MS / 1000, self._hurry_up)
-        self._arm()
+            self._overdue_timer = loop.call_later(COMMIT_TIMEOUT_MS / 1000, self._fail_overdue)
+        self._schedule_tick()
 
-    def _overtake(self, position: int, step: Step) -> None:
-        ahead = self._commit_queue.overtaking(step)
+    def _release_around_stall(self, position: int, step: Step) -> None:
+        independent = self._commit_queue.split_independent(step)
         if step.log or step.send or step.adopt is not None or step.hand_over or step.take_over:
             self._commit_queue.add(position, step)
-        self._release(ahead)
+        self._release(independent)
 
-    def _hurry_up(self) -> None:
+    def _fail_overdue(self) -> None:
         """Fail calls that are stuck behind the log, so that each gets a response within 5 s."""
-        self._hurry = None
-        self._answer(self._commit_queue.overdue(now_ms()))
+        self._overdue_timer = None
+        self._respond(self._commit_queue.take_overdue(now_ms()))
         if len(self._commit_queue):
-            self._hurry = asyncio.get_running_loop().call_later(0.1, self._hurry_up)
+            self._overdue_timer = asyncio.get_running_loop().call_later(0.1, self._fail_overdue)
 
     def _release(self, step: Step) -> None:
-        if self._narrator.explains:
+        if self._transition_log.explains:
             for target, message in step.send:
-                self._narrator.sent(target, message)
+                self._transition_log.log_message(target, message)
         for target, message in step.send:
             if target == self._me:
-                self._own.append(message)
+                self._loopback.append(message)
             else:
-                self._link().send(target, message)
-        self._answer(step.responses)
+                self._require_peers().send(target, message)
+        self._respond(step.responses)
         if step.transitions:
             self._wake_watchers(step.transitions)
             # Log the transitions after this iteration's messages have been sent.
-            asyncio.get_running_loop().call_soon(self._narrate, step.transitions)
+            asyncio.get_running_loop().call_soon(self._log_transitions, step.transitions)
         self._load(step)
         if step.adopt is not None or step.hand_over or step.take_over:
-            self.membership.carry_out(step)
-        self._run_own()
+            self.membership.execute(step)
+        self._drain_loopback()
 
-    def _wake_watchers(self, notes: Sequence[Transition]) -> None:
+    def _wake_watchers(self, transitions: Sequence[Transition]) -> None:
         if self._watchers:
-            for note in notes:
-                for watcher in self._watchers.pop(note.key, ()):
+            for transition in transitions:
+                for watcher in self._watchers.pop(transition.key, ()):
                     if not watcher.done():
                         watcher.set_result(None)
 
-    def _narrate(self, notes: Sequence[Transition]) -> None:
-        self._cluster_view.note(notes)
-        for note in notes:
-            if not note.key.startswith(RESERVED_PREFIX):
-                self._narrator.tell(note)
+    def _log_transitions(self, transitions: Sequence[Transition]) -> None:
+        self._cluster_view.record(transitions)
+        for transition in transitions:
+            if not transition.key.startswith(RESERVED_PREFIX):
+                self._transition_log.log_transition(transition)
 
-    def _answer(self, answers: Iterable[tuple[int, Response]]) -> None:
-        for token, answer in answers:
+    def _respond(self, responses: Iterable[tuple[int, Response]]) -> None:
+        for token, response in responses:
             listener = self._calls.pop(token, None)
             if listener is not None and not listener.done():
-                listener.set_result(answer)
+                listener.set_result(response)
         if self._drained is not None and not self._calls and not self._drained.done():
             self._drained.set_result(None)
 
     def _load(self, step: Step) -> None:
         if step.load:
-            self._ready_records.extend(self._memory.load(self.membership.load(step.load)))
+            self._ready_records.extend(self._memory.load(self.membership.route_loads(step.load)))
 
     # --- Interface for MembershipChanges ---
 
-    def load_here(self, keys: Sequence[str]) -> None:
+    def load_locally(self, keys: Sequence[str]) -> None:
         """Load `keys` from this node's own main memory."""
         self._ready_records.extend(self._memory.load(keys))
-        self._run_own()
+        self._drain_loopback()
 
-    def forget_what_waits(self) -> None:
+    def discard_unsent(self) -> None:
         """Discard all messages and loads that are still queued."""
-        self._commit_queue.forget()
-        self._own.clear()
+        self._commit_queue.discard_messages()
+        self._loopback.clear()
         self._ready_records.clear()
 
-    def _run_own(self) -> None:
+    def _drain_loopback(self) -> None:
         """Feed this member's messages to itself, and any loaded records, back into the core."""
-        if self._running_own:
+        if self._draining_loopback:
             return  # A caller further up the stack is already draining.
-        self._running_own = True
+        self._draining_loopback = True
         try:
-            while self._own or self._ready_records:
+            while self._loopback or self._ready_records:
                 step = self.step()
-                own, self._own = self._own, []
+                messages, self._loopback = self._loopback, []
                 self.machine.directory.write_block_reason = self._memory.write_block_reason
-                for message in own:
+                for message in messages:
                     self.machine.receive(step, self._me, self.machine.epoch, message)
                 records, self._ready_records = self._ready_records, []
-                self._take_in(step, records)
-                self.carry_out(step)
+                self._deliver_records(step, records)
+                self.execute(step)
         finally:
-            self._running_own = False
-        self._arm()
+            self._draining_loopback = False
+        self._schedule_tick()
 
-    def _arm(self) -> None:
+    def _schedule_tick(self) -> None:
         at_ms = self.machine.next_tick_ms()
         if at_ms < self._timer_at_ms:
             if self._timer is not None:
                 self._timer.cancel()
             # No timer needs millisecond precision, and a busy node always has one due.
-            delay_s = max(TICK_S, (at_ms - now_ms()) / 1000)
+            delay_s = max(MIN_TICK_S, (at_ms - now_ms()) / 1000)
             self._timer_at_ms = at_ms
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._tick)
 
@@ -635,12 +653,12 @@ class Node:
         self._timer, self._timer_at_ms = None, float("inf")
         step = self.step()
         self.machine.tick(step)
-        self.carry_out(step)
+        self.execute(step)
 
     def halt(self) -> None:
         """Stop immediately, as in a crash, because durability can no longer be guaranteed."""
         self._stopping = True
-        self._halted()
+        self._on_halt()
 
     # --- Shutdown ---
 
@@ -655,9 +673,9 @@ class Node:
             self._drained = asyncio.get_running_loop().create_future()
             await asyncio.wait((self._drained,), timeout=1.0)
         step = self.step()
-        self.machine.leave(step, HAND_OVER)
-        self.carry_out(step)
-        await self._fall_silent()
+        self.machine.leave(step, MAX_EVICTIONS_AT_STOP)
+        self.execute(step)
+        await self._stop_activity()
         earlier_leases_over = now_ms() >= self.machine.directory.grants_from_ms
         self.machine.directory.pause_grants()
         if earlier_leases_over and not self.machine.directory.has_remote_copies():
@@ -669,13 +687,13 @@ class Node:
 
         The log is closed next, and an embedding program's event loop may keep running after that.
         """
-        await self._fall_silent()
+        await self._stop_activity()
         await self._memory.cancel_tasks()
 
-    async def _fall_silent(self) -> None:
+    async def _stop_activity(self) -> None:
         stopping = Unavailable(False, "This node is stopping")
-        self._answer([(token, stopping) for token in self._calls])
-        for timer in (self._timer, self._hurry):
+        self._respond([(token, stopping) for token in self._calls])
+        for timer in (self._timer, self._overdue_timer):
             if timer is not None:
                 timer.cancel()
         self._timer_at_ms = float("-inf")
@@ -684,19 +702,19 @@ class Node:
     def _name(self, url: str) -> str:
         return self._ids.get(url, url)
 
-    def _link(self) -> Peers:
+    def _require_peers(self) -> Peers:
         if self._peers is None:
             raise RuntimeError("call start() first")
         return self._peers
 
 
-def _as_read(answer: Response) -> Found | Missing | Unavailable:
-    if isinstance(answer, WriteResult):
+def _as_read(response: Response) -> Found | Missing | Unavailable:
+    if isinstance(response, WriteResult):
         raise TypeError("received a write result for a read")
-    return answer
+    return response
 
 
-def _as_change(answer: Response) -> WriteResult | Unavailable:
-    if isinstance(answer, Found | Missing):
+def _as_change(response: Response) -> WriteResult | Unavailable:
+    if isinstance(response, Found | Missing):
         raise TypeError("received a read result for a write")
-    return answer
+    return response

@@ -8,38 +8,38 @@ from contextlib import contextmanager
 from itertools import count
 from typing import Generic, TypeVar
 
-ROWS_A_TURN = 1_000
+ROWS_PER_ITERATION = 1_000
 
 T = TypeVar("T")
 
 
-class Replies(Generic[T]):
+class PendingReplies(Generic[T]):
     """Futures for the replies to requests sent to other members, indexed by request ID."""
 
     def __init__(self) -> None:
         self._waiting: dict[int, asyncio.Future[T]] = {}
-        self._numbers = count(1)
+        self._request_ids = count(1)
 
     @contextmanager
     def expect(self) -> Iterator[tuple[int, asyncio.Future[T]]]:
         """Yield a new request ID and a future for its reply, which may never arrive."""
-        number = next(self._numbers)
-        self._waiting[number] = asyncio.get_running_loop().create_future()
+        request_id = next(self._request_ids)
+        self._waiting[request_id] = asyncio.get_running_loop().create_future()
         try:
-            yield number, self._waiting[number]
+            yield request_id, self._waiting[request_id]
         finally:
-            del self._waiting[number]
+            del self._waiting[request_id]
 
-    def arrived(self, number: int, answer: T) -> None:
+    def resolve(self, request_id: int, reply: T) -> None:
         """Deliver `reply` if its request is still waiting."""
-        future = self._waiting.get(number)
+        future = self._waiting.get(request_id)
         if future is not None and not future.done():
-            future.set_result(answer)
+            future.set_result(reply)
 
 
-async def in_turns(rows: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+async def in_chunks(rows: Sequence[T]) -> AsyncIterator[Sequence[T]]:
     """Yield `rows` in chunks, and let the event loop serve clients in between."""
-    for start in range(0, len(rows), ROWS_A_TURN):
+    for start in range(0, len(rows), ROWS_PER_ITERATION):
         if start:
             await asyncio.sleep(0)
-        yield rows[start : start + ROWS_A_TURN]
+        yield rows[start : start + ROWS_PER_ITERATION]

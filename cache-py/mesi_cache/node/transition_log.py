@@ -14,7 +14,7 @@ from mesi_cache.vendor.nodekit.observability.explain import Explainer
 TRANSITIONS_PER_S = 50
 
 # The events that are logged, and their labels.
-_WORDS = {
+_LABELS = {
     "inv": "INVALIDATE",
     "fetch_drop": "INVALIDATE",
     "refused": "INVALIDATE",
@@ -30,7 +30,7 @@ _WORDS = {
 }
 
 
-class Narrator:
+class TransitionLogger:
     """A logger for lines such as `INVALIDATE key=city S->I from=nodeA`.
 
     It writes at most `TRANSITIONS_PER_S` lines per second, so that logging cannot slow down a busy
@@ -55,33 +55,41 @@ class Narrator:
         self._level = level
         self._name = name
         self._log = logging.getLogger("mesi_cache.transitions")
-        self._lecture = Explainer(self._log, publish)
-        self.explains = self._lecture.enabled
+        self._explainer = Explainer(self._log, publish)
+        self.explains = self._explainer.enabled
         self._window_s = 0.0
-        self._left = 0
+        self._remaining = 0
         self._skipped = 0
 
-    def tell(self, note: Transition) -> None:
+    def log_transition(self, transition: Transition) -> None:
         """Publish and log one transition, unless it is an internal one."""
-        word = _WORDS.get(note.event)
-        if word is None and note.event == "store" and note.before == "S":
-            word = "UPGRADE"
-        if word is None:
+        label = _LABELS.get(transition.event)
+        if label is None and transition.event == "store" and transition.before == "S":
+            label = "UPGRADE"
+        if label is None:
             return
-        self._publish("transition", word=word, key=note.key, before=note.before, after=note.after)
+        self._publish(
+            "transition",
+            word=label,
+            key=transition.key,
+            before=transition.before,
+            after=transition.after,
+        )
         if self.explains:
-            if (text := explain.transition(note)) is not None:
-                self._lecture.step(f"{text} ({word})")
+            if (text := explain.transition(transition)) is not None:
+                self._explainer.step(f"{text} ({label})")
         elif self._may_log():
-            came = f" from={note.origin}" if note.origin else ""
-            before = explain.letter(note.before)
-            after = "M" if word == "UPGRADE" else explain.letter(note.after)
-            self._log.log(self._level, "%s key=%s %s->%s%s", word, note.key, before, after, came)
+            origin = f" from={transition.origin}" if transition.origin else ""
+            before = explain.letter(transition.before)
+            after = "M" if label == "UPGRADE" else explain.letter(transition.after)
+            self._log.log(
+                self._level, "%s key=%s %s->%s%s", label, transition.key, before, after, origin
+            )
 
-    def sent(self, member: str, message: Message) -> None:
+    def log_message(self, member: str, message: Message) -> None:
         """Explain an outgoing message. This is used only at the `lecture` log level."""
         if (text := explain.message(member, message, self._name)) is not None:
-            self._lecture.step(text)
+            self._explainer.step(text)
 
     def _may_log(self) -> bool:
         if not self._log.isEnabledFor(self._level):
@@ -90,9 +98,9 @@ class Narrator:
         if now_s >= self._window_s + 1:
             if self._skipped:
                 self._log.log(self._level, "… and %d more transitions", self._skipped)
-            self._window_s, self._left, self._skipped = now_s, TRANSITIONS_PER_S, 0
-        if self._left <= 0:
+            self._window_s, self._remaining, self._skipped = now_s, TRANSITIONS_PER_S, 0
+        if self._remaining <= 0:
             self._skipped += 1
             return False
-        self._left -= 1
+        self._remaining -= 1
         return True

@@ -32,20 +32,20 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     me: str
     cluster: str  # Fingerprint of the initial members. Empty until the node has joined.
     version: int
-    places: dict[str, str] = msgspec.field(name="places")  # Member name -> most recent URL.
+    addresses: dict[str, str] = msgspec.field(name="places")  # Member name -> most recent URL.
     joined_at: dict[str, str]  # Member name -> URL in the agreed list.
-    before: list[str] = msgspec.field(name="before", default_factory=list)
+    previous: list[str] = msgspec.field(name="before", default_factory=list)
     lost: list[str] = []
-    taken: list[str] = msgspec.field(
+    received_from: list[str] = msgspec.field(
         name="taken", default_factory=list
     )  # Old homes that have finished their handover under this list.
     # Every peer that has connected -> its incarnation at the first connection.
-    met: dict[str, int] = msgspec.field(name="met", default_factory=dict)
+    known_peers: dict[str, int] = msgspec.field(name="met", default_factory=dict)
 
     def with_members(self, members: Members, cluster: str) -> StoredMembership:
         """Return a copy that contains the next member list."""
         joined_at = dict(members.addresses)
-        addresses = {name: self.places.get(name, url) for name, url in joined_at.items()}
+        addresses = {name: self.addresses.get(name, url) for name, url in joined_at.items()}
         return StoredMembership(
             self.me,
             cluster,
@@ -55,7 +55,7 @@ class StoredMembership(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             list(members.previous),
             list(members.lost),
             [],
-            self.met,
+            self.known_peers,
         )
 
 
@@ -89,7 +89,7 @@ class MembersFile:
             return members_file
         except (OSError, msgspec.MsgspecError) as e:
             raise ConfigError(f"{path} is not readable: {e}") from e
-        if state.cluster and me not in (*state.joined_at, *state.before):
+        if state.cluster and me not in (*state.joined_at, *state.previous):
             raise ConfigError(
                 f"{config.data_dir} belongs to a node that has left the cluster: empty it and "
                 "start with --join"
@@ -105,7 +105,7 @@ class MembersFile:
         return Members(
             state.version,
             tuple(sorted(state.joined_at.items())),
-            tuple(state.before),
+            tuple(state.previous),
             tuple(state.lost),
         )
 
@@ -122,7 +122,12 @@ class MembersFile:
         """
         state = self.state
         names = {state.me, *config.peers}
-        if state.met or not config.peers or names == {*state.joined_at} or not state.cluster:
+        if (
+            state.known_peers
+            or not config.peers
+            or names == {*state.joined_at}
+            or not state.cluster
+        ):
             return
         log.warning("no peer has connected under the stored member list: replacing it with --peers")
         joined_at = {name: name for name in sorted(names)}

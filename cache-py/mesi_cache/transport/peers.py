@@ -14,18 +14,20 @@ from typing import Protocol
 
 import msgspec
 
-from mesi_cache.transport.wire import Anew, Wire
+from mesi_cache.transport.wire import NewIncarnation, WireMessage
 from mesi_cache.vendor.nodekit.peers.connections import Link, PeerLinks
 
 LINK_PATH = "/peer/link"
 # Peers match on these rejection texts, so they are part of the protocol and must not change.
-OTHER_MEMBERS = "was started with other --peers than this node"
-TAKEN = "is another process, at"
-BEHIND = "has a new data directory and a clock that is behind: set the clock, and restart it"
-PROTOCOL = (1, 2)  # Versions of the peer protocol that this node supports.
-WATCHES = 2  # The first version that has the dashboard's messages.
+REJECT_OTHER_CLUSTER = "was started with other --peers than this node"
+REJECT_DUPLICATE = "is another process, at"
+REJECT_CLOCK_BEHIND = (
+    "has a new data directory and a clock that is behind: set the clock, and restart it"
+)
+PROTOCOL_VERSIONS = (1, 2)  # Versions of the peer protocol that this node supports.
+MIN_DASHBOARD_VERSION = 2  # The first version that has the dashboard's messages.
 
-PeerLink = Link[str, "Hello", Wire]
+PeerLink = Link[str, "Hello", WireMessage]
 
 
 class Hello(msgspec.Struct):
@@ -42,10 +44,10 @@ class Hello(msgspec.Struct):
     known: bool = False  # In a response: the sender knows an earlier incarnation of the receiver.
 
 
-class Node(Protocol):
+class PeerListener(Protocol):
     """The callbacks through which `Peers` reports to the node."""
 
-    def on_batch(self, hello: Hello, messages: Sequence[Wire]) -> None:
+    def on_batch(self, hello: Hello, messages: Sequence[WireMessage]) -> None:
         """Handle messages from a peer."""
 
     def on_up(self, hello: Hello) -> None:
@@ -54,16 +56,16 @@ class Node(Protocol):
     def on_down(self, name: str) -> None:
         """Handle the loss of an outgoing connection."""
 
-    def on_out_of_reach(self, name: str, why: str) -> None:
+    def on_unreachable(self, name: str, reason: str) -> None:
         """Handle a failure to connect. It lasts until `on_reachable` or `on_up` is called."""
 
-    def on_in_reach(self, name: str) -> None:
+    def on_reachable(self, name: str) -> None:
         """Handle an incoming connection from a member that was unreachable."""
 
-    def on_moved(self, name: str, at: str) -> None:
+    def on_moved(self, name: str, url: str) -> None:
         """Handle a change of a member's address."""
 
-    def on_other_members(self, name: str) -> None:
+    def on_cluster_mismatch(self, name: str) -> None:
         """Handle a node that was started with a different member list."""
 
     def on_conflict(self, reason: str) -> None:
@@ -79,7 +81,7 @@ class Peers:
     def __init__(
         self,
         me: Hello,
-        node: Node,
+        listener: PeerListener,
         secret: bytes | None,
         client_ssl: ssl.SSLContext | None,
         *,
@@ -88,35 +90,35 @@ class Peers:
         self.me = me
         self.client_ssl = client_ssl
         # Every peer that has ever connected -> its first incarnation.
-        self.met: dict[str, int] = {}
-        self.places: dict[str, str] = {}
-        self.looked_around = asyncio.Event()  # Set once every member has been dialed.
-        self.on_out_of_reach: Callable[[str, str], None] = node.on_out_of_reach
-        self.links: PeerLinks[str, Hello, Wire] = PeerLinks(
+        self.known_peers: dict[str, int] = {}
+        self.addresses: dict[str, str] = {}
+        self.all_dialed = asyncio.Event()  # Set once every member has been dialed.
+        self.on_unreachable: Callable[[str, str], None] = listener.on_unreachable
+        self.links: PeerLinks[str, Hello, WireMessage] = PeerLinks(
             "mesi-cache",
             me,
             path=LINK_PATH,
-            message_type=Wire,
+            message_type=WireMessage,
             key_of=lambda hello: hello.name,
-            admit=lambda hello, _: self._refusal(hello),
-            on_batch=self._batch,
-            on_up=self._up,
-            on_down=self._down,
-            on_rejected=self._refused,
-            on_connect_failed=self._missing,
+            admit=lambda hello, _: self._rejection_reason(hello),
+            on_batch=self._on_batch,
+            on_up=self._on_up,
+            on_down=self._on_down,
+            on_rejected=self._on_rejected,
+            on_connect_failed=self._on_connect_failed,
             secret=secret,
             client_ssl=client_ssl,
-            versions=PROTOCOL,
+            versions=PROTOCOL_VERSIONS,
             slow_motion=slow_motion,
         )
-        self._node = node
-        self._fixed: Mapping[str, str] = {}
+        self._listener = listener
+        self._proxied: Mapping[str, str] = {}
         self._hints: Sequence[str] = ()
         self._untried: set[str] = set()
-        self._out_of_reach: dict[str, str] = {}
+        self._unreachable: dict[str, str] = {}
 
     def connect(
-        self, places: Mapping[str, str], fixed: Mapping[str, str], hints: Collection[str]
+        self, addresses: Mapping[str, str], proxied: Mapping[str, str], hints: Collection[str]
     ) -> None:
         """Set the other members, connect to them, and reject connections from anyone else.
 
@@ -125,30 +127,33 @@ class Peers:
             proxied: The proxy URLs of members that are reached through a proxy.
             hints: Additional URLs at which to look for members that have moved.
         """
-        self._untried |= {*places} - {*self.places}
-        self._untried &= {*places}
-        self.places, self._fixed = dict(places), fixed
+        self._untried |= {*addresses} - {*self.addresses}
+        self._untried &= {*addresses}
+        self.addresses, self._proxied = dict(addresses), proxied
         for name, link in self.links.incoming.items():  # These may predate the member list.
-            if places.get(name, link.hello.at) != link.hello.at and name not in fixed:
-                self._moved(name, link.hello.at)
-        self._hints = [url for url in dict.fromkeys(hints) if url not in places.values()]
+            if addresses.get(name, link.hello.at) != link.hello.at and name not in proxied:
+                self._record_move(name, link.hello.at)
+        self._hints = [url for url in dict.fromkeys(hints) if url not in addresses.values()]
         self._dial()
-        self._note_tried("")
+        self._mark_tried("")
 
     def _dial(self) -> None:
         self.links.connect(
-            {name: self._fixed.get(name) or [at, *self._hints] for name, at in self.places.items()}
+            {
+                name: self._proxied.get(name) or [url, *self._hints]
+                for name, url in self.addresses.items()
+            }
         )
 
-    def send(self, name: str, message: Wire) -> None:
+    def send(self, name: str, message: WireMessage) -> None:
         """Send `message`, or drop it if the connection is down or congested. The core retries."""
         self.links.send(name, message)
 
-    def begin_again(self, incarnation: int) -> None:
+    def set_incarnation(self, incarnation: int) -> None:
         """Announce a new incarnation on all open connections and in future handshakes."""
         self.me.incarnation = incarnation
         for name in self.links.outgoing:
-            self.links.send(name, Anew(incarnation))
+            self.links.send(name, NewIncarnation(incarnation))
 
     @property
     def connected(self) -> frozenset[str]:
@@ -158,80 +163,86 @@ class Peers:
     @property
     def watchable(self) -> list[str]:
         """The connected members whose protocol version supports the dashboard's messages."""
-        return [name for name, link in self.links.outgoing.items() if link.version >= WATCHES]
+        return [
+            name
+            for name, link in self.links.outgoing.items()
+            if link.version >= MIN_DASHBOARD_VERSION
+        ]
 
     @property
-    def settled(self) -> bool:
+    def has_tried_all(self) -> bool:
         """Whether every member has been dialed at least once."""
         return not self._untried
 
     # --- Admission ---
 
-    def _refusal(self, hello: Hello) -> str | None:
+    def _rejection_reason(self, hello: Hello) -> str | None:
         """Return the reason to reject `hello`, or None. Also set `me.known` for the response."""
-        self.me.known = self.met.get(hello.name, hello.incarnation) < hello.incarnation
+        self.me.known = self.known_peers.get(hello.name, hello.incarnation) < hello.incarnation
         if not self.me.cluster and hello.cluster:
             return None  # This node is joining, so it accepts any cluster.
         if hello.cluster and hello.cluster != self.me.cluster:
-            self._node.on_other_members(hello.name)
-            return f"{hello.at} {OTHER_MEMBERS} ({self.me.at})"
-        if hello.name not in self.places:
+            self._listener.on_cluster_mismatch(hello.name)
+            return f"{hello.at} {REJECT_OTHER_CLUSTER} ({self.me.at})"
+        if hello.name not in self.addresses:
             # A node that knows no peers may have lost its disk, and with it the member list that
             # includes this peer.
-            return None if hello.cluster and not self.met else f"{hello.at} is not a member"
-        place = self.places[hello.name]
-        if hello.name in self._fixed or hello.at == place:
-            latest = max(self.met.get(hello.name, 0), self._node.latest_epoch(hello.name))
-            return f"{hello.node_id} {BEHIND}" if hello.incarnation < latest else None
+            return None if hello.cluster and not self.known_peers else f"{hello.at} is not a member"
+        address = self.addresses[hello.name]
+        if hello.name in self._proxied or hello.at == address:
+            latest = max(
+                self.known_peers.get(hello.name, 0), self._listener.latest_epoch(hello.name)
+            )
+            return f"{hello.node_id} {REJECT_CLOCK_BEHIND}" if hello.incarnation < latest else None
         if hello.name in self.links.outgoing:  # Probably started from a copied data directory.
-            return f"{hello.node_id} {TAKEN} {place}"
-        self._moved(hello.name, hello.at)
+            return f"{hello.node_id} {REJECT_DUPLICATE} {address}"
+        self._record_move(hello.name, hello.at)
         return None
 
-    def _moved(self, name: str, at: str) -> None:
-        self.places[name] = at
-        self._node.on_moved(name, at)
+    def _record_move(self, name: str, url: str) -> None:
+        self.addresses[name] = url
+        self._listener.on_moved(name, url)
         asyncio.get_running_loop().call_soon(self._dial)  # Not during the handshake.
 
     # --- Connection callbacks ---
 
-    def _batch(self, link: PeerLink, messages: Sequence[Wire]) -> None:
-        self._node.on_batch(link.hello, messages)
+    def _on_batch(self, link: PeerLink, messages: Sequence[WireMessage]) -> None:
+        self._listener.on_batch(link.hello, messages)
 
-    def _up(self, link: PeerLink) -> None:
+    def _on_up(self, link: PeerLink) -> None:
         name = link.key
         if not link.is_outgoing:
             # An incoming connection shows that the peer is running.
-            if self._out_of_reach.pop(name, None) is not None:
-                self._node.on_in_reach(name)
+            if self._unreachable.pop(name, None) is not None:
+                self._listener.on_reachable(name)
             return
-        self._note_tried(name)
-        self._out_of_reach.pop(name, None)
-        self._node.on_up(link.hello)
+        self._mark_tried(name)
+        self._unreachable.pop(name, None)
+        self._listener.on_up(link.hello)
 
-    def _down(self, link: PeerLink) -> None:
+    def _on_down(self, link: PeerLink) -> None:
         if link.is_outgoing:
-            self._node.on_down(link.key)
+            self._listener.on_down(link.key)
 
-    def _refused(self, name: str, reason: str) -> None:
-        if TAKEN in reason:
-            at = reason.rpartition(" ")[2]
-            self._node.on_conflict(
-                f"{self.me.node_id} is already running at {at}: this is a copy of its data"
+    def _on_rejected(self, name: str, reason: str) -> None:
+        if REJECT_DUPLICATE in reason:
+            url = reason.rpartition(" ")[2]
+            self._listener.on_conflict(
+                f"{self.me.node_id} is already running at {url}: this is a copy of its data"
             )
-        elif reason == f"{self.me.node_id} {BEHIND}" and name not in self.met:
-            self._node.on_conflict(reason)
-        elif OTHER_MEMBERS in reason:
-            self._node.on_other_members(name)
+        elif reason == f"{self.me.node_id} {REJECT_CLOCK_BEHIND}" and name not in self.known_peers:
+            self._listener.on_conflict(reason)
+        elif REJECT_OTHER_CLUSTER in reason:
+            self._listener.on_cluster_mismatch(name)
 
-    def _missing(self, name: str, reason: str) -> None:
-        self._note_tried(name)
-        if self._out_of_reach.get(name) != reason:
-            self._out_of_reach[name] = reason
-            why = f"no connection to {self.places.get(name, name)} ({reason})"
-            self.on_out_of_reach(name, why)
+    def _on_connect_failed(self, name: str, reason: str) -> None:
+        self._mark_tried(name)
+        if self._unreachable.get(name) != reason:
+            self._unreachable[name] = reason
+            why = f"no connection to {self.addresses.get(name, name)} ({reason})"
+            self.on_unreachable(name, why)
 
-    def _note_tried(self, name: str) -> None:
+    def _mark_tried(self, name: str) -> None:
         self._untried.discard(name)
         if not self._untried:
-            self.looked_around.set()
+            self.all_dialed.set()

@@ -9,27 +9,27 @@ import msgspec
 from mesi_cache.core.messages import Message
 
 
-class AskEntry(msgspec.Struct, frozen=True, array_like=True, tag="AskEntry"):
+class EntryRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskEntry"):
     """A `GET /directory` request, forwarded to the key's home."""
 
     key: str
     request: int
 
 
-class TellEntry(msgspec.Struct, frozen=True, array_like=True, tag="TellEntry"):
+class EntryResponse(msgspec.Struct, frozen=True, array_like=True, tag="TellEntry"):
     """The home's directory entry as JSON."""
 
     request: int
     entry: bytes
 
 
-class Anew(msgspec.Struct, frozen=True, array_like=True, tag="Anew"):
+class NewIncarnation(msgspec.Struct, frozen=True, array_like=True, tag="Anew"):
     """A notice that all further messages on this connection belong to a new incarnation."""
 
     incarnation: int
 
 
-class AskChange(msgspec.Struct, frozen=True, array_like=True, tag="AskChange"):
+class MembershipRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskChange"):
     """A `POST /admin/join` or `/admin/leave` request, forwarded to the coordinator."""
 
     kind: Literal["join", "leave"]
@@ -38,7 +38,7 @@ class AskChange(msgspec.Struct, frozen=True, array_like=True, tag="AskChange"):
     request: int
 
 
-class TellChange(msgspec.Struct, frozen=True, array_like=True, tag="TellChange"):
+class MembershipResponse(msgspec.Struct, frozen=True, array_like=True, tag="TellChange"):
     """The coordinator's HTTP status and body."""
 
     request: int
@@ -50,7 +50,7 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, tag="Watch"):
     """A request to send `Activity` for the next few seconds, because a dashboard is open."""
 
 
-class Changed(msgspec.Struct, frozen=True):
+class LineChange(msgspec.Struct, frozen=True):
     """A change of a line's MESI state. `by` is the node whose write invalidated the line."""
 
     node: str
@@ -60,14 +60,14 @@ class Changed(msgspec.Struct, frozen=True):
     by: str = ""
 
 
-class Spans(msgspec.Struct, frozen=True):
+class Percentiles(msgspec.Struct, frozen=True):
     """Latency percentiles of the last second, in milliseconds."""
 
     p50: float
     p99: float
 
 
-class Figures(msgspec.Struct, frozen=True):
+class NodeStats(msgspec.Struct, frozen=True):
     """A node's counters since it started, and its recent latencies (null without requests).
 
     A change of `epoch` means that the node has dropped all of its lines.
@@ -81,20 +81,20 @@ class Figures(msgspec.Struct, frozen=True):
     writes: int
     invalidations_received: int
     evictions: int
-    hit_ms: Spans | None
-    miss_ms: Spans | None
-    write_ms: Spans | None
+    hit_ms: Percentiles | None
+    miss_ms: Percentiles | None
+    write_ms: Percentiles | None
 
 
-class Seen(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):
+class Activity(msgspec.Struct, frozen=True, array_like=True, tag="Seen"):
     """Recent line changes at the sender. `more` counts the changes that were omitted."""
 
-    changes: tuple[Changed, ...]
+    changes: tuple[LineChange, ...]
     more: int
-    figures: Figures | None
+    figures: NodeStats | None
 
 
-class AskLines(msgspec.Struct, frozen=True, array_like=True, tag="AskLines"):
+class LinesRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskLines"):
     """A `GET /copies` request, forwarded to every member."""
 
     search: str
@@ -102,7 +102,7 @@ class AskLines(msgspec.Struct, frozen=True, array_like=True, tag="AskLines"):
     request: int
 
 
-class TellLines(msgspec.Struct, frozen=True, array_like=True, tag="TellLines"):
+class LinesResponse(msgspec.Struct, frozen=True, array_like=True, tag="TellLines"):
     """The sender's first matching lines.
 
     `at_home` counts the matching keys that have the sender as their home and are cached anywhere.
@@ -113,15 +113,15 @@ class TellLines(msgspec.Struct, frozen=True, array_like=True, tag="TellLines"):
     at_home: int
 
 
-Wire = (
+WireMessage = (
     Message
-    | AskEntry
-    | TellEntry
-    | Anew
-    | AskChange
-    | TellChange
+    | EntryRequest
+    | EntryResponse
+    | NewIncarnation
+    | MembershipRequest
+    | MembershipResponse
     | Watch
-    | Seen
-    | AskLines
-    | TellLines
+    | Activity
+    | LinesRequest
+    | LinesResponse
 )

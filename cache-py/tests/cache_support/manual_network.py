@@ -87,10 +87,10 @@ class LittleNet:
         step = self.step()
         named = IdempotencyKey.for_operation(once, key, operation) if once and operation else None
         token = self.machines[name].cache.submit(step, key, operation, named)
-        self.carry_out(name, step)
+        self.execute(name, step)
         return name, token
 
-    def carry_out(self, name: str, step: Step) -> None:
+    def execute(self, name: str, step: Step) -> None:
         for logged in step.log:
             self.log[name].append(logged)
             if logged.record is not None:
@@ -100,7 +100,7 @@ class LittleNet:
             if target == name:
                 after = self.step()
                 self.machines[name].receive(after, name, self.machines[name].epoch, message)
-                self.carry_out(name, after)
+                self.execute(name, after)
             else:
                 self.wires.setdefault((name, target), []).append(message)
         for token, answer in step.responses:
@@ -112,7 +112,7 @@ class LittleNet:
                 self.machines[name].load_failed(after, key, self.store_fails)
             else:
                 self.machines[name].loaded(after, key, self.memory[name].get(key))
-            self.carry_out(name, after)
+            self.execute(name, after)
 
     def deliver(self, source: str, target: str, kind: type | None = None) -> Message:
         """The oldest message (of `kind`) on its way arrives."""
@@ -125,7 +125,7 @@ class LittleNet:
     def receive(self, source: str, target: str, message: Message) -> None:
         step = self.step()
         self.machines[target].receive(step, source, self.machines[source].epoch, message)
-        self.carry_out(target, step)
+        self.execute(target, step)
 
     def flow(self) -> None:
         """Everything on its way arrives, until nothing is."""
@@ -146,7 +146,7 @@ class LittleNet:
             for name, machine in self.machines.items():
                 step = self.step()
                 machine.tick(step)
-                self.carry_out(name, step)
+                self.execute(name, step)
 
     def state(self, name: str, key: str) -> str:
         line = self.machines[name].cache.table.get(key)

@@ -23,7 +23,7 @@ from mesi_cache import CacheNode, clock
 from mesi_cache.config import Address, Config
 from mesi_cache.embedded import address_slots, cache_node, lifecycle
 from mesi_cache.node import member, membership, node
-from mesi_cache.node.member import Opened, PortTaken
+from mesi_cache.node.member import MemberResources, PortInUseError
 from mesi_cache.storage import main_memory
 from testkit.sim.streams import StreamLoop, run_streaming
 from testkit.sim.virtual_loop import Process, current_process
@@ -81,7 +81,7 @@ class Workers:
 
     def __init__(self, patches: pytest.MonkeyPatch) -> None:
         self._ports: dict[tuple[str, int], Listening] = {}
-        self._opened: list[tuple[Process | None, Opened]] = []
+        self._opened: list[tuple[Process | None, MemberResources]] = []
         self._loop: StreamLoop | None = None
         self.clock_behind_s = 0.0
         opens = address_slots.open_member
@@ -132,7 +132,7 @@ class Workers:
                 opened.close()
         self._opened = [each for each in self._opened if not whose(each[0])]
 
-    def _open(self, opens: Callable[[Config], Opened], config: Config) -> Opened:
+    def _open(self, opens: Callable[[Config], MemberResources], config: Config) -> MemberResources:
         opened = opens(config)
         self._opened.append((current_process(), opened))
         return opened
@@ -142,7 +142,7 @@ class Workers:
         address = (addr.host, addr.port)
         held = self._ports.get(address)
         if address in self._loop.net.listening or (held is not None and held.waits):
-            raise PortTaken(f"{flag}: {addr} is already in use")
+            raise PortInUseError(f"{flag}: {addr} is already in use")
         self._ports[address] = Listening(address)
         return self._ports[address]
 

@@ -55,7 +55,7 @@ async def test_batches_may_be_larger_than_a_request_or_an_answer(
 ) -> None:
     monkeypatch.setattr("mesi_cache.client.http_client.MAX_BATCH", 4)
     monkeypatch.setattr("mesi_cache.client.http_client.BATCH_BYTES", 500)
-    monkeypatch.setattr("mesi_cache.api.routes.MOST_READ_BYTES", 500)
+    monkeypatch.setattr("mesi_cache.api.routes.MAX_READ_BYTES", 500)
     values = {f"k{number}": "x" * 400 for number in range(9)}
     async with nodes(1, tmp_path, max_body_bytes=1024) as (node,), CacheClient(node.url) as cache:
         assert await cache.set_many(values) == dict.fromkeys(values, 1)

@@ -95,7 +95,7 @@ class Player:
     def _evict(self, node: str) -> None:
         step = self._net.step()
         self._net.machines[node].cache.evict_lines(step, 1)
-        self._net.carry_out(node, step)
+        self._net.execute(node, step)
 
     def _restart(self, node: str) -> None:
         # Whoever asked its earlier life gets no answer any more; a new life counts from one again.

@@ -10,7 +10,7 @@ from cache_support.manual_network import LEASE_MS, LittleNet
 from mesi_cache import explain
 from mesi_cache.core.records import Write
 from mesi_cache.core.step import Transition
-from mesi_cache.node.transition_log import Narrator
+from mesi_cache.node.transition_log import TransitionLogger
 from mesi_cache.vendor.nodekit.observability.logs import LECTURE
 
 
@@ -37,7 +37,7 @@ def test_every_state_is_told_in_the_textbooks_letters() -> None:
     assert told(net, "nodeA") == [f"{key}: S -> M, written here"]
     step = net.step()
     net.machines["nodeA"].cache.evict_lines(step, 1)
-    net.carry_out("nodeA", step)
+    net.execute("nodeA", step)
     net.flow()
     assert told(net, "nodeA") == [f"{key}: M -> I, its slot is needed, or this node stops"]
     net.ask("nodeB", key)
@@ -65,9 +65,9 @@ def test_a_copy_that_nobody_could_take_back_ends_with_its_lease() -> None:
 def test_a_lecture_keeps_the_word_that_people_grep_for(caplog: pytest.LogCaptureFixture) -> None:
     note = Transition("nama-kota", "S", "I", "inv", "nodeA")
     caplog.set_level(logging.INFO)
-    Narrator(lambda *_, **__: None).tell(note)
+    TransitionLogger(lambda *_, **__: None).log_transition(note)
     caplog.set_level(LECTURE)
-    Narrator(lambda *_, **__: None).tell(note)
+    TransitionLogger(lambda *_, **__: None).log_transition(note)
     assert caplog.messages == [
         "INVALIDATE key=nama-kota S->I from=nodeA",
         "nama-kota: S -> I, nodeA writes (INVALIDATE)",

@@ -46,7 +46,7 @@ def test_the_first_reader_gets_E_and_its_first_write_needs_no_permission() -> No
     for name in ("a", "b"):
         step = net.step()
         net.machines[name].cache.evict_lines(step, 9)
-        net.carry_out(name, step)
+        net.execute(name, step)
         net.flow()
     net.ask("b", key)
     net.flow()
@@ -155,7 +155,7 @@ def test_a_put_older_than_the_current_grant_is_ignored() -> None:
     net.flow()
     step = net.step()
     net.machines["b"].cache.evict_lines(step, 1)
-    net.carry_out("b", step)
+    net.execute("b", step)
     put = net.wires["b", "a"][0]
     net.flow()
     net.ask("b", key)

@@ -14,7 +14,7 @@ GONE = Unavailable(True, f"The key's home does not answer: {WHY}")
 def out_of_reach(net: LittleNet, name: str, home: str) -> None:
     step = net.step()
     net.machines[name].cache.mark_home_unreachable(step, home, WHY)
-    net.carry_out(name, step)
+    net.execute(name, step)
 
 
 def test_while_a_home_is_out_of_reach_what_needs_it_is_refused_at_once_and_nothing_else() -> None:

@@ -4,28 +4,28 @@ from __future__ import annotations
 
 import pytest
 
-from mesi_cache.node.cluster_view import MOST_CHANGES, Digest
-from mesi_cache.transport.wire import Changed, Seen
+from mesi_cache.node.cluster_view import MAX_CHANGES, ChangeBuffer
+from mesi_cache.transport.wire import Activity, LineChange
 from mesi_cache.vendor.nodekit.observability.metrics import Latency
 
 
 def test_of_each_line_the_first_and_the_last_state_are_told_and_who_took_it() -> None:
-    digest = Digest()
-    digest.note("nodeA", "city", "S", "I", "nodeB")
-    digest.note("nodeA", "city", "I", "S")
-    digest.note("nodeB", "city", "S", "M")
-    told = (Changed("nodeA", "city", "S", "S", "nodeB"), Changed("nodeB", "city", "S", "M"))
-    assert digest.take() == (told, 0)
-    assert digest.take() == ((), 0)
+    digest = ChangeBuffer()
+    digest.add("nodeA", "city", "S", "I", "nodeB")
+    digest.add("nodeA", "city", "I", "S")
+    digest.add("nodeB", "city", "S", "M")
+    told = (LineChange("nodeA", "city", "S", "S", "nodeB"), LineChange("nodeB", "city", "S", "M"))
+    assert digest.drain() == (told, 0)
+    assert digest.drain() == ((), 0)
 
 
 def test_a_busy_cluster_tells_so_many_lines_and_how_many_more_there_were() -> None:
-    digest = Digest()
-    for number in range(MOST_CHANGES + 25):
-        digest.note("nodeA", f"k{number}", "I", "M")
-    digest.import_page(Seen((Changed("nodeB", "k0", "M", "I"),), 10, None))
-    changes, more = digest.take()
-    assert (len(changes), more) == (MOST_CHANGES, 36)
+    digest = ChangeBuffer()
+    for number in range(MAX_CHANGES + 25):
+        digest.add("nodeA", f"k{number}", "I", "M")
+    digest.merge(Activity((LineChange("nodeB", "k0", "M", "I"),), 10, None))
+    changes, more = digest.drain()
+    assert (len(changes), more) == (MAX_CHANGES, 36)
 
 
 @pytest.mark.parametrize("before", [0, 10, 4095, 4096, 5000])

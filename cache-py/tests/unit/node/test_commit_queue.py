@@ -5,7 +5,13 @@ from __future__ import annotations
 from mesi_cache.core.messages import BackupAck, Grant, HandoverComplete, Hello, Message, RenewAck
 from mesi_cache.core.records import Outcome, Record
 from mesi_cache.core.step import Found, LogEntry, Missing, Response, Step, Unavailable, WriteResult
-from mesi_cache.node.commit_queue import MOST, PATIENCE_MS, CommitQueue, instead, tellable
+from mesi_cache.node.commit_queue import (
+    COMMIT_TIMEOUT_MS,
+    MAX_QUEUED_STEPS,
+    CommitQueue,
+    fail_responses,
+    take_failures,
+)
 
 
 def step(now_ms: float, *answers: Response, logs: bool = False) -> Step:
@@ -22,11 +28,11 @@ def test_steps_come_out_in_order_once_the_log_has_come_so_far() -> None:
     steps = [step(0.0, logs=True), step(1.0), step(2.0, logs=True)]
     for position, each in zip((1, 1, 2), steps, strict=True):
         assert commit_queue.add(position, each)
-    assert commit_queue.last == 2
-    assert list(commit_queue.committed(0)) == []
-    assert list(commit_queue.committed(1)) == steps[:2]
-    assert list(commit_queue.committed(5)) == steps[2:]
-    assert commit_queue.last == 0
+    assert commit_queue.last_position == 2
+    assert list(commit_queue.pop_committed(0)) == []
+    assert list(commit_queue.pop_committed(1)) == steps[:2]
+    assert list(commit_queue.pop_committed(5)) == steps[2:]
+    assert commit_queue.last_position == 0
 
 
 def test_an_answer_that_waits_too_long_is_given_without_what_must_not_be_told() -> None:
@@ -34,31 +40,31 @@ def test_an_answer_that_waits_too_long_is_given_without_what_must_not_be_told() 
     late = step(0.0, Found(b"1", 1, "S", False), WriteResult(Outcome("done", 1)), Missing())
     commit_queue.add(1, late)
     commit_queue.add(1, step(500.0, Missing()))
-    assert commit_queue.overdue(PATIENCE_MS - 1) == []
-    overdue = commit_queue.overdue(PATIENCE_MS + 1)
+    assert commit_queue.take_overdue(COMMIT_TIMEOUT_MS - 1) == []
+    overdue = commit_queue.take_overdue(COMMIT_TIMEOUT_MS + 1)
     assert [(token, answer.definite) for token, answer in overdue] == [
         (0, True),
         (1, False),
         (2, True),
     ]
-    assert commit_queue.overdue(PATIENCE_MS + 2) == []  # each is told once
+    assert commit_queue.take_overdue(COMMIT_TIMEOUT_MS + 2) == []  # each is told once
     assert late.send  # what it has for others still goes out when it may
     assert late.responses == []
 
 
 def test_that_there_is_no_answer_need_not_wait() -> None:
     held = step(0.0, Unavailable(True, "late"), Missing())
-    assert tellable(held) == [(0, Unavailable(True, "late"))]
+    assert take_failures(held) == [(0, Unavailable(True, "late"))]
     assert held.responses == [(1, Missing())]
 
 
 def test_what_is_not_logged_is_dropped_like_a_lost_message_when_there_is_no_room() -> None:
     commit_queue = CommitQueue()
-    for _ in range(MOST):
+    for _ in range(MAX_QUEUED_STEPS):
         commit_queue.add(1, step(0.0))
     refused = step(0.0, WriteResult(Outcome("mismatch", 3)))
     assert not commit_queue.add(1, refused)
-    assert instead(refused)[0][1].definite is False
+    assert fail_responses(refused)[0][1].definite is False
     assert commit_queue.add(1, step(0.0, logs=True))  # what is logged must be told of
 
 
@@ -78,8 +84,8 @@ def test_behind_a_stalled_log_only_what_tells_of_its_changes_waits() -> None:
     later = step(1.0, Missing())
     later.log = [LogEntry("new", Record(b"1", 1))]
     later.send = [("peer", each) for each in (*held, *free)]
-    ahead = commit_queue.overtaking(later)
+    ahead = commit_queue.split_independent(later)
     assert ([each for _, each in ahead.send], ahead.responses) == (free, [(0, Missing())])
     assert ([each for _, each in later.send], later.responses) == (held, [])
-    list(commit_queue.committed(1))
-    assert commit_queue.overtaking(later).send == [("peer", held[0]), ("peer", held[2])]
+    list(commit_queue.pop_committed(1))
+    assert commit_queue.split_independent(later).send == [("peer", held[0]), ("peer", held[2])]

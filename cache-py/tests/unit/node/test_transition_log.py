@@ -9,7 +9,7 @@ import pytest
 
 from mesi_cache.core.step import Transition
 from mesi_cache.node import transition_log
-from mesi_cache.node.transition_log import TRANSITIONS_PER_S, Narrator
+from mesi_cache.node.transition_log import TRANSITIONS_PER_S, TransitionLogger
 
 
 def test_transitions_are_limited_and_the_rest_is_counted(
@@ -19,12 +19,12 @@ def test_transitions_are_limited_and_the_rest_is_counted(
     monkeypatch.setattr(transition_log, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
     caplog.set_level(logging.INFO)
     published = []
-    narrator = Narrator(lambda *_, **fields: published.append(fields["key"]))
+    narrator = TransitionLogger(lambda *_, **fields: published.append(fields["key"]))
     for number in range(TRANSITIONS_PER_S + 25):
-        narrator.tell(Transition(f"k{number}", "S", "I", "inv", "nodeA"))
+        narrator.log_transition(Transition(f"k{number}", "S", "I", "inv", "nodeA"))
     assert caplog.messages[0] == "INVALIDATE key=k0 S->I from=nodeA"
     assert len(caplog.messages) == TRANSITIONS_PER_S
     now_s[0] += 1
-    narrator.tell(Transition("next", "M", "S", "fetch_keep", ""))
+    narrator.log_transition(Transition("next", "M", "S", "fetch_keep", ""))
     assert caplog.messages[-2:] == ["… and 25 more transitions", "DOWNGRADE key=next M->S"]
     assert len(published) == TRANSITIONS_PER_S + 26  # the event stream has all of them
