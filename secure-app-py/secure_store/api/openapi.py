@@ -93,7 +93,7 @@ def _described(route: Route) -> table.Route:
         body=route.body,
         query=route.query,
         response_types=(route.answer,) if route.answer else (),
-        answers=answers,
+        responses=answers,
         response_headers={s: {"X-Request-Id": True, **headers.get(s, {})} for s in answers},
         media_type=route.media_types[0],
         other_media_types=route.media_types[1:],
