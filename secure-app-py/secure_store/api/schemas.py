@@ -203,7 +203,7 @@ def _decoded(body: bytes, decoder: msgspec.json.Decoder[T], decides_rights: bool
 def check_names(body: bytes, *, is_outermost: bool) -> None:
     """Raise ApiError 400 for a name that stands twice in an object, or in the outermost one."""
     try:
-        strict_json.check_unique_keys(body, is_outermost=is_outermost)
+        strict_json.check_unique_keys(body, top_level_only=is_outermost)
     except ValueError as e:
         raise ApiError(400, "Duplicate field", detail=str(e)) from None
 
