@@ -220,12 +220,12 @@ def bounded_int(minimum: int = 0, maximum: int = 1 << 62) -> Callable[[str], int
     else:
         expected = "a positive integer" if minimum == 1 else "a non-negative integer"
 
-    def read(text: str) -> int:
+    def parse(text: str) -> int:
         if not (text.isascii() and text.isdigit() and minimum <= int(text) <= maximum):
             raise ValueError(f"expected {expected}, got {text!r}")
         return int(text)
 
-    return read
+    return parse
 
 
 positive_int = bounded_int(1)
@@ -234,13 +234,13 @@ positive_int = bounded_int(1)
 def one_of(*choices: str) -> Callable[[str], str]:
     """Return a case-insensitive parser that accepts only the given choices."""
 
-    def read(text: str) -> str:
+    def parse(text: str) -> str:
         if text.lower() not in choices:
             listed = ", ".join(map(repr, choices))
             raise ValueError(f"invalid choice: {text!r} (choose from {listed})")
         return text.lower()
 
-    return read
+    return parse
 
 
 def yes_or_no(text: str) -> bool:
@@ -383,7 +383,7 @@ class Node:
         return "https" if self.tls_cert else "http"
 
     def require_cluster_secret(self, flag: str, address: Address) -> None:
-        """Raise `ConfigError` if a non-loopback peer address is not protected by a cluster secret."""
+        """Raise `ConfigError` if a non-loopback peer address has no cluster secret."""
         if not (address.is_loopback or self.insecure or self.cluster_secret):
             raise ConfigError(
                 f"{flag}: {address} is a non-loopback address: set CLUSTER_SECRET or "
@@ -391,7 +391,7 @@ class Node:
             )
 
     def lacks_tokens(self, address: Address) -> bool:
-        """Return whether a non-loopback address would be open to all clients without `--insecure`."""
+        """Return whether a non-loopback address has neither tokens nor `--insecure`."""
         return not (address.is_loopback or self.insecure or self.tokens_file)
 
     def check_tokens(self, flag: str, address: Address) -> None:

@@ -95,7 +95,7 @@ class Request:
             self.respond(error.body(), error.status, error.headers)
 
     def mark_disconnected(self) -> None:
-        """Record that the client has disconnected, and run `on_disconnect` if it was still waiting."""
+        """Record a disconnect, and run `on_disconnect` if the client was still waiting."""
         on_disconnect = self.on_disconnect
         if self._write_response is not None:
             self._write_response = None

@@ -62,7 +62,7 @@ def run_main(run: Callable[[], int]) -> int:
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Return uvloop's loop factory, or None to use asyncio's if uvloop is missing (as on Windows)."""
+    """Return uvloop's loop factory, or None if uvloop is not installed (as on Windows)."""
     try:
         return import_module("uvloop").new_event_loop  # type: ignore[no-any-return]
     except ImportError:

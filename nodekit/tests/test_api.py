@@ -33,7 +33,7 @@ class Inspected:
     def status(self) -> object:
         return {"id": "n1"}
 
-    def not_ready_because(self) -> str | None:
+    def not_ready_reason(self) -> str | None:
         return self.reason
 
     def metrics_json(self) -> object:
