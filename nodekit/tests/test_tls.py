@@ -18,7 +18,7 @@ from cryptography.x509.oid import NameOID
 
 from nodekit.config.settings import ConfigError, TlsFiles
 from nodekit.config.tls import TlsContexts, load_certificate
-from nodekit.tests.nodes import Node, serving
+from nodekit.tests.support import Node, serving
 
 Made = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
 

@@ -9,7 +9,7 @@ from nodekit.http.application import Api
 from nodekit.http.request import Request
 from nodekit.http.routes import Route
 from nodekit.peers.proxy import PeerProxy
-from nodekit.tests.nodes import Counts, ask, serving
+from nodekit.tests.support import Counts, ask, serving
 from testkit.cluster import free_port
 
 

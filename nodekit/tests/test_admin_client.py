@@ -10,7 +10,7 @@ from nodekit.cli import commands, dev_cluster, terminal
 from nodekit.client import admin_client
 from nodekit.http.application import Api
 from nodekit.http.routes import Route
-from nodekit.tests.nodes import Counts, serving
+from nodekit.tests.support import Counts, serving
 
 
 def node(handler):

@@ -18,7 +18,7 @@ from nodekit.http.routes import Route
 from nodekit.peers import connections as module
 from nodekit.peers.connections import Link, PeerLinks
 from nodekit.peers.frames import FrameStream
-from nodekit.tests.nodes import Counts, ask, serving, until
+from nodekit.tests.support import Counts, ask, serving, until
 from nodekit.tests.test_tls import make, save
 from testkit.cluster import Reservation
 

@@ -26,7 +26,7 @@ from nodekit.http.server import (
     HttpServer,
 )
 from nodekit.http.unconfirmed_responses import UnconfirmedResponses
-from nodekit.tests.nodes import Counts, Node, ask, serving, undated, until
+from nodekit.tests.support import Counts, Node, ask, serving, undated, until
 
 HOST = b"Host: a\r\n"
 LAST = b"GET /read?key=last HTTP/1.1\r\n" + HOST + b"Connection: close\r\n\r\n"

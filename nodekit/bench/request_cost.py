@@ -1,6 +1,6 @@
 """What a request costs a server: the front beside aiohttp, in one run.
 
-    python nodekit/bench/front.py [--seconds 2] [--rounds 3]
+    python nodekit/bench/request_cost.py [--seconds 2] [--rounds 3]
 
 Each server answers the same two JSON calls in a process of its own; this one is the client, with 32
 connections. What counts is the server's CPU time a request: it hardly depends on who else is busy.

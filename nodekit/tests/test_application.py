@@ -21,7 +21,7 @@ from nodekit.http.events import EventHub
 from nodekit.http.request import Request, parse_query
 from nodekit.http.routes import Route, RouteTable, openapi_document
 from nodekit.http.static import StaticFiles
-from nodekit.tests.nodes import Counts, Node, ask, serving, until
+from nodekit.tests.support import Counts, Node, ask, serving, until
 
 PAGES = StaticFiles("nodekit.tests.page")
 TOKENS = {"reader": "read", "writer": "write", "operator": "admin"}
