@@ -95,7 +95,7 @@ def _check_store_url(store: str) -> None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(settings.Node):
+class Config(settings.NodeConfig):
     """One node's settings."""
 
     addr: Address = setting(parse_address, "host:port for clients and peers")

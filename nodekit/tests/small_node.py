@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(settings.Node):
+class Config(settings.NodeConfig):
     addr: Address = setting(parse_address, "host:port for clients and peers")
     peers: tuple[str, ...] = setting(parse_urls, "URLs of the other nodes", default=())
 

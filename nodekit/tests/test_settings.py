@@ -13,7 +13,7 @@ from nodekit.config.settings import ConfigError, HelpRequested, setting
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(settings.Node):
+class Config(settings.NodeConfig):
     addr: Address = setting(parse_address, "host:port for clients and peers")
     capacity: int = setting(settings.positive_int, "lines in the cache", default=1024)
     dial: tuple[str, ...] = setting(str, "may be repeated", many=True)

@@ -17,7 +17,7 @@ from message_queue.vendor.nodekit.config.addresses import (
 from message_queue.vendor.nodekit.config.settings import (
     CLASSROOM_HELP,
     ConfigError,
-    Node,
+    NodeConfig,
     load,
     one_of,
     path,
@@ -31,7 +31,7 @@ from message_queue.vendor.nodekit.config.settings import (
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(Node):
+class Config(NodeConfig):
     """The settings of a node.
 
     `position` identifies the node in the ring. It is the node's index in `--peers`, or the position

@@ -30,7 +30,7 @@ from lock_manager.vendor.nodekit.config.settings import (
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(settings.Node):
+class Config(settings.NodeConfig):
     """`position`, from 1, is the node's place in `peers` and its name in Raft."""
 
     raft_addr: Address = setting(parse_address, "host:port for the other nodes")
