@@ -140,7 +140,7 @@ def _copy(
         keys = database.db.execute("SELECT count(*) FROM keys").fetchone()[0]
     if durable.role is Role.UNJOINED:
         raise BackupError(f"{data_dir} holds nothing yet")
-    if durable.shown_limit is not None:
+    if durable.visible_limit is not None:
         raise BackupError(
             f"{data_dir}: its history is about to be replaced; back the other node up"
         )
