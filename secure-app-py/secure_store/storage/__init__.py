@@ -1,1 +1,1 @@
-"""Keeps. What is acknowledged is on the disk first; what is on the disk is sealed."""
+"""Durable storage: the encrypted SQLite database, the keyring, the audit log and backups."""

@@ -1,8 +1,9 @@
-"""Checkpoints of the *other* node's audit chain, kept here, where its owner cannot reach them.
+"""Anchors: signed checkpoints of the peer's audit log, stored on this node.
 
-One file per peer: the first line pins the peer's public key (first contact, over mutually
-authenticated TLS), each further line is a head it signed. Heads that arrive close together are
-written as one; the newest is always written. A head with a bad signature is not kept.
+An attacker who controls only the peer cannot modify them. There is one file per peer. Its first
+line pins the peer's public key, as received on first contact over mutual TLS. Every further line is
+a checkpoint with a valid signature. If checkpoints arrive in quick succession, only the newest is
+written.
 """
 
 from __future__ import annotations
@@ -21,18 +22,18 @@ MAX_FILE_BYTES = 16 << 20
 
 
 class Pin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The first line of an anchors file."""
+    """The first line of an anchors file: the peer's name and public key."""
 
     node: str
     public_key: str
 
 
 class AnchorError(Exception):
-    """An anchors file, or a head, that cannot be trusted; the text says why."""
+    """An anchors file or a checkpoint cannot be trusted."""
 
 
 def check_checkpoint(public_key: bytes, head: Checkpoint) -> bool:
-    """Whether the head was signed by the owner of the key."""
+    """Return whether the checkpoint was signed by the owner of `public_key`."""
     try:
         key = Ed25519PublicKey.from_public_bytes(public_key)
         key.verify(bytes.fromhex(head.signature), head.signed_text())
@@ -42,7 +43,7 @@ def check_checkpoint(public_key: bytes, head: Checkpoint) -> bool:
 
 
 class Anchors:
-    """The file of one peer's heads. Appending is quick but syncs: call it from a worker thread."""
+    """The file that stores one peer's checkpoints. Writes block on fsync, so use a thread."""
 
     def __init__(self, directory: Path, peer_id: str, public_key: bytes) -> None:
         self.peer_id = peer_id
@@ -51,17 +52,23 @@ class Anchors:
         if self.path.exists():
             pin = read_pin(self.path)
             if pin.public_key != public_key.hex():
-                raise AnchorError(f"{peer_id} has another audit key than the one pinned here")
+                raise AnchorError(f"the audit key of {peer_id} differs from the pinned key")
         else:
             directory.mkdir(parents=True, exist_ok=True)
             write_durably(self.path, msgspec.json.encode(Pin(peer_id, public_key.hex())) + b"\n")
-        self._size = self.path.read_bytes().rfind(b"\n") + 1  # of its whole lines
+        # The size up to the last complete line.
+        self._size = self.path.read_bytes().rfind(b"\n") + 1
         self.last: Checkpoint | None = None
 
     def keep(self, head: Checkpoint) -> None:
-        """Make a head durable; raises AnchorError for a bad signature, OSError for a bad disk."""
+        """Verify a checkpoint and append it durably.
+
+        Raises:
+            AnchorError: The signature is invalid.
+            OSError: The file cannot be written.
+        """
         if not check_checkpoint(self.public_key, head):
-            raise AnchorError("a head is not signed by its node")
+            raise AnchorError("the checkpoint has an invalid signature")
         self._append(msgspec.json.encode(head) + b"\n")
         self.last = head
         if self._size > MAX_FILE_BYTES:
@@ -72,7 +79,7 @@ class Anchors:
 
     def _append(self, data: bytes) -> None:
         with self.path.open("ab") as f:
-            if f.tell() > self._size:  # half a line, left by a crash or a full disk
+            if f.tell() > self._size:  # Drop an incomplete line left by a crash or a full disk.
                 f.truncate(self._size)
             f.write(data)
             f.flush()
@@ -80,8 +87,11 @@ class Anchors:
         self._size += len(data)
 
     def _thin_out(self) -> None:
-        """Keep every other head of the older half: a cut or rewrite moves the newest ones
-        anyway."""
+        """Drop every other checkpoint in the older half of the file.
+
+        Truncating or rewriting the log also invalidates the newest checkpoints, so those are
+        enough.
+        """
         pin, heads = read_anchors(self.path)
         half = len(heads) // 2
         kept = heads[:half:2] + heads[half:]
@@ -89,7 +99,7 @@ class Anchors:
 
 
 def read_pin(path: Path) -> Pin:
-    """The pin of an anchors file; raises AnchorError."""
+    """Read the pinned key of an anchors file, or raise `AnchorError`."""
     with path.open("rb") as f:
         try:
             return msgspec.json.decode(f.readline(), type=Pin)
@@ -98,9 +108,9 @@ def read_pin(path: Path) -> Pin:
 
 
 def read_anchors(path: Path) -> tuple[Pin, list[Checkpoint]]:
-    """An anchors file; raises AnchorError if a line is not a head signed by the pinned key.
+    """Read and verify an anchors file, or raise `AnchorError`.
 
-    (A torn last line is what a crash leaves, and is passed over.)
+    An incomplete last line is ignored, because a crash can leave one.
     """
     pin = read_pin(path)
     lines = path.read_bytes().split(b"\n")
@@ -108,14 +118,14 @@ def read_anchors(path: Path) -> tuple[Pin, list[Checkpoint]]:
 
 
 def check_checkpoints(pin: Pin, lines: Iterable[bytes]) -> list[Checkpoint]:
-    """Heads from JSON lines, each signature checked; raises AnchorError."""
+    """Parse checkpoints from JSON lines and verify their signatures, or raise `AnchorError`."""
     key = bytes.fromhex(pin.public_key)
     heads = []
     for number, line in enumerate(lines, 2):
         try:
             head = msgspec.json.decode(line, type=Checkpoint)
         except (msgspec.MsgspecError, UnicodeDecodeError):
-            raise AnchorError(f"line {number} is not a head") from None
+            raise AnchorError(f"line {number} is not a checkpoint") from None
         if not check_checkpoint(key, head):
             raise AnchorError(f"line {number} is not signed by {pin.node}")
         heads.append(head)

@@ -1,7 +1,8 @@
-"""Moving the older part of an audit log away, so that what stays is still whole to `audit verify`.
+"""Archiving of old audit log segments.
 
-Segments go to a folder of their own, where they can be verified as a log. What stays begins with an
-entry that follows none: `audit.log.begin` says that this is right, sealed by the log's own key.
+The segments move to another directory, where they can be verified as a log of their own. The
+remaining log no longer starts at entry 1, so an authenticated start marker, `audit.log.begin`,
+tells `audit verify` where it starts.
 """
 
 from __future__ import annotations
@@ -26,24 +27,30 @@ _CHUNK = 1 << 20
 
 
 def begin_path(log: Path) -> Path:
+    """Return the path of a log's start marker."""
     return log.with_name(f"{log.name}.begin")
 
 
 def read_begin(log: Path) -> StartMarker | None:
-    """What the log says of its beginning (to be checked against its first line). Raises OSError."""
+    """Return a log's start marker without verifying it, or None if it is missing or malformed."""
     try:
         return msgspec.json.decode(begin_path(log).read_bytes(), type=StartMarker)
     except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError):
-        return None  # then it must begin with entry 1
+        return None  # Without a marker, the log must start at entry 1.
 
 
 def archive(
     log: Path, folder: Path, key: bytes, *, up_to_seq: int, why: str
 ) -> tuple[int, int] | None:
-    """Move the older segments whose entries are `up_to_seq` or older to `folder`, and say that the
-    log rightly begins with what stays: gives that entry's number, and how many segments went; None
-    if there was nothing to do. The node may be running. At any moment every line is in one place at
-    least. Raises OSError."""
+    """Move complete segments to `directory`, and write a start marker for the remaining log.
+
+    Only segments whose entries are all at or before `up_to_seq` are moved. The node may be running.
+    Segments are copied before they are deleted, so a crash cannot lose entries.
+
+    Returns:
+        The first remaining sequence number and the number of moved segments, or None if there was
+        nothing to do.
+    """
     seen: list[tuple[Path, int, bytes]] = []
     for segment in segments(log):
         first = _first(segment)
@@ -73,13 +80,13 @@ def _copy_all(log: Path, going: list[Path], folder: Path) -> None:
         write_durably(begin_path(target), begin_path(log).read_bytes())
     kept = {_first(each) for each in segments(target)}
     for segment in going:
-        if _first(segment) not in kept:  # else an earlier try came so far
+        if _first(segment) not in kept:  # An interrupted run may have copied it already.
             _copy(segment, segment_name(target, max(older_numbers(target), default=0) + 1))
     sync_directory(folder)
 
 
 def _first(segment: Path) -> tuple[int, bytes] | None:
-    """The number of a segment's first entry, and the line."""
+    """Return the sequence number and raw line of a segment's first entry, if it is valid."""
     with segment.open("rb") as f:
         raw = normalize_line(f.readline())
     parsed = parse_line(raw)

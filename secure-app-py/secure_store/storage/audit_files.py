@@ -1,8 +1,9 @@
-"""The audit log's files: sinks that are written together, rotated by size, and read back whole.
+"""Writing, rotating and reading the files of the audit log.
 
-A sink is `audit.log` and its older segments `audit.log.000001 …`. A sink that cannot be written
-keeps what it lacks in memory and is mended (cut back to its last good byte, rewritten) as soon as
-it can be written again, so that every sink has the same lines and no gap. One good sink is enough.
+A *sink* is one copy of the log: `audit.log` and its older segments, `audit.log.000001` and so on.
+If a write fails, the sink buffers the data in memory. Once the disk works again, the sink truncates
+the file to its last durable byte and rewrites the rest. All sinks therefore contain the same lines,
+without gaps.
 """
 
 from __future__ import annotations
@@ -31,14 +32,15 @@ _TAIL_BYTES = 64 << 10
 
 
 class Sink:
-    """One audit file with its older segments. One thread opens, rotates, mends and syncs it; the
-    event loop may append as well (if `takes_now`). Whoever appends holds `mutex`, and so does
-    `sync`, but not while it waits for the disk.
+    """One copy of the audit log, with size-based rotation.
 
-    What is not known to be durable stays in memory: after a failed write or fsync nobody knows what
-    the disk holds beyond the last good one, so the file is cut back there and written anew. Nor is
-    a line durable in a file that somebody has removed, renamed or emptied: it is written to a new
-    one, and `lost` says what happened.
+    A worker thread opens, rotates, repairs and syncs the file. The event loop may also append, if
+    `can_append_directly` allows it. Callers of `append` must hold `mutex`. `sync` takes the mutex
+    itself, and releases it during the fsync.
+
+    Data stays in memory until it is durable, because the contents of the file are undefined after a
+    failed write or fsync. If another process deletes, replaces or truncates the file, the buffered
+    data goes to a new file and the incident is added to `losses`.
     """
 
     def __init__(self, path: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
@@ -46,30 +48,33 @@ class Sink:
         self.mutex = threading.Lock()
         self._segment_bytes = segment_bytes
         self._fd = -1
-        self._good = 0  # bytes of the present segment that are known to be durable
-        self._unsynced = bytearray()  # what follows them
-        self._written = 0  # how much of that the operating system has
-        self._dirty = False  # the file may hold something else after its good bytes
+        self._good = 0  # Durable size of the current segment.
+        self._unsynced = bytearray()  # The data after the durable part.
+        self._written = 0  # How much of `_unsynced` has been passed to the OS.
+        self._dirty = False  # Whether the file may contain garbage after the durable part.
         self.failure: str | None = None
-        self.lost: deque[str] = deque()  # for whoever tells of it
+        self.lost: deque[str] = deque()  # Incidents that have not been reported yet.
 
     def open(self) -> None:
-        """Open for appending; raises OSError."""
+        """Open the current segment for appending."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         self._fd = os.open(self.path, flags | getattr(os, "O_BINARY", 0), 0o600)
-        sync(self._fd)  # what a killed predecessor left in the page cache
+        sync(self._fd)  # A killed process may have left data in the page cache.
         self._good = os.fstat(self._fd).st_size
         sync_directory(self.path.parent)
 
     def close(self) -> None:
+        """Close the file, if it is open."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
     def append(self, data: bytes) -> bool:
-        """Hand `data` (and whatever earlier failures left) to the operating system, which keeps it
-        though this process die; False if it cannot be done now."""
+        """Write `data` and any buffered data without an fsync. Return whether that succeeded.
+
+        Written data survives a crash of the process, but not a power failure.
+        """
         self._unsynced += data
         try:
             if self._fd < 0:
@@ -91,7 +96,7 @@ class Sink:
         return True
 
     def takes_now(self, size: int) -> bool:
-        """Whether so many bytes can be appended by a plain write."""
+        """Return whether `size` bytes can be appended without a repair or a rotation."""
         sound = self._fd >= 0 and self.failure is None and not self._dirty
         return sound and self._written == len(self._unsynced) and not self._is_full(size)
 
@@ -100,8 +105,7 @@ class Sink:
         return self._good > 0 and size > self._segment_bytes
 
     def sync(self) -> bool:
-        """Make what was appended durable; False if it cannot be done now. What is appended
-        meanwhile is for the next time."""
+        """Make the data appended so far durable. Return whether that succeeded."""
         is_there = False
         while not is_there:
             with self.mutex:
@@ -122,8 +126,10 @@ class Sink:
         return True
 
     def _renewed(self) -> bool:
-        """Whether a new file had to take the place of ours, because somebody removed, renamed or
-        cut it; what is left there is kept. Raises OSError."""
+        """Switch to a new file if ours was deleted, replaced or truncated, and return True if so.
+
+        Whatever is left at the path is preserved as an older segment.
+        """
         ours = os.fstat(self._fd)
         try:
             there = self.path.stat()
@@ -144,7 +150,6 @@ class Sink:
         return True
 
     def _settle(self, written: int) -> None:
-        """So many bytes after the good ones are durable."""
         self._good += written
         del self._unsynced[:written]
         self._written -= written
@@ -156,12 +161,11 @@ class Sink:
 
     @property
     def backlog_bytes(self) -> int:
-        """How much is not durable yet."""
+        """The number of bytes that are not durable yet."""
         return len(self._unsynced)
 
     def rotate(self) -> None:
-        """Go on in a new file like this one, which becomes an older segment if anything is in
-        it."""
+        """Start a new file with the same owner and mode. A nonempty old file becomes a segment."""
         like = os.fstat(self._fd)
         self.close()
         if self.path.exists() and self.path.stat().st_size:
@@ -171,28 +175,29 @@ class Sink:
 
 
 def segment_name(path: Path, number: int) -> Path:
-    """`audit.log` -> `audit.log.000001`."""
+    """Return the path of an older segment, such as `audit.log.000001`."""
     return path.with_name(f"{path.name}.{number:06d}")
 
 
 def older_numbers(path: Path) -> list[int]:
-    """Numbers of a sink's older segments, oldest first."""
+    """Return the numbers of a sink's older segments, oldest first."""
     pattern = re.compile(re.escape(path.name) + r"\.(\d{6,})")
     found = (pattern.fullmatch(p.name) for p in path.parent.glob(path.name + ".*"))
     return sorted(int(m[1]) for m in found if m)
 
 
 def segments(path: Path) -> list[Path]:
-    """A sink's files, oldest first."""
+    """Return all files of a sink, oldest first."""
     older = [segment_name(path, number) for number in older_numbers(path)]
     return [*older, path] if path.exists() else older
 
 
 def raw_lines(path: Path) -> Iterator[bytes]:
-    """Every line of a sink, newlines included; only a torn last one lacks it."""
+    """Yield every line of a sink with its newline. An incomplete last line has none."""
     for segment in segments(path):
         with segment.open("rb") as f:
-            if f.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):  # a copy, by `>`
+            # PowerShell's `>` writes UTF-16.
+            if f.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):
                 with io.TextIOWrapper(f, "utf-16", errors="replace", newline="\n") as text:
                     yield from (line.encode() for line in text)
             else:
@@ -200,17 +205,17 @@ def raw_lines(path: Path) -> Iterator[bytes]:
 
 
 class End:
-    """Where a sink ends: the last whole line, and what hangs torn after it."""
+    """The end of a sink: its last complete entry and any incomplete line after it."""
 
     def __init__(self, line: AuditLine | None, torn: bytes, *, fits: bool) -> None:
         self.seq = line.seq if line is not None else 0
         self.mac = bytes.fromhex(line.mac) if line is not None else FIRST_MAC
         self.torn = torn
-        self.fits = fits  # the last line's MAC follows from the one before it
+        self.fits = fits  # Whether the last MAC matches the previous line.
 
 
 def read_end(path: Path, key: bytes) -> End:
-    """Look at a sink's last lines (not at all of it: that is what `audit verify` is for)."""
+    """Read and check the last lines of a sink. Use `verify` to check the whole log."""
     torn = b""
     whole: list[bytes] = []
     for segment in reversed(segments(path)):
@@ -226,7 +231,7 @@ def read_end(path: Path, key: bytes) -> End:
     fits = True
     while whole:
         last = parse_line(whole.pop())
-        if last is None:  # somebody was here; go on after the last line that can be read
+        if last is None:  # The line was tampered with. Continue from the last valid one.
             fits = False
             continue
         before = parse_line(whole[-1]) if whole else None
@@ -237,7 +242,7 @@ def read_end(path: Path, key: bytes) -> End:
 
 
 def set_torn_aside(path: Path, torn: bytes) -> None:
-    """Cut a torn last line off, keeping its bytes in a file beside it."""
+    """Truncate an incomplete last line, and save its bytes in a separate file."""
     keep = path.stat().st_size - len(torn)
     aside = path.with_name(f"{path.name}.torn-{keep}")
     with aside.open("wb") as f:
@@ -251,9 +256,9 @@ def set_torn_aside(path: Path, torn: bytes) -> None:
 
 
 def entries_after(path: Path, after_seq: int) -> Iterator[tuple[AuditLine, bytes]]:
-    """The lines after entry `after_seq` that can be read, each as its fields and as it stands.
+    """Yield the valid entries after `after_seq`, each as (parsed line, raw line).
 
-    Found by halving (numbers grow along the files), so that a page costs the same in a long log.
+    A binary search finds the start, so the cost hardly depends on the length of the log.
     """
     files = segments(path)
     start = 0
@@ -272,8 +277,13 @@ def entries_after(path: Path, after_seq: int) -> Iterator[tuple[AuditLine, bytes
 
 
 def newest_record(path: Path, key: bytes, after_seq: int) -> tuple[int, int, int]:
-    """(epoch, record, entry) of the newest record that a line after entry `after_seq` tells of;
-    zeros if there is none. A line counts only if its MAC is this log's."""
+    """Find the newest log record that the audit entries after `after_seq` refer to.
+
+    Entries with an invalid MAC are ignored.
+
+    Returns:
+        The record's epoch and sequence number and the entry's sequence number, or three zeros.
+    """
     newest = (0, 0, 0)
     previous = FIRST_MAC
     for line, raw in entries_after(path, max(0, after_seq - 1)):
@@ -286,12 +296,12 @@ def newest_record(path: Path, key: bytes, after_seq: int) -> tuple[int, int, int
 
 
 def _offset_before(f: BinaryIO, after_seq: int) -> int:
-    """Where a line begins that is at or before entry `after_seq` (or the file), and near it."""
+    """Return the offset of a line at or shortly before entry `after_seq`, or 0."""
     low, high = 0, f.seek(0, os.SEEK_END)
     while high - low > _TAIL_BYTES:
         middle = (low + high) // 2
         f.seek(middle)
-        f.readline()  # the rest of the line that we fell into
+        f.readline()  # Skip the rest of the current line.
         begin = f.tell()
         parsed = parse_line(f.readline())
         if parsed is not None and parsed[0].seq <= after_seq and begin < high:
@@ -304,8 +314,12 @@ def _offset_before(f: BinaryIO, after_seq: int) -> int:
 def search_entries(
     path: Path, text: str, before: int, limit: int, most: int
 ) -> tuple[list[bytes], int | None]:
-    """Of the `most` lines before entry `before`, the newest that have `text` in them, newest first;
-    and the entry from which to look further back (None: there are none)."""
+    """Search the `max_scanned` entries before entry `before` for `text`, ignoring case.
+
+    Returns:
+        Up to `limit` matching lines, newest first, and the value of `before` for the next page,
+        which is None if there are no older entries.
+    """
     sought, start = text.lower(), max(0, before - 1 - most)
     found: deque[tuple[int, bytes]] = deque(maxlen=limit)
     is_empty = True
@@ -333,5 +347,5 @@ def search_entries(
 
 
 def read_entries(path: Path, after_seq: int, limit: int) -> list[bytes]:
-    """Up to `limit` lines after entry `after_seq`, newlines stripped."""
+    """Return up to `limit` lines after entry `after_seq`, without newlines."""
     return [raw[:-1] for _, raw in islice(entries_after(path, after_seq), limit)]

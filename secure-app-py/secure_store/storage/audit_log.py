@@ -1,19 +1,21 @@
-"""The audit log at work: lines are chained on the event loop, and each sink's thread writes them.
+"""The audit log of a running node.
 
-A line is chained when its request is answered, so its number is known at once. Each sink has a
-thread of its own: one that hangs or fails holds up none of the others, and a line counts as soon as
-*one* sink has it (vault #18943: one device that hung stopped everything). Three kinds of haste:
+Entries are chained on the event loop, so their sequence numbers are known immediately. Each sink
+has its own writer thread, and an entry counts as written when any one sink has it. A sink that
+fails or hangs therefore cannot block the others (compare Vault issue 18943).
 
-* lines are gathered for 0.1 s, written and fsynced together;
-* a *record's* line (a write: its content is durable already, in the log of both nodes, see
-  changes.Audited) is handed to the operating system before its answer, and fsynced with the others
-  soon after. The loop does that itself (`write_out`), a few microseconds for all that were decided
-  together; only if the file is not ready for it (it failed, is full, was slow) is its thread woken;
-* an *urgent* line (a denial, a failure) is fsynced at once, with whatever waits.
+There are three levels of urgency:
 
-If no sink can be written, or all hang, `unavailable()` says so and requests are refused; what was
-chained before waits in memory for the disk, what is refused meanwhile is counted and told in one
-line.
+* Ordinary entries are batched for 0.1 s, then written and fsynced together.
+* The entry of a write is passed to the OS before the response is sent, and fsynced with the next
+  batch. Its content is already durable in the replication log (see `changes.AuditInfo`). The event
+  loop writes it directly in `flush`, which takes a few microseconds. The thread takes over only if
+  the file has failed, needs rotation or was slow.
+* Urgent entries, such as denials and failures, are fsynced immediately.
+
+If all sinks fail or hang, `unavailable_reason` reports it and the node rejects requests. Entries
+that are already chained wait in memory. Rejected requests are only counted, and one entry
+summarizes them after recovery.
 """
 
 from __future__ import annotations
@@ -42,17 +44,29 @@ from secure_store.storage.keyring import Keyring
 WATCH_S = 0.1
 MAX_WAITING = 50_000
 MAX_BACKLOG_BYTES = 16 << 20
-HUNG_AFTER = 7  # looks without any progress
+HUNG_AFTER = 7  # The disk counts as hung after this many checks without progress.
 COPY_LINES = 10_000
-UNSEEN_LINES = 100_000  # more than can come between two saved marks (node/audit_outbox.py)
+# After entries were lost, skip more sequence numbers than can be used between two saved watermarks
+# (see node/audit_outbox.py), so that no signed number is reused.
+UNSEEN_LINES = 100_000
 
 
 class AuditUnavailable(Exception):
-    """No sink can be written: the request must be refused."""
+    """No sink can be written, so the request must be rejected."""
 
 
 class AuditLog:
-    """Used on the event loop; the threads are its own."""
+    """An HMAC-chained log that is written to one or more sinks. Use it only on the event loop.
+
+    Args:
+        node_id: The name of this node.
+        log_id: The identifier of the log in signed checkpoints.
+        keyring: Provides the MAC key and the signing key.
+        paths: The path of each sink.
+        on_state: Called with the reason when the log fails, and with None when it recovers.
+        on_lost: Called with a description when a file was deleted, replaced or truncated.
+        known_seq: An entry that is known to have been durable before this start.
+    """
 
     def __init__(
         self,
@@ -65,29 +79,27 @@ class AuditLog:
         on_lost: Callable[[str], None] = lambda _: None,
         known_seq: int = 0,
     ) -> None:
-        """`known_seq`: an entry that is known to have been durable; `on_lost(what happened)`: on
-        the loop, when a file is no longer there."""
         self._node_id = node_id
         self._log_id = log_id
         self._key = keyring.audit_mac_key
         self._chainer = LineEncoder(self._key)
         self._signer = keyring.signer
         self._path = paths[0]
-        self._on_state = on_state  # (failure or None) on the loop, when it changes
+        self._on_state = on_state
         self._on_lost = on_lost
         self.torn = 0
         self.missing = ""
-        """What the last run had and is no longer there."""
+        """A description of the entries that were lost since the last run, if any."""
         self.misfit = False
         sinks = [Sink(path) for path in paths]
         self._last = self._end = self._recover(sinks, known_seq)
         self._written_seq = self._end[0]
         self._workers = [Worker(sink, self._end, self._on_progress) for sink in sinks]
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._reads: list[tuple[str, str, str, str, str, int]] = []  # came, not chained yet
+        self._reads: list[tuple[str, str, str, str, str, int]] = []  # Not chained yet.
         self._for_disk: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._for_file: deque[tuple[int, asyncio.Future[None]]] = deque()
-        self._stalled = 0  # looks, WATCH_S apart, at lines that wait and do not move
+        self._stalled = 0  # Consecutive watchdog checks without progress.
         self._failure: str | None = None
         self._refused = 0
         self._watching: asyncio.TimerHandle | None = None
@@ -95,10 +107,14 @@ class AuditLog:
         self._second: tuple[int, str] = (-1, "")
 
     def _recover(self, sinks: list[Sink], known_seq: int) -> End:
-        """Continue the chain where the longest sink ends; mend torn ends and shorter sinks. If that
-        is not all there was, go on in new files, with numbers that nobody has signed yet."""
+        """Repair torn and shorter sinks, and return the end of the longest one.
+
+        If entries up to `known_seq` are missing, start new files and skip ahead to sequence numbers
+        that no checkpoint can have covered.
+        """
         for sink in sinks:
-            if sink.path.exists() and not sink.path.is_file():  # a pipe keeps nothing, and hangs
+            # A pipe stores nothing and may block.
+            if sink.path.exists() and not sink.path.is_file():
                 raise ConfigError(f"audit file {sink.path}: not a regular file")
         try:
             ends = [read_end(sink.path, self._key) for sink in sinks]
@@ -122,33 +138,35 @@ class AuditLog:
         return ends[best].seq, ends[best].mac
 
     def start(self) -> None:
+        """Start the writer threads."""
         self._loop = asyncio.get_running_loop()
         for worker in self._workers:
             worker.thread.start()
 
     @property
     def seq(self) -> int:
-        """The last durable entry."""
+        """The sequence number of the last durable entry."""
         return self._end[0]
 
     @property
     def noted_seq(self) -> int:
-        """The last entry, durable or not."""
+        """The sequence number of the last entry, whether or not it is durable."""
         if self._reads:
             self._chain_reads()
         return self._last[0]
 
     @property
     def fsyncs(self) -> int:
+        """The total number of fsyncs of all sinks."""
         return sum(worker.fsyncs for worker in self._workers)
 
     def look(self) -> None:
-        """See now whether the files are still there."""
+        """Request an immediate sync, which also detects deleted or rotated files."""
         for worker in self._workers:
             worker.hurry(Haste.SYNCED)
 
     def stop(self) -> None:
-        """Write what is waiting, then end the threads. (Not on the event loop: it waits.)"""
+        """Write pending entries and stop the threads. This blocks, so call it in an executor."""
         self._chain_reads()
         for worker in self._workers:
             worker.stop()
@@ -157,15 +175,18 @@ class AuditLog:
             worker.thread.join(max(0.0, until - time.monotonic()))
 
     def records_since(self, seq: int) -> set[tuple[int, str, str]]:
-        """(record, request id, time) of the lines after entry `seq` that tell of a record."""
+        """Return (record, request ID, timestamp) for each write that is logged after entry `seq`."""
         found = (line for line, _ in entries_after(self._path, seq))
         return {(line.record, line.request_id, line.ts) for line in found if line.record}
 
-    # --- noting -------------------------------------------------------------------------------
+    # Adding entries
 
     def unavailable(self) -> str | None:
-        """Why no request may be served now, or None. A disk that hangs counts after 0.7 s (of this
-        loop's time: a process that was stopped for a while has not waited)."""
+        """Return the reason why requests must be rejected now, or None.
+
+        A disk counts as hung after 0.7 s without progress. That time is measured in watchdog
+        checks, so a suspended process does not blame the disk.
+        """
         if self._failure is not None:
             return self._failure
         waiting = self._last[0] - self._written_seq
@@ -187,10 +208,12 @@ class AuditLog:
         at_ms: int | None = None,
         urgent: bool = False,
     ) -> asyncio.Future[None] | None:
-        """Add one line; an urgent one gives a future that is done when it is durable. (Behind those
-        of records comes `write_out`.)"""
+        """Append an entry. If `urgent`, return a future that completes when it is durable.
+
+        Call `flush` after appending the entries of decided writes.
+        """
         if self._reads:
-            self._chain_reads()  # they came before
+            self._chain_reads()  # Preserve the order of requests.
         seq = self._last[0] + 1
         entry = AuditEntry(
             action=action,
@@ -216,8 +239,11 @@ class AuditLog:
         return self._wait(self._for_disk, seq) if urgent else None
 
     def note_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
-        """Add the line of a read that was allowed. Lines of one turn of the loop are chained
-        together at its end, in the order in which they came, before any other line."""
+        """Append the entry of a successful read.
+
+        For speed, reads are chained together at the end of the event loop iteration, or before any
+        other entry.
+        """
         if not self._reads and self._loop is not None:
             self._loop.call_soon(self._chain_reads)
         self._reads.append((action, addr, request_id, who, key, time.time_ns() // 1_000_000))
@@ -255,11 +281,11 @@ class AuditLog:
             self._watching = self._loop.call_later(WATCH_S, self._watch)
 
     def written(self, seq: int) -> asyncio.Future[None] | None:
-        """When entry `seq` is in a file (of this machine's memory at least); None: it is."""
+        """Return a future that completes when the OS has entry `seq`, or None if it already has."""
         return None if seq <= self._written_seq else self._wait(self._for_file, seq)
 
     def write_out(self) -> None:
-        """Hand every line to the operating system: to one file at least (see `written`)."""
+        """Pass all entries to the OS, directly if a sink allows it and otherwise in the threads."""
         if self._loop is None:
             return
         if self._reads:
@@ -272,8 +298,10 @@ class AuditLog:
             worker.hurry(Haste.WRITTEN)
 
     def refuse(self) -> None:
-        """A request is refused because its line could not be written: it is only counted, so that
-        nothing grows while the disk is away."""
+        """Count a request that was rejected because the log is unavailable.
+
+        No entry is buffered for it, so memory stays bounded during an outage.
+        """
         self._refused += 1
 
     def _wait(
@@ -286,7 +314,7 @@ class AuditLog:
         return future
 
     def stamp(self, at_ms: int | None) -> str:
-        """A time (UTC ms; None: now) as it stands in a line."""
+        """Format UTC milliseconds for an entry. None means now."""
         ms = time.time_ns() // 1_000_000 if at_ms is None else at_ms
         second = ms // 1000
         if self._second[0] != second:
@@ -295,7 +323,10 @@ class AuditLog:
         return f"{self._second[1]}.{ms % 1000:03d}Z"
 
     def signed_checkpoint(self) -> Checkpoint:
-        """The end of the durable chain, signed; the same object while it has not moved."""
+        """Return a signed checkpoint of the last durable entry.
+
+        It is cached until the log grows.
+        """
         seq, mac = self._end
         if self._signed.seq != seq:
             head = Checkpoint(self._log_id, mac.hex(), self._node_id, seq)
@@ -303,15 +334,15 @@ class AuditLog:
             self._signed = msgspec.structs.replace(head, signature=signature)
         return self._signed
 
-    # --- what the threads tell ----------------------------------------------------------------
+    # Progress reports from the writer threads
 
     def _on_progress(self, worker: Worker) -> None:
-        """(A sink's thread.)"""
+        """Schedule `_update_progress` on the event loop. This runs in a writer thread."""
         if self._loop is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._progress)
 
     def _progress(self) -> None:
-        """Take over how far the sinks are; whoever waits for that goes on."""
+        """Wake up waiters, detect failure or recovery, and abandon sinks that are too far behind."""
         for worker in self._workers:
             while worker.sink.lost:
                 self._on_lost(worker.sink.lost.popleft())
@@ -350,7 +381,7 @@ class AuditLog:
                     future.set_exception(AuditUnavailable("no audit sink can be written"))
 
     def _watch(self) -> None:
-        """Nobody waits for a disk that hangs."""
+        """Fail the log if pending entries make no progress, so that requests do not hang."""
         self._watching = None
         if self._end[0] == self._last[0] or self._loop is None:
             self._stalled = 0
@@ -382,7 +413,7 @@ def _done(queue: deque[tuple[int, asyncio.Future[None]]], seq: int) -> None:
 
 
 def _copy(lines: Iterator[bytes], sink: Sink) -> None:
-    """Write what a sink lacks; raises ConfigError if it cannot be written."""
+    """Append lines to a sink durably, or raise `ConfigError`."""
     while page := list(islice(lines, COPY_LINES)):
         if not (sink.append(b"".join(page)) and sink.sync()):
             raise ConfigError(f"audit file {sink.failure}")

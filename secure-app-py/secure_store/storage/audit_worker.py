@@ -1,4 +1,4 @@
-"""The thread of one audit file, and what the event loop may write itself."""
+"""The writer thread of one audit sink, with a fast path for the event loop."""
 
 from __future__ import annotations
 
@@ -11,27 +11,31 @@ from secure_store.storage.audit_files import Sink
 
 BATCH_S = 0.1
 RETRY_S = 0.2
-PATIENCE_S = 0.005  # a write that took the loop longer was the last for a while
+PATIENCE_S = 0.005  # After a direct write this slow, the thread handles the next writes.
 THREAD_DOES = 100
 
 
 class Haste(IntEnum):
-    """How soon a line is wanted on the disk."""
+    """How soon a line must reach the disk: with the next batch, in the OS now, or fsynced now."""
 
     BATCHED = 0
     WRITTEN = 1
     SYNCED = 2
 
 
-End = tuple[int, bytes]  # (seq, mac) of a line
+End = tuple[int, bytes]  # The sequence number and MAC of a line.
 
 
 class Worker:
-    """The thread of one sink. `on_progress(worker)` is called on it after each step."""
+    """The thread that writes one sink.
+
+    The public methods are for the event loop. `on_progress` is called in the thread after each
+    write.
+    """
 
     def __init__(self, sink: Sink, end: End, on_progress: Callable[[Worker], None]) -> None:
         self.sink = sink
-        self.written: End = end  # one object, one store: read by the loop as it is
+        self.written: End = end  # Replaced atomically, so the loop needs no lock.
         self.durable: End = end
         self.failure: str | None = None
         self.given_up = False
@@ -42,13 +46,13 @@ class Worker:
         self._bytes = 0
         self._last = end
         self._haste = Haste.BATCHED
-        self._due: float | None = None  # monotonic: by then what was put is to be durable
+        self._due: float | None = None  # Monotonic time by which to fsync.
         self._stopping = False
-        self._slow_for = 0  # writes that the thread shall do
+        self._slow_for = 0
         self.thread = threading.Thread(target=self._run, name="audit", daemon=True)
 
     def put(self, line: bytes, end: End, haste: Haste) -> None:
-        """(Event loop.) Queue one line."""
+        """Queue encoded lines. `end` identifies the last of them."""
         with self._lock:
             self._lines.append(line)
             self._bytes += len(line)
@@ -61,8 +65,7 @@ class Worker:
                 self._lock.notify()
 
     def write_now(self) -> bool:
-        """(Event loop.) Hand everything that was put to the operating system; False if that is the
-        thread's to do."""
+        """Pass all queued lines to the OS without waking the thread. Return whether that worked."""
         if self.given_up or self._slow_for or not self.sink.mutex.acquire(blocking=False):
             self._slow_for = max(0, self._slow_for - 1)
             return False
@@ -72,7 +75,7 @@ class Worker:
             data, last = self._all()
             began = time.monotonic()
             if not self.sink.append(data):
-                return False  # the thread tries again, and reports
+                return False  # The thread retries and reports the failure.
             self.written = last
             if time.monotonic() - began > PATIENCE_S:
                 self._slow_for = THREAD_DOES
@@ -81,7 +84,7 @@ class Worker:
         return True
 
     def hurry(self, haste: Haste) -> None:
-        """(Event loop.) What was put is wanted so soon."""
+        """Raise the urgency of the queued lines."""
         with self._lock:
             if haste > self._haste:
                 self._haste = haste
@@ -94,23 +97,25 @@ class Worker:
 
     @property
     def backlog_bytes(self) -> int:
+        """The number of bytes that are queued or not yet durable."""
         return self._bytes + self.sink.backlog_bytes
 
     def give_up(self) -> None:
-        """(Event loop.) Too far behind: this sink is made whole at the next start."""
+        """Stop writing to a sink that is too far behind. The next start repairs it."""
         with self._lock:
             self.given_up = True
             self._lines.clear()
             self._lock.notify()
 
     def stop(self) -> None:
+        """Ask the thread to write the remaining lines and exit."""
         with self._lock:
             self._stopping = True
             self._lock.notify()
 
     def _run(self) -> None:
         while (sync := self._next()) is not None:
-            with self.sink.mutex:  # nobody comes between taking lines and writing them
+            with self.sink.mutex:  # Keep direct writes from overtaking these lines.
                 data, last = self._all()
                 done = self.sink.append(data)
                 if done:
@@ -131,10 +136,10 @@ class Worker:
                 return
             time.sleep(RETRY_S)
             with self._lock:
-                self._haste = Haste.SYNCED  # try again, with what has come meanwhile
+                self._haste = Haste.SYNCED  # Retry, including any new lines.
 
     def _next(self) -> bool | None:
-        """Wait for work: whether to fsync. None: the end."""
+        """Wait for work. Return whether to fsync, or None if the thread should exit."""
         with self._lock:
             while not (self._stopping or self.given_up or self._haste):
                 left_s = None if self._due is None else self._due - time.monotonic()

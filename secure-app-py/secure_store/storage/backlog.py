@@ -1,4 +1,4 @@
-"""Decided records on their way to the tables."""
+"""The queue of decided records that have not been applied to the state tables yet."""
 
 from __future__ import annotations
 
@@ -11,26 +11,27 @@ from secure_store.core.changes import PutValue
 from secure_store.storage.database import Database
 from secure_store.storage.state_tables import Decided
 
-FOLD_AFTER_S = 0.5  # the oldest waits no longer than this,
-FOLD_RECORDS = 1_024  # nor do more than this many wait,
-FOLD_BYTES = 8 << 20  # or more than this much of values
+# The backlog is applied as soon as it reaches any of these three limits.
+FOLD_AFTER_S = 0.5
+FOLD_RECORDS = 1_024
+FOLD_BYTES = 8 << 20
 SLICE_RECORDS = 128
 SLICE_BYTES = 512 << 10
-_ENTRY_BYTES = 300  # of the write-ahead log, a changed row
+_ENTRY_BYTES = 300  # Estimated write-ahead log usage per changed row.
 
 
 class Backlog:
-    """Filled by the event loop; emptied by whoever has the database."""
+    """A queue that the event loop fills and the current owner of the database drains."""
 
     def __init__(self, database: Database, now_ms: Callable[[], int]) -> None:
         self._database = database
         self._now_ms = now_ms
         self._lock = threading.Lock()
-        self._waiting: deque[tuple[Decided, int]] = deque()  # with its size
+        self._waiting: deque[tuple[Decided, int]] = deque()  # (record, size in bytes)
         self._bytes = 0
-        self._since_s = 0.0  # when the oldest came
-        self._due = 0  # records that were due at some look, and are not folded yet
-        self._slice: list[Decided] = []  # taken, and not committed yet
+        self._since_s = 0.0  # Monotonic time from which the delay is counted.
+        self._due = 0  # How many records are due but not applied yet.
+        self._slice: list[Decided] = []  # Removed from the queue, but not committed yet.
         self._slice_bytes = 0
         self._tokens = database.load_tokens()
         self.applied_seq = database.applied().seq
@@ -39,6 +40,7 @@ class Backlog:
         return bool(self._waiting or self._slice)
 
     def put(self, decided: Sequence[Decided]) -> None:
+        """Queue decided records."""
         with self._lock:
             if not self._waiting:
                 self._since_s = time.monotonic()
@@ -48,8 +50,11 @@ class Backlog:
                 self._bytes += size
 
     def due_in_s(self) -> float | None:
-        """When to fold the next slice: 0: now; None: nothing waits. Once begun, it goes on with
-        what was there at the beginning; what has come since waits its time."""
+        """Return the seconds until the next batch is due, or None if the queue is empty.
+
+        Once a limit is reached, all records queued at that moment are due. Later records wait for
+        the next limit.
+        """
         with self._lock:
             if not self._waiting:
                 return None
@@ -60,17 +65,20 @@ class Backlog:
             return 0.0 if self._due else left_s
 
     def fold(self) -> int:
-        """The next slice, in the caller's transaction; gives about how many bytes that writes.
-        `folded` follows the commit; without it the same slice is the next one."""
+        """Apply the next batch in the caller's transaction, and estimate the bytes written.
+
+        Call `confirm_batch` after the commit. Otherwise the next call applies the same batch again.
+        """
         if self._slice:
-            self._tokens = self._database.load_tokens()  # as they were before it
+            # Discard the effects of the failed attempt.
+            self._tokens = self._database.load_tokens()
         else:
             self._take_slice()
         self._database.fold(self._slice, self._tokens, self._now_ms())
         return 2 * self._slice_bytes + len(self._slice) * _ENTRY_BYTES
 
     def folded(self) -> None:
-        """The slice is in the tables."""
+        """Record that the current batch has been committed."""
         if self._slice:
             self.applied_seq, self._slice = self._slice[-1].position.seq, []
 
@@ -89,8 +97,7 @@ class Backlog:
         self._slice_bytes = size
 
     def replaced(self, seq: int) -> None:
-        """A snapshot that ends at record `seq` has replaced the tables, and what waited for
-        them."""
+        """Discard the backlog, because a snapshot up to record `seq` has replaced the tables."""
         with self._lock:
             self._waiting.clear()
             self._bytes = self._due = 0

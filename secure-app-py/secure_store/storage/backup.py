@@ -1,15 +1,17 @@
-"""One file that holds a whole store, and making a node's data directory from it.
+"""Creating, verifying and restoring backups. A backup is a single file.
 
-    SECURE-STORE-BACKUP 1\\n | u32 length | manifest (JSON) | keyring.json | store.db | HMAC-SHA256
+The file consists of these parts, in order:
 
-Everything in it is sealed as at rest: without the master key of its time it opens for nobody. The
-HMAC (its key comes from the keyring, so from the master key) covers every byte before it. The copy
-of the database is one consistent view (VACUUM INTO), of a running node or a stopped one, and every
-row of it is opened before the file gets its name.
+    magic line | u32 length | manifest (JSON) | keyring.json | store.db | HMAC-SHA256
 
-A restored store is a **new incarnation**: another cluster id, the next epoch, no log, other audit
-keys. Whoever remembers the old cluster (its replica, a primary that still lives) refuses it and is
-refused, instead of being overwritten; an empty node joins it and gets a snapshot.
+The data is encrypted as it is at rest, so reading it requires the master key that was in use at the
+time. The HMAC covers all preceding bytes, with a key derived from the keyring. The database is a
+consistent copy made with `VACUUM INTO`, from a running or stopped node. Every row is verified
+before the file gets its final name.
+
+A restored store is a new cluster. It has a new cluster ID and new audit keys, starts in the next
+epoch, and has an empty log. Nodes of the old cluster and the restored node reject each other, so
+neither overwrites the other. An empty node can join it and receives a snapshot.
 """
 
 from __future__ import annotations
@@ -49,12 +51,12 @@ MAX_MANIFEST_BYTES = 64 << 10
 MAX_KEYRING_BYTES = 1 << 20
 PARTS = ("keyring.json", "store.db")
 _CHUNK = 1 << 20
-# What the place of the copy is to blame for: nothing else is written.
+# SQLite errors that concern the destination, since nothing else is written.
 _NOT_WRITTEN = ("SQLITE_FULL", "SQLITE_CANTOPEN", "SQLITE_READONLY", "SQLITE_IOERR_WRITE")
 
 
 class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One file in the backup."""
+    """The name, size and hash of one file in a backup."""
 
     name: str
     size: int
@@ -62,41 +64,44 @@ class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a backup is of."""
+    """The description of a backup's contents."""
 
-    made_at: str  # UTC
+    made_at: str  # UTC.
     node: str
     cluster_id: str
     epoch: int
-    seq: int  # the last record in it
+    seq: int  # The last record in the backup.
     record_hash: str
     keys: int
-    audit_seq: int  # where the node's audit log ended
+    audit_seq: int  # The last entry of the node's audit log.
     audit_mac: str
     parts: tuple[Part, ...]
 
 
 class BackupError(Exception):
-    """A backup that cannot be made, or is not one that may be restored; the text says why."""
+    """A backup cannot be created, or is not valid."""
 
 
-# --- making one
+# Creating a backup
 
 
 def create(data_dir: Path, keyring_of: Keyring, out: Path, *, node: str, made_at: str) -> Manifest:
-    """Write a backup of `data_dir` to the new file `out` (mode 0600, whole or not at all).
+    """Atomically write a backup of `data_dir` to the new file `out`, with mode 0600.
 
-    The node may be running. Raises BackupError.
+    The node may be running.
+
+    Raises:
+        BackupError: The store is corrupt or empty, or the file cannot be written.
     """
     if out.exists():
-        raise BackupError(f"{out} exists already; it is not overwritten")
+        raise BackupError(f"{out} already exists and will not be overwritten")
     copy = out.with_name(f".{out.name}.{os.getpid()}.db")
     scratch = out.with_name(f".{out.name}.{os.getpid()}.new")
     try:
         manifest, keyring_file = _copy(data_dir, keyring_of, copy, node=node, made_at=made_at)
         fd = os.open(scratch, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(fd, "wb") as f:
-            make_private(scratch)  # Windows knows no modes
+            make_private(scratch)  # Windows ignores the mode passed to os.open().
             mac = hmac.new(keyring_of.derive(b"backup"), digestmod="sha256")
             text = msgspec.json.encode(manifest)
             for piece in (MAGIC, len(text).to_bytes(4, "big"), text, keyring_file):
@@ -126,23 +131,23 @@ def create(data_dir: Path, keyring_of: Keyring, out: Path, *, node: str, made_at
 def _copy(
     data_dir: Path, keyring: Keyring, copy: Path, *, node: str, made_at: str
 ) -> tuple[Manifest, bytes]:
-    """A copy of the database in which everything opens, and the keyring that opens it."""
+    """Copy and verify the database. Return the manifest and the contents of the keyring file."""
     with closing(Database(data_dir / "store.db", keyring)) as live:
         live.copy_to(copy)
-    # After the copy: a key that came in between is of no use to it, one that it needs is there
-    # unless a rotation has just ended, which the inspection finds.
+    # Read the keyring after the copy, so that it includes any key added in between. If a rotation
+    # has just retired a key that the copy needs, the inspection below fails.
     keyring_file = (data_dir / "keyring.json").read_bytes()
     with closing(Database(copy, keyring)) as database:
         database.begin_read()
         if problems := list(database.inspect()):
-            raise BackupError(f"{data_dir} is damaged ({typed('doctor')}): {problems[0]}")
+            raise BackupError(f"{data_dir} is corrupt (run {typed('doctor')}): {problems[0]}")
         last, durable = database.last(), database.load_state()
         keys = database.db.execute("SELECT count(*) FROM keys").fetchone()[0]
     if durable.role is Role.UNJOINED:
-        raise BackupError(f"{data_dir} holds nothing yet")
+        raise BackupError(f"{data_dir} contains no data yet")
     if durable.visible_limit is not None:
         raise BackupError(
-            f"{data_dir}: its history is about to be replaced; back the other node up"
+            f"{data_dir}: this node's data is about to be replaced; back up the other node"
         )
     end = read_end(data_dir / "audit" / "audit.log", keyring.audit_mac_key)
     parts = (
@@ -169,19 +174,21 @@ def _sha256(path: Path) -> str:
         return hashlib.file_digest(f, "sha256").hexdigest()
 
 
-# --- reading one
+# Verifying and restoring a backup
 
 
 def verify(path: Path, master: bytes, into: Path) -> tuple[Manifest, Keyring]:
-    """Unpack the backup into the empty folder `into` and check all of it: every byte, every row.
+    """Unpack a backup into an empty directory, and verify the HMAC and every row.
 
-    Raises BackupError (`into` may hold part of it then), OSError.
+    Raises:
+        BackupError: The backup is invalid. `directory` may contain partial data.
+        OSError: A file cannot be read or written.
     """
     with path.open("rb") as f:
         manifest, head = _read_manifest(f, path)
         sizes = [part.size for part in manifest.parts]
         if len(head) + sum(sizes) + MAC_BYTES != path.stat().st_size:
-            raise BackupError(f"{path} is truncated, or longer than it was")
+            raise BackupError(f"{path} is truncated or has trailing data")
         keyring_file = f.read(sizes[0])
         (into / PARTS[0]).write_bytes(keyring_file)
         try:
@@ -200,36 +207,36 @@ def verify(path: Path, master: bytes, into: Path) -> tuple[Manifest, Keyring]:
                 digest.update(piece)
                 out.write(piece)
         if not hmac.compare_digest(mac.digest(), f.read()):
-            raise BackupError(f"{path} is damaged: its MAC does not fit")
+            raise BackupError(f"{path} is corrupt: the MAC does not match")
     hashes = [hashlib.sha256(keyring_file).hexdigest(), digest.hexdigest()]
     if hashes != [part.sha256 for part in manifest.parts]:
-        raise BackupError(f"{path} is damaged: a part is not what its manifest says")
+        raise BackupError(f"{path} is corrupt: a part does not match the manifest")
     _check_database(into / PARTS[1], keyring, manifest, path)
     return manifest, keyring
 
 
 def read_manifest(path: Path) -> Manifest:
-    """What a backup says that it is of (not verified); raises BackupError, OSError."""
+    """Read a backup's manifest without verifying it. Raise `BackupError` if it is malformed."""
     with path.open("rb") as f:
         return _read_manifest(f, path)[0]
 
 
 def _read_manifest(f: BinaryIO, path: Path) -> tuple[Manifest, bytes]:
-    """(manifest, every byte up to its end)."""
+    """Return the manifest and all bytes of the file up to its end."""
     head = f.read(len(MAGIC) + 4)
     size = int.from_bytes(head[len(MAGIC) :], "big")
     if head[: len(MAGIC)] != MAGIC or len(head) != len(MAGIC) + 4 or size > MAX_MANIFEST_BYTES:
-        raise BackupError(f"{path} is not a backup of this store")
+        raise BackupError(f"{path} is not a secure store backup")
     text = f.read(size)
     try:
         manifest = msgspec.json.decode(text, type=Manifest)
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        raise BackupError(f"{path} is damaged: its manifest cannot be read") from None
+        raise BackupError(f"{path} is corrupt: the manifest cannot be read") from None
     sizes = [part.size for part in manifest.parts]
     if tuple(part.name for part in manifest.parts) != PARTS or min(sizes) < 0:
-        raise BackupError(f"{path} is damaged: its manifest names other parts")
+        raise BackupError(f"{path} is corrupt: the manifest lists unexpected parts")
     if sizes[0] > MAX_KEYRING_BYTES:
-        raise BackupError(f"{path} is damaged: its keyring is too long")
+        raise BackupError(f"{path} is corrupt: the keyring is too large")
     return manifest, head + text
 
 
@@ -240,14 +247,14 @@ def _check_database(database_path: Path, keyring: Keyring, manifest: Manifest, p
         problems = list(database.inspect())
         last, durable = database.last(), database.load_state()
     except (sqlite3.Error, CorruptDataError) as e:
-        raise BackupError(f"{path} is damaged: {e}") from None
+        raise BackupError(f"{path} is corrupt: {e}") from None
     finally:
         database.close()
     if problems:
-        raise BackupError(f"{path} is damaged: {problems[0]}")
+        raise BackupError(f"{path} is corrupt: {problems[0]}")
     named = (manifest.cluster_id, manifest.epoch, manifest.seq, manifest.record_hash)
     if named != (durable.cluster_id, durable.epoch, last.seq, last.hash.hex()):
-        raise BackupError(f"{path} is damaged: it holds another position than its manifest says")
+        raise BackupError(f"{path} is corrupt: the log position does not match the manifest")
 
 
 def restore(
@@ -260,12 +267,19 @@ def restore(
     keep_tokens: bool,
     now_ms: int,
 ) -> Manifest:
-    """Make `data_dir` (absent or empty) from the backup. All of it is verified and made ready in a
-    folder beside, or inside if there is one already: it may be a mounted disk, prepared for another
-    user. An error leaves things as they were. Raises BackupError, OSError."""
+    """Restore a backup into `data_dir`, which must be empty or absent.
+
+    The backup is verified and prepared in a temporary directory, so an error changes nothing. If
+    `data_dir` exists, the temporary directory is created inside it, because `data_dir` may be a
+    mount point or belong to another user.
+
+    Raises:
+        BackupError: The backup is invalid or `data_dir` is not empty.
+        OSError: A file cannot be read or written.
+    """
     is_there = data_dir.exists()
     if is_there and any(each.name != "lost+found" for each in data_dir.iterdir()):
-        raise BackupError(f"{data_dir} is not empty; a restore overwrites nothing")
+        raise BackupError(f"{data_dir} is not empty and will not be overwritten")
     data_dir.parent.mkdir(parents=True, exist_ok=True)
     scratch = data_dir / RESTORING if is_there else data_dir.with_name(f".{data_dir.name}.restore")
     scratch.mkdir(mode=0o700)
@@ -290,8 +304,10 @@ def restore(
 
 
 def _move_out(scratch: Path, data_dir: Path) -> None:
-    """Everything goes one folder up, to whom that belongs. (While the inner folder is there, no
-    node starts in the outer one.)"""
+    """Move the restored files into `data_dir` and, if running as root, give them its owner.
+
+    A node does not start while the temporary directory exists, so it never sees a partial restore.
+    """
     owner = data_dir.stat()
     moved: list[Path] = []
     try:
@@ -309,7 +325,7 @@ def _move_out(scratch: Path, data_dir: Path) -> None:
 def _reincarnate(
     folder: Path, keyring: Keyring, cluster_id: str, *, keep_tokens: bool, now_ms: int
 ) -> None:
-    """Fold what the log still held, then begin a cluster of its own in the next epoch."""
+    """Apply the rest of the log, then make the store the primary of a new cluster."""
     with closing(Database(folder / PARTS[1], keyring, writable=True)) as database:
         was, position = database.load_state(), database.last()
         database.begin()
@@ -340,7 +356,7 @@ def _reincarnate(
 
 
 def restored_from(data_dir: Path) -> Manifest | None:
-    """The backup that this data directory was made from, if it was."""
+    """Return the manifest of the backup that this directory was restored from, or None."""
     try:
         return msgspec.json.decode((data_dir / "restored.json").read_bytes(), type=Manifest)
     except (OSError, msgspec.MsgspecError):

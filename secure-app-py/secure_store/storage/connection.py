@@ -1,15 +1,17 @@
-"""One SQLite connection with the sealing around it: transactions, the table `meta`, the tally.
+"""The SQLite connection: schema, transactions, the `meta` table and the integrity summary.
 
-What is named in the clear: key names, version numbers, sequence numbers, token accessors, role
-names. The name is the associated data of the sealed part, so rows cannot be swapped, renamed or
-renumbered.
+Key names, version and sequence numbers, token accessors and role names are stored in plaintext.
+Everything else is in each row's encrypted `sealed` column. The row's identity is the associated
+data (AAD) of the encryption, so rows cannot be swapped, renamed or renumbered.
 
-**The tally** finds what sealing alone cannot: a row that is missing, and a row that was put back as
-it was once. It is a keyed set hash: the XOR of `mark(row)` over all live rows, mark being keyed
-BLAKE2b over the row's name and nonce (Bellare and Micciancio's XHASH; the tally is sealed, so
-nobody can look for collisions). A nonce stands for its whole ciphertext, because nothing else opens
-with it. Each change costs two marks, each commit one more row; a start costs one mark a row, and
-reads no value.
+Encryption alone cannot detect a deleted row, or a row that was replaced with its older version. The
+**integrity summary** detects both. It contains a keyed set hash: the XOR of a keyed BLAKE2b hash of
+each row's identity and nonce (Bellare and Micciancio's XHASH). The summary is itself encrypted, so
+an attacker cannot search for collisions. The nonce represents the whole ciphertext, because no
+other ciphertext authenticates with it.
+
+A change costs two row hashes, and a commit writes one extra row. The check at startup costs one
+hash per row and reads no values.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from secure_store.core.records import ORIGIN, Position
 from secure_store.storage.keyring import ID_BYTES, NONCE_BYTES, Keyring
 
 SCHEMA_VERSION = 3
-WAL_BYTES = 4 << 20  # what is written between two checkpoints (writer.py), and some room
+WAL_BYTES = 4 << 20  # The data written between two checkpoints (see writer.py), plus a margin.
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS meta (name TEXT PRIMARY KEY, sealed BLOB NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS log (seq INTEGER PRIMARY KEY, sealed BLOB NOT NULL);
@@ -44,7 +46,7 @@ CREATE INDEX IF NOT EXISTS remembered_expiry ON remembered (expires_ms);
 CREATE TABLE IF NOT EXISTS due (due_ms INTEGER, key TEXT, PRIMARY KEY (due_ms, key)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS staged (id INTEGER PRIMARY KEY, sealed BLOB NOT NULL);
 """
-HEAD_BYTES = ID_BYTES + NONCE_BYTES  # what a mark takes of a sealed part
+HEAD_BYTES = ID_BYTES + NONCE_BYTES  # The prefix of a ciphertext that the row hash covers.
 HEAD = f"substr(sealed, 1, {HEAD_BYTES})"
 MARK_BYTES = 16
 _TALLY = "tally"
@@ -53,8 +55,14 @@ encode = msgspec.msgpack.Encoder().encode
 
 
 class Tally(msgspec.Struct, frozen=True, array_like=True):
-    """What the store holds, as of its last commit: the set hash, the row count, and of the log its
-    end and its length (which say where it begins: it has no gaps)."""
+    """A summary of the database's contents as of the last commit.
+
+    Attributes:
+        set_hash: The XOR of the hashes of all rows outside the log.
+        rows: The number of those rows.
+        log_end: The position of the last log record.
+        log_rows: The number of log records. The log has no gaps, so this determines its start.
+    """
 
     marks: bytes
     rows: int
@@ -66,43 +74,47 @@ _decode_tally = msgspec.msgpack.Decoder(Tally).decode
 
 
 def meta_name(name: str) -> bytes:
+    """Return the associated data of a row in `meta`."""
     return b"meta\0" + name.encode()
 
 
 def log_name(seq: int) -> bytes:
+    """Return the associated data of a log record."""
     return b"log\0%d" % seq
 
 
 def key_name(key: str) -> bytes:
+    """Return the associated data of a row in `keys`."""
     return b"key\0" + key.encode()
 
 
 def value_name(key: str, version: int) -> bytes:
+    """Return the associated data of a row in `vals`."""
     return b"value\0%d\0" % version + key.encode()
 
 
 def named(table: str, name: str) -> bytes:
-    """The name of a row of `tokens`, `policies` or `remembered`."""
+    """Return the associated data of a row in `tokens`, `policies` or `remembered`."""
     return table.encode() + b"\0" + name.encode()
 
 
 def expiring(name: str, expires_ms: int) -> bytes:
-    """What the mark of a `remembered` row covers: also when it may be dropped."""
+    """Return the identity to hash for a cached response. It includes the expiry time."""
     return named("remembered", name) + b"\0%d" % expires_ms
 
 
 def due_name(key: str, due_ms: int) -> bytes:
-    """What the mark of a `due` row covers: all of it, there is nothing sealed."""
+    """Return the identity to hash for a row in `due`, which has no encrypted part."""
     return b"due\0%d\0" % due_ms + key.encode()
 
 
 class Connection:
-    """Use from one thread at a time; only a writable one changes anything, inside begin/commit."""
+    """A connection that maintains the integrity summary. Use it from one thread at a time."""
 
     def __init__(self, path: Path, keyring: Keyring, *, writable: bool = False) -> None:
         self.path = path
         self.keyring = keyring
-        # Keyed once: a copy of it costs less than keying anew.
+        # Copying a keyed hash object is cheaper than keying a new one.
         self._marking = hashlib.blake2b(key=keyring.derive(b"rows"), digest_size=MARK_BYTES)
         self._marks = 0
         self._rows = 0
@@ -118,26 +130,34 @@ class Connection:
             if writable:
                 self.db.execute("PRAGMA journal_mode = WAL")
                 self.db.execute("PRAGMA synchronous = FULL")
-                self.db.execute("PRAGMA fullfsync = ON")  # a Mac's fsync ends in the disk's cache
+                # On macOS, fsync does not flush the drive's cache.
+                self.db.execute("PRAGMA fullfsync = ON")
                 self.db.execute("PRAGMA wal_autocheckpoint = 0")
                 found = self.db.execute("PRAGMA user_version").fetchone()[0]
                 if found not in (0, SCHEMA_VERSION):
-                    raise ConfigError(f"{path} is of schema {found}, this is {SCHEMA_VERSION}")
+                    raise ConfigError(
+                        f"{path} has schema version {found}, but this release requires "
+                        f"{SCHEMA_VERSION}"
+                    )
                 self.db.executescript(_SCHEMA)
                 self.db.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
                 self._grow_wal()
             else:
                 self.db.execute("PRAGMA query_only = ON")
         except sqlite3.Error as e:
-            raise ConfigError(f"{path} is not usable: {e}") from None
+            raise ConfigError(f"cannot open {path}: {e}") from None
 
     def close(self) -> None:
+        """Close the connection."""
         self.db.close()
 
     def _grow_wal(self) -> None:
-        """Give the write-ahead log the length between two checkpoints at once: a commit that
-        overwrites need not wait for the file system to note a new length. (A transaction too large
-        for the cache goes into the log, and is rolled back.)"""
+        """Grow the write-ahead log to its working size.
+
+        Commits are faster if they overwrite existing blocks, because the file system need not
+        update the file's length. To grow the log, this rolls back a transaction that is too large
+        for the page cache.
+        """
         (pages,) = self.db.execute("PRAGMA cache_size").fetchone()
         self.db.execute("PRAGMA cache_size = 8")
         self.db.execute("BEGIN IMMEDIATE")
@@ -145,23 +165,24 @@ class Connection:
         self.db.execute("ROLLBACK")
         self.db.execute(f"PRAGMA cache_size = {pages}")
 
-    # --- transactions -------------------------------------------------------------------------
+    # Transactions
 
     def begin(self) -> None:
-        """Begin to write; raises Damaged if the tally cannot be read."""
+        """Start a write transaction. Raise `CorruptDataError` if the summary is unreadable."""
         self.db.execute("BEGIN IMMEDIATE")
         if not self._loaded:
             self._load_tally()
 
     def begin_read(self) -> None:
-        """Hold one consistent view until `end_read`."""
+        """Start a read transaction, which sees one consistent view until `end_read`."""
         self.db.execute("BEGIN")
 
     def end_read(self) -> None:
+        """End a read transaction."""
         self.db.execute("ROLLBACK")
 
     def commit(self) -> None:
-        """Durable when this returns (WAL, synchronous=FULL)."""
+        """Store the updated summary and commit. By default, the commit is durable on return."""
         if self._changed:
             marks = self._marks.to_bytes(MARK_BYTES, "big")
             tally = Tally(marks, self._rows, self._log_end, self._log_rows)
@@ -171,14 +192,18 @@ class Connection:
         self.db.execute("COMMIT")
 
     def rollback(self) -> None:
+        """Roll back the transaction and discard the in-memory summary."""
         self._loaded = self._changed = False
         if self.db.in_transaction:
             self.db.execute("ROLLBACK")
 
     @contextmanager
     def transaction(self, *, is_synced: bool = True) -> Iterator[None]:
-        """One transaction, durable at the end; unless `is_synced`, as soon as a later one is (and a
-        power cut before that takes it whole)."""
+        """Run the block in a write transaction.
+
+        Without `fsync`, the transaction becomes durable with the next synced commit. A power
+        failure before then loses it as a whole.
+        """
         if not is_synced:
             self.db.execute("PRAGMA synchronous = NORMAL")
         try:
@@ -193,48 +218,50 @@ class Connection:
                 self.db.execute("PRAGMA synchronous = FULL")
 
     def checkpoint(self) -> None:
-        """Bring what the write-ahead log holds into the file, so that it is written from its
-        beginning again. (A commit that found it full would have to, while somebody waits.)"""
+        """Checkpoint the write-ahead log now, so that a client's commit does not have to."""
         self.db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
     def claim(self) -> None:
-        """Make whatever a killed predecessor left in the page cache durable, by a commit of our
-        own: what this start reads it will answer for."""
+        """Commit once, to make durable whatever a killed process left in the page cache.
+
+        The node calls this at startup, because it will acknowledge the data that it reads.
+        """
         self.begin()
         self._changed = True
         self.commit()
 
-    # --- the tally ----------------------------------------------------------------------------
+    # The integrity summary
 
     def mark(self, name: bytes, sealed: bytes) -> int:
-        """What a row adds to the tally."""
+        """Return a row's contribution to the set hash."""
         digest = self._marking.copy()
         digest.update(sealed[:HEAD_BYTES] + name)
         return int.from_bytes(digest.digest(), "big")
 
     def came(self, name: bytes, sealed: bytes) -> None:
-        """A row is there now."""
+        """Add a row to the summary."""
         self._marks ^= self.mark(name, sealed)
         self._rows += 1
         self._changed = True
 
     def went(self, name: bytes, sealed: bytes) -> None:
-        """A row (its first HEAD_BYTES will do) is gone, or about to be replaced."""
+        """Remove a deleted or replaced row from the summary. The ciphertext's header is enough."""
         self._marks ^= self.mark(name, sealed)
         self._rows -= 1
         self._changed = True
 
     def log_grew(self, position: Position, rows: int) -> None:
-        """The log has so many more rows (fewer, if negative), and ends here."""
+        """Record the log's new end and the change in its number of rows, which may be negative."""
         self._log_end = position
         self._log_rows += rows
         self._changed = True
 
     def log_emptied(self, position: Position) -> None:
+        """Record that the log is empty and ends at `position`."""
         self.log_grew(position, -self._log_rows)
 
     def empty_tally(self) -> None:
-        """Everything that is counted has been deleted, but for the rows of `meta`."""
+        """Reset the set hash so that it covers only the rows of `meta`."""
         self._marks = self._rows = 0
         self._changed = True
         for name, head in self.db.execute(f"SELECT name, {HEAD} FROM meta"):  # noqa: S608 - constant
@@ -242,13 +269,17 @@ class Connection:
                 self.came(meta_name(name), head)
 
     def tally(self) -> Tally | None:
-        """The one of the last commit; None if the store is empty. Raises Damaged."""
+        """Return the summary of the last commit, or None if the database is empty.
+
+        Raises:
+            CorruptDataError: The summary is missing or cannot be decrypted.
+        """
         row = self.db.execute("SELECT sealed FROM meta WHERE name = ?", (_TALLY,)).fetchone()
         if row is not None:
             return _decode_tally(self.keyring.open(meta_name(_TALLY), row[0]))
         for table in ("meta", "log", "keys", "vals", "tokens", "policies", "remembered", "due"):
             if self.db.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone():  # noqa: S608 - constant
-                raise CorruptDataError("the tally of the stored rows is missing")
+                raise CorruptDataError("the integrity summary is missing")
         return None
 
     def _load_tally(self) -> None:
@@ -260,9 +291,10 @@ class Connection:
             self._rows, self._log_end, self._log_rows = found.rows, found.log_end, found.log_rows
         self._loaded = True
 
-    # --- meta ---------------------------------------------------------------------------------
+    # The meta table
 
     def put_meta(self, name: str, plain: bytes) -> None:
+        """Encrypt and store a metadata value."""
         old = self.db.execute(f"SELECT {HEAD} FROM meta WHERE name = ?", (name,)).fetchone()  # noqa: S608 - constant
         if old is not None:
             self.went(meta_name(name), old[0])
@@ -271,5 +303,6 @@ class Connection:
         self.came(meta_name(name), sealed)
 
     def get_meta(self, name: str) -> bytes | None:
+        """Return a decrypted metadata value, or None."""
         row = self.db.execute("SELECT sealed FROM meta WHERE name = ?", (name,)).fetchone()
         return None if row is None else self.keyring.open(meta_name(name), row[0])

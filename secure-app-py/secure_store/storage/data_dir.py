@@ -1,4 +1,4 @@
-"""The data directory: whose it is, and that only one process uses it at a time."""
+"""Ownership and locking of the data directory."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from secure_store.config import ConfigError
 from secure_store.vendor.nodekit.system import data_dir
 from secure_store.vendor.nodekit.system.data_dir import DataDir
 
-RESTORING = ".restoring"  # a folder in a data directory that a restore is filling (backup.py)
+RESTORING = ".restoring"  # Exists inside a data directory while a restore is in progress.
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Written once, at the first start; a start with another identity is refused."""
+    """The owner of a data directory, recorded at the first start."""
 
     service: str
     node_id: str
@@ -24,14 +24,18 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
-    """Lock `path` for `identity`, creating it if absent. Raises ConfigError, with nothing written,
-    if it belongs to another node or service, is in use, or cannot be read or made."""
+    """Lock a data directory for `identity`, and create it if necessary.
+
+    Raises:
+        ConfigError: The directory belongs to another node, is in use or is not accessible. Nothing
+            has been written.
+    """
 
     def refuse(stored: Identity) -> str | None:
         return None if stored == identity else f"belongs to {stored}, not to {identity}"
 
     if (path / RESTORING).exists():
-        raise ConfigError(f"{path}: a restore has not come to its end: empty it, restore again")
+        raise ConfigError(f"{path} contains an unfinished restore: empty it and restore again")
     opened = DataDir.open(path, Identity, refuse, private=True)
     if opened.identity is None:
         opened.claim(identity)
@@ -39,5 +43,5 @@ def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
 
 
 def stored_identity(path: Path) -> Identity | None:
-    """Whose directory this is; None if nobody's. Raises ConfigError."""
+    """Return the owner of a data directory, or None if it has none."""
     return data_dir.stored_identity(path, Identity)

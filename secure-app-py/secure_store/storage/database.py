@@ -1,6 +1,6 @@
-"""The SQLite file as a whole: the log, the fold (state_tables.py), snapshots, and finding what is wrong.
+"""The node's database: the replication log, state tables, snapshots and integrity checks.
 
-One writer (writer.py) changes anything; readers have connections of their own.
+Only the writer (`writer.py`) modifies the database. Readers use their own connections.
 """
 
 from __future__ import annotations
@@ -39,27 +39,30 @@ _decode_row = msgspec.msgpack.Decoder(Row).decode
 
 
 class Database(Fold):
-    """One connection to everything that a node stores."""
+    """A connection that gives access to everything that a node stores."""
 
     def save_state(self, state: DurableState) -> None:
+        """Store the replication state."""
         self.put_meta("pair", encode(state))
 
     def load_state(self) -> DurableState:
+        """Return the replication state, or the initial state for a new database."""
         raw = self.get_meta("pair")
         return DurableState() if raw is None else _decode_durable(raw)
 
     def save_told(self, told: AuditWatermark) -> None:
+        """Store the audit watermark."""
         self.put_meta("told", encode(told))
 
     def load_told(self) -> AuditWatermark:
-        """Which decided records have their audit line (see node/audit_outbox.py)."""
+        """Return the audit watermark, or the initial one for a new database."""
         raw = self.get_meta("told")
         return AuditWatermark() if raw is None else _decode_told(raw)
 
-    # --- log ----------------------------------------------------------------------------------
+    # The replication log
 
     def append(self, records: tuple[Record, ...]) -> int:
-        """Add to the log; returns the bytes written."""
+        """Append records to the log, and return the number of bytes written."""
         rows = [(r.seq, self.keyring.seal(log_name(r.seq), encode(r))) for r in records]
         self.db.executemany("INSERT INTO log VALUES (?, ?)", rows)
         self.log_grew(records[-1].position, len(rows))
@@ -69,7 +72,7 @@ class Database(Fold):
         return _decode_record(self.keyring.open(log_name(seq), sealed))
 
     def read_log(self, after_seq: int, limit: int, max_bytes: int) -> tuple[Record, ...] | None:
-        """Records after `after_seq`, in order without a gap; None if the next one is not kept."""
+        """Return consecutive records after `after_seq`, or None if the first was trimmed."""
         records: list[Record] = []
         size = 0
         rows = self.db.execute(
@@ -84,11 +87,11 @@ class Database(Fold):
                 break
         rows.close()
         if not records and after_seq < self.last().seq:
-            return None  # a snapshot left no log at all
+            return None  # A snapshot has cleared the log.
         return tuple(records)
 
     def position(self, seq: int) -> Position | None:
-        """The position of record `seq`; None if it is not kept."""
+        """Return the position of record `seq`, or None if it was trimmed."""
         if seq == 0:
             return ORIGIN
         row = self.db.execute("SELECT sealed FROM log WHERE seq = ?", (seq,)).fetchone()
@@ -98,17 +101,17 @@ class Database(Fold):
         return applied if applied.seq == seq else None
 
     def last(self) -> Position:
-        """The end of the log (of the fold, if a snapshot left no log)."""
+        """Return the position of the last record, or of the tables if the log is empty."""
         row = self.db.execute("SELECT seq, sealed FROM log ORDER BY seq DESC LIMIT 1").fetchone()
         return self.applied() if row is None else self._open_record(*row).position
 
     def log_size(self) -> tuple[int, int, int]:
-        """(first seq, number of records, bytes)."""
+        """Return the log's first sequence number, number of records and size in bytes."""
         row = self.db.execute("SELECT min(seq), count(*), sum(length(sealed)) FROM log").fetchone()
         return (row[0] or 0, row[1], row[2] or 0)
 
     def trim_log(self, below_seq: int) -> tuple[int, int]:
-        """Forget the records before this one; gives how many they were, and their bytes."""
+        """Delete the records before `below_seq`, and return their number and size in bytes."""
         count, size = self.db.execute(
             "SELECT count(*), sum(length(sealed)) FROM log WHERE seq < ?", (below_seq,)
         ).fetchone()
@@ -116,12 +119,15 @@ class Database(Fold):
         self.log_grew(self._log_end, -count)
         return count, size or 0
 
-    # --- what is wrong ------------------------------------------------------------------------
+    # Integrity checks
 
     def check_rows(self) -> None:
-        """Hold the rows that are there against the tally, without opening them; raises Damaged.
+        """Compare the rows with the integrity summary, without decrypting them.
 
-        Call inside a transaction of either kind.
+        Call this inside a read or write transaction.
+
+        Raises:
+            CorruptDataError: A row was added, removed or replaced.
         """
         tally = self.tally()
         marks, rows = 0, 0
@@ -129,29 +135,31 @@ class Database(Fold):
             for name, head in self._heads():
                 marks ^= self.mark(name, head)
                 rows += 1
-        except (TypeError, AttributeError):  # a flipped byte made a name or a blob something else
-            raise CorruptDataError("a stored row is of a wrong type") from None
+        except (TypeError, AttributeError):  # Corruption has changed the SQLite type of a column.
+            raise CorruptDataError("a stored row has the wrong type") from None
         if tally is None:
-            return  # nothing is stored
+            return  # The database is empty.
         if rows != tally.rows:
-            raise CorruptDataError(f"{tally.rows} rows were stored and {rows} are there")
+            raise CorruptDataError(f"expected {tally.rows} rows, found {rows}")
         if marks.to_bytes(MARK_BYTES, "big") != tally.marks:
-            raise CorruptDataError("stored rows were replaced by others")
+            raise CorruptDataError("stored rows have been replaced")
         begins = tally.log_end.seq - tally.log_rows + 1
         found = [seq for (seq,) in self.db.execute("SELECT seq FROM log ORDER BY seq")]
         if found != list(range(begins, tally.log_end.seq + 1)):
-            raise CorruptDataError(f"the log had {tally.log_rows} records from record {begins} on")
+            raise CorruptDataError(
+                f"expected {tally.log_rows} log records starting at record {begins}"
+            )
         if self.last() != tally.log_end:
-            raise CorruptDataError(f"the log ended at record {tally.log_end.seq}, and does no more")
+            raise CorruptDataError(f"expected the log to end at record {tally.log_end.seq}")
 
     def _heads(self) -> Iterator[tuple[bytes, bytes]]:
-        """(name, the first bytes of the sealed part) of each row that the tally counts."""
+        """Yield the identity and ciphertext header of every row that the set hash covers."""
         for name, head in self.db.execute(f"SELECT name, {HEAD} FROM meta"):  # noqa: S608 - constant
             if name != "tally":
                 yield meta_name(name), head
         for key, head in self.db.execute(f"SELECT key, {HEAD} FROM keys"):  # noqa: S608 - constant
             yield key_name(key), head
-        # By the index that reads use: names come from it, what they lead to from the table.
+        # Go through the index that reads use, so that corruption of the index is detected too.
         values = f"SELECT key, version, {HEAD} FROM vals INDEXED BY sqlite_autoindex_vals_1 "  # noqa: S608 - constant
         for key, version, head in self.db.execute(values + "ORDER BY key, version"):
             yield value_name(key, version), head
@@ -166,19 +174,21 @@ class Database(Fold):
             yield expiring(name, expires_ms), head
 
     def inspect(self) -> Iterator[str]:
-        """Open everything that is stored; yields one sentence per thing that is wrong. Call inside
-        begin_read/end_read. For commands: a terminal is shown how far it is."""
+        """Decrypt and verify all stored data, and yield a description of each problem.
+
+        Call this inside a read transaction. It shows a progress bar on a terminal.
+        """
         cluster_id = ""
         last: Position | None = None
         try:
             cluster_id = self.load_state().cluster_id
             self.applied()
         except (CorruptDataError, msgspec.MsgspecError) as e:
-            yield f"the pair's state: {e}"
+            yield f"replication state: {e}"
         try:
             self.check_rows()
         except (CorruptDataError, msgspec.MsgspecError) as e:
-            yield f"the stored rows: {e}"
+            yield f"stored rows: {e}"
         for seq, sealed in self.db.execute("SELECT seq, sealed FROM log ORDER BY seq"):
             try:
                 record = self._open_record(seq, sealed)
@@ -187,7 +197,7 @@ class Database(Fold):
                 last = None
                 continue
             if last is not None and not follows(cluster_id, last, (record,)):
-                yield f"log record {seq}: does not follow the one before"
+                yield f"log record {seq}: does not follow the previous record"
             last = record.position
         (total,) = self.db.execute(
             "SELECT (SELECT count(*) FROM keys) + (SELECT count(*) FROM vals)"
@@ -204,10 +214,13 @@ class Database(Fold):
             if problem != "ok":
                 yield f"SQLite: {problem}"
 
-    # --- snapshots ----------------------------------------------------------------------------
+    # Snapshots
 
     def snapshot_rows(self) -> Iterator[bytes]:
-        """The fold as rows in the clear; call inside begin_read/end_read."""
+        """Yield the state tables as decrypted snapshot rows.
+
+        Call this inside a read transaction.
+        """
         token_key = self.token_key()
         if token_key is not None:
             yield encode(Row("token_key", "", 0, token_key))
@@ -229,7 +242,7 @@ class Database(Fold):
             yield encode(Row("remembered", name, expires_ms, plain))
 
     def stage(self, rows: tuple[bytes, ...], *, first: bool) -> None:
-        """Keep rows of a snapshot that is being received."""
+        """Store rows of an incoming snapshot. If `first`, discard previously staged rows."""
         if first:
             self.db.execute("DELETE FROM staged")
         self.db.executemany(
@@ -238,7 +251,7 @@ class Database(Fold):
         )
 
     def install(self, position: Position, state: DurableState) -> None:
-        """Make the staged rows the state at `position`, instead of everything that was there."""
+        """Replace the log and the state tables with the staged snapshot, taken at `position`."""
         self.db.execute("DELETE FROM log")
         for table in FOLD_TABLES:
             self.db.execute(f"DELETE FROM {table}")  # noqa: S608 - constant
@@ -251,36 +264,38 @@ class Database(Fold):
         self.save_told(AuditWatermark(position.seq, self.load_told().line))
         self.save_state(state)
 
-    # --- making another store of it (backup.py) -------------------------------------------------
+    # Backup and restore
 
     def drop_log(self, position: Position) -> None:
-        """Forget every record: the fold is the state at `position`."""
+        """Delete all log records, and mark the tables as being at `position`."""
         self.db.execute("DELETE FROM log")
         self.put_meta("applied", encode(position))
         self.log_emptied(position)
 
     def drop_tokens(self) -> None:
-        """Forget every token, and every remembered answer."""
+        """Delete all tokens and cached responses."""
         for table in ("tokens", "remembered"):
             self.db.execute(f"DELETE FROM {table}")  # noqa: S608 - constants
         self.recount()
 
     def recount(self) -> None:
-        """Make the tally anew, from rows that have been inspected."""
+        """Recompute the integrity summary. The caller must have verified the rows."""
         self.empty_tally()
         for name, head in self._heads():
             if not name.startswith(b"meta\0"):
                 self.came(name, head)
 
     def copy_to(self, path: Path) -> None:
-        """Write a consistent copy of the whole store to `path`, durably, whole or not at all; it
-        opens with this node's keyring. Outside of transactions only. Raises sqlite3.Error,
-        OSError."""
+        """Atomically write a durable, consistent copy of the database to `path`.
+
+        The copy is encrypted with this node's keys. Call this outside of any transaction.
+        """
         scratch = path.with_name(path.name + ".new")
         scratch.unlink(missing_ok=True)
         try:
-            write_private(scratch, b"")  # SQLite fills an empty file, and leaves its rights
-            self.db.execute("PRAGMA query_only = OFF")  # (it changes nothing here all the same)
+            write_private(scratch, b"")  # SQLite fills an empty file and keeps its mode.
+            # VACUUM INTO needs this, but changes nothing.
+            self.db.execute("PRAGMA query_only = OFF")
             self.db.execute("VACUUM INTO ?", (str(scratch),))
             with scratch.open("rb+") as f:
                 sync(f.fileno())

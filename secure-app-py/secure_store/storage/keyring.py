@@ -1,17 +1,22 @@
-"""The node's keys: a master key wraps the data keys and the audit keys, which seal everything else.
+"""The node's encryption keys: a master key that wraps the data keys and the audit keys.
 
-`master.key` (base64 of 32 bytes, mode 0600) never leaves its file. `keyring.json` holds the other
-keys, each wrapped by it (AES-256-GCM, the key's name as associated data). New values are sealed
-under the newest data key; older ones stay readable until reencryption.py has brought every row under it,
-so rotation needs no downtime.
+`master.key` contains 32 bytes in base64 and has mode 0600. `keyring.json` contains the other keys,
+each wrapped with AES-256-GCM under the master key, with its name as associated data. New rows are
+encrypted with the newest data key. Older keys remain available until `reencryption.py` has
+re-encrypted every row, so rotation needs no downtime.
 
-**Another master key** comes in by files, never over the network: `master.key.next`. A copy of it
-takes the place of `master.key` (one rename, which a mounted file refuses), then the keyring is
-wrapped by it (one atomic write); if that fails, the old one is put back. Until the keyring's write
-the old key lies beside as `master.key.was`, afterwards as `master.key.old`. A crash in between
-leaves a keyring that one of these opens: a start looks, and finishes. Two nodes that share one file
-do so one after the other: the second finds another key there than its own, and goes over to it.
-That node or a backup may need any old key, so `master.key.old` moves on to `.old.1`, `.old.2` …
+A new master key is supplied as the file `master.key.next`, never over the network. It is installed
+in these steps:
+
+1. The old key is copied to `master.key.was`.
+2. The new key replaces `master.key` by a rename. This fails early if the file is a mount point.
+3. The keyring is rewrapped in one atomic write. If that fails, the old key is put back.
+4. `master.key.was` becomes `master.key.old`. Earlier ones move to `.old.1`, `.old.2` and so on,
+   because a backup or another node may still need them.
+
+After a crash at any step, one of these files opens the keyring, and the next start completes the
+rotation. Two nodes that share a master key file rotate one after the other. The second node finds
+that the file has already changed and adopts the new key.
 """
 
 from __future__ import annotations
@@ -49,7 +54,7 @@ log = logging.getLogger(__name__)
 KEY_BYTES = 32
 NONCE_BYTES = 12
 ID_BYTES = 4
-NONCES = 256  # drawn from the system at once
+NONCES = 256  # How many nonces to fetch from the OS at once.
 OVERHEAD_BYTES = ID_BYTES + NONCE_BYTES + 16
 
 
@@ -60,8 +65,11 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Keyring:
-    """Seals and opens. Thread-safe; a retired data key goes from the file, and from memory at the
-    next start (somebody may be reading an older view of the database)."""
+    """The unwrapped keys of a node. This class is thread-safe.
+
+    A retired data key is removed from the file immediately. It stays in memory until the next
+    start, because a reader may still use an older view of the database.
+    """
 
     def __init__(self, path: Path, master: bytes, file: _File) -> None:
         self._path = path
@@ -69,29 +77,28 @@ class Keyring:
         self._lock = threading.Lock()
         self._raw = {int(i): self._unwrap(f"data/{i}", w) for i, w in file.data_keys.items()}
         if not self._raw:
-            raise CorruptDataError("the keyring holds no data key")
+            raise CorruptDataError("the keyring contains no data key")
         self._ciphers = {i: AESGCM(raw) for i, raw in self._raw.items()}
         self._active = max(self._ciphers)
-        self._nonces: deque[bytes] = deque()  # each is taken out once, by whichever thread
+        self._nonces: deque[bytes] = deque()  # popleft() is atomic, so no nonce is used twice.
         self.audit_mac_key = self._unwrap("audit_mac", file.audit_mac)
         self._sign_seed = self._unwrap("audit_sign", file.audit_sign)
         self.signer = Ed25519PrivateKey.from_private_bytes(self._sign_seed)
 
     @property
     def active_key(self) -> int:
-        """The data key that new values are sealed under."""
+        """The ID of the data key that encrypts new rows."""
         return self._active
 
     def seal(self, name: bytes, plain: bytes) -> bytes:
-        """Encrypt under the active data key; `name` says what and where this is, and is bound to
-        it."""
-        active = self._active  # once: another thread may rotate
+        """Encrypt with the active data key, and bind the ciphertext to `aad`."""
+        active = self._active  # Read it once, because another thread may rotate the key.
         number = active.to_bytes(ID_BYTES, "big")
         nonce = self._nonce()
         return number + nonce + self._ciphers[active].encrypt(nonce, plain, number + name)
 
     def _nonce(self) -> bytes:
-        """Fresh chance: a system call for each would cost as much as the sealing."""
+        """Return a random nonce from a pool. A system call per nonce would double the cost."""
         while True:
             try:
                 return self._nonces.popleft()
@@ -101,26 +108,30 @@ class Keyring:
                 self._nonces.extend(drawn[at : at + NONCE_BYTES] for at in starts)
 
     def open(self, name: bytes, sealed: bytes) -> bytes:
-        """What `seal` was given under this name; raises Damaged for anything else."""
-        if not isinstance(sealed, bytes):  # SQLite keeps whatever a flipped type byte says
-            raise CorruptDataError("stored data is of a wrong type")
+        """Decrypt data that was encrypted with the same `aad`, or raise `CorruptDataError`."""
+        if not isinstance(sealed, bytes):  # Corruption can change a column's SQLite type.
+            raise CorruptDataError("stored data has the wrong type")
         number = sealed[:ID_BYTES]
         cipher = self._ciphers.get(int.from_bytes(number, "big"))
         nonce = sealed[ID_BYTES : ID_BYTES + NONCE_BYTES]
         if cipher is None or len(sealed) < OVERHEAD_BYTES:
-            raise CorruptDataError("stored data is sealed under no known key")
+            raise CorruptDataError("stored data is encrypted with an unknown key")
         try:
             return cipher.decrypt(nonce, sealed[ID_BYTES + NONCE_BYTES :], number + name)
         except InvalidTag:
-            raise CorruptDataError("stored data does not open") from None
+            raise CorruptDataError(
+                "cannot decrypt stored data: it is corrupt or was modified"
+            ) from None
 
     def derive(self, purpose: bytes) -> bytes:
-        """A key of its own for `purpose`; a rotation does not change it."""
+        """Derive a key for `purpose`. Key rotation does not change the result."""
         return hmac.digest(self.audit_mac_key, b"derive\0" + purpose, "sha256")
 
     def rotate(self, master: bytes | None = None) -> int:
-        """Add a data key, durable before it is used; returns its number. `master`: wrap every key
-        by this one from now on (see replace_master). An error changes nothing."""
+        """Add a data key, make it durable and active, and return its ID.
+
+        If `master` is given, all keys are rewrapped with it. An error leaves the keyring unchanged.
+        """
         with self._lock:
             number = self._active + 1
             raw = os.urandom(KEY_BYTES)
@@ -131,29 +142,31 @@ class Keyring:
 
     @property
     def numbers(self) -> list[int]:
-        """The data keys that are kept."""
+        """The IDs of all data keys in the keyring, in ascending order."""
         return sorted(self._raw)
 
     def retire(self, below: int) -> None:
-        """Forget the data keys below this number: nothing is sealed under them any more."""
+        """Remove the data keys with IDs less than `below`. No row may still use them."""
         with self._lock:
             self._write({number: raw for number, raw in self._raw.items() if number >= below})
 
     def rewrap(self, master: bytes) -> None:
-        """Wrap every key by another master key (see replace_master)."""
+        """Wrap all keys with another master key."""
         with self._lock:
             self._write(self._raw, master)
 
     def renew_audit_keys(self) -> None:
-        """Begin another audit log: a restored node must not sign as the one that it is a copy of.
-        (The rows' tally is keyed by these too: it must be made anew.)"""
+        """Generate new audit keys, so that a restored node does not sign as the original node.
+
+        The caller must rebuild the integrity summary, whose key is derived from the audit MAC key.
+        """
         with self._lock:
             self.audit_mac_key, self._sign_seed = os.urandom(KEY_BYTES), os.urandom(KEY_BYTES)
             self.signer = Ed25519PrivateKey.from_private_bytes(self._sign_seed)
             self._write(self._raw)
 
     def is_wrapped_by(self, master: bytes) -> bool:
-        """Whether this master key opens what stands in the file."""
+        """Return whether this master key opens the keyring file."""
         try:
             Keyring.open_or_make(self._path, master)
         except ConfigError:
@@ -161,7 +174,7 @@ class Keyring:
         return True
 
     def _write(self, data_keys: dict[int, bytes], master: bytes | None = None) -> None:
-        """Make these the data keys, and this the master key; first in the file."""
+        """Write the keyring file, then adopt the given keys in memory."""
         cipher = self._master if master is None else AESGCM(master)
         file = _File(
             {str(i): _wrap(cipher, f"data/{i}", raw) for i, raw in data_keys.items()},
@@ -175,11 +188,11 @@ class Keyring:
         try:
             return self._master.decrypt(wrapped[:NONCE_BYTES], wrapped[NONCE_BYTES:], name.encode())
         except (InvalidTag, ValueError):
-            raise CorruptDataError(f"the master key does not open {name!r}") from None
+            raise CorruptDataError(f"the master key cannot decrypt {name!r}") from None
 
     @classmethod
     def open_or_make(cls, path: Path, master: bytes) -> Keyring:
-        """The keyring at `path`, made if absent; raises ConfigError if it does not open."""
+        """Open the keyring at `path`, or create it. Raise `ConfigError` if it cannot be opened."""
         try:
             raw = path.read_bytes()
         except FileNotFoundError:
@@ -187,7 +200,7 @@ class Keyring:
         try:
             return cls(path, master, msgspec.json.decode(raw, type=_File))
         except (msgspec.MsgspecError, UnicodeDecodeError, ValueError) as e:
-            raise ConfigError(f"{path} is damaged: {e}") from None
+            raise ConfigError(f"{path} is corrupt: {e}") from None
         except CorruptDataError as e:
             raise ConfigError(f"{path}: {e}") from None
 
@@ -207,7 +220,7 @@ def _wrap(cipher: AESGCM, name: str, raw: bytes) -> bytes:
 
 
 def read_master_key(path: Path) -> bytes:
-    """The 32 bytes in a master key file; raises ConfigError, naming what is wrong."""
+    """Read a master key file. Raise `ConfigError` if it is missing, invalid or not private."""
     try:
         text = read_stripped(path)
         private = is_private(path)
@@ -219,8 +232,8 @@ def read_master_key(path: Path) -> bytes:
         text, private = "", True
     if not private:
         raise ConfigError(
-            f"master key {path} is readable by others: chmod 600 it (its group may read it if root "
-            "owns it: 640)"
+            f"master key {path} is readable by others: run chmod 600 on it (640 is allowed if "
+            "root owns it)"
         )
     try:
         key = base64.b64decode(text, validate=True)
@@ -232,7 +245,7 @@ def read_master_key(path: Path) -> bytes:
 
 
 def make_master_key(path: Path) -> bytes:
-    """Write a new master key (mode 0600, durable) that must not exist yet."""
+    """Generate a master key and write it durably to a new file with mode 0600."""
     key = os.urandom(KEY_BYTES)
     write_private(path, _as_text(key))
     return key
@@ -243,22 +256,27 @@ def _as_text(key: bytes) -> bytes:
 
 
 def beside(path: Path, suffix: str) -> Path:
-    """`master.key` -> `master.key.next`, `master.key.old`."""
+    """Return `path` with `suffix` appended, such as `master.key.next`."""
     return path.with_name(path.name + suffix)
 
 
 def old_suffixes(path: Path) -> list[str]:
-    """Those of the earlier master keys that lie beside this one: `.old`, `.old.1` …"""
+    """Return the suffixes of the old master key files that exist, such as `.old` and `.old.1`."""
     found = path.parent.glob(glob.escape(path.name) + ".old*")
     return sorted(each.name.removeprefix(path.name) for each in found)
 
 
 def open_keyring(keyring_path: Path, master_path: Path, *, finish: bool) -> Keyring:
-    """A node's keyring by its master key file; if a change of master keys was interrupted, by one
-    of those beside it. `finish`: then bring the change to its end. Raises ConfigError."""
+    """Open a node's keyring, even if a master key rotation was interrupted.
+
+    If `finish` is true, also complete the interrupted rotation.
+
+    Raises:
+        ConfigError: No master key file opens the keyring, or a file is not accessible.
+    """
     try:
         keyring, suffix = _opened(keyring_path, master_path)
-        if finish and suffix == ".next":  # as earlier releases left it
+        if finish and suffix == ".next":  # An earlier release can leave this state.
             _set_aside(master_path)
             write_durably(master_path, beside(master_path, suffix).read_bytes(), is_secret=True)
         elif finish and suffix:
@@ -271,7 +289,7 @@ def open_keyring(keyring_path: Path, master_path: Path, *, finish: bool) -> Keyr
 
 
 def _opened(keyring_path: Path, master_path: Path) -> tuple[Keyring, str]:
-    """The keyring, and which of the keys beside the master key opens it ("": itself)."""
+    """Return the keyring and the suffix of the master key file that opens it ("" for none)."""
     try:
         return Keyring.open_or_make(keyring_path, read_master_key(master_path)), ""
     except ConfigError:
@@ -288,11 +306,14 @@ def _opened(keyring_path: Path, master_path: Path) -> tuple[Keyring, str]:
 
 
 def replace_master(keyring: Keyring, master_path: Path) -> int:
-    """Wrap the keyring by the key in `<master key>.next` (made if absent), which takes the place of
-    `master_path`, and add a data key; gives its number. The old one is kept as `<master key>.old`.
-    Raises ConfigError, OSError; then nothing has changed."""
+    """Rotate the master key, add a data key and return the data key's ID.
+
+    The new master key is read from `<master key>.next`, or generated if that file does not exist.
+    The old one is kept as `<master key>.old`. If this raises `ConfigError` or `OSError`, nothing
+    has changed.
+    """
     present = read_master_key(master_path)
-    if not keyring.is_wrapped_by(present):  # whoever shares the file has changed it already
+    if not keyring.is_wrapped_by(present):  # Another node has already rotated the shared file.
         return keyring.rotate(present)
     following = beside(master_path, ".next")
     key = read_master_key(following) if following.exists() else os.urandom(KEY_BYTES)
@@ -301,13 +322,13 @@ def replace_master(keyring: Keyring, master_path: Path) -> int:
         write_durably(master_path, _as_text(key), is_secret=True)
         number = keyring.rotate(key)
     except OSError:
-        if keyring.is_wrapped_by(present):  # (not if only its directory could not be synced)
+        if keyring.is_wrapped_by(present):  # False if only the directory sync failed.
             _put_back(master_path)
         raise
     try:
         _tidy(master_path)
-    except OSError as e:  # it is done all the same, and the next start tidies up
-        log.warning("the old master key still lies beside the new one: %s", e)
+    except OSError as e:  # The rotation succeeded, and the next start cleans up.
+        log.warning("cannot rename the old master key file: %s", e)
     return number
 
 
@@ -318,7 +339,7 @@ def _set_aside(master_path: Path) -> None:
 
 
 def _put_back(master_path: Path) -> None:
-    """(By renaming: a full disk may be what went wrong.)"""
+    """Put the old master key back with a rename, which also works on a full disk."""
     was = beside(master_path, ".was")
     if was.read_bytes() == master_path.read_bytes():
         unlink(was)
@@ -327,9 +348,9 @@ def _put_back(master_path: Path) -> None:
 
 
 def _tidy(master_path: Path) -> None:
-    """The keyring is wrapped by the present master key: the one before gets its name."""
+    """Rename the `.was` file to `.old`, after the keyring has been rewrapped."""
     was = beside(master_path, ".was")
-    if was.read_bytes() == master_path.read_bytes():  # it was about to be replaced
+    if was.read_bytes() == master_path.read_bytes():  # The key was never replaced.
         unlink(was)
     else:
         old = beside(master_path, ".old")

@@ -1,9 +1,9 @@
-"""Brings every row under the newest data key, a slice at a time, while the node serves.
+"""Background re-encryption of all rows with the newest data key.
 
-The writer's thread runs it between its commits, and nobody else seals, so what comes in behind the
-pass is under the newest key already. There is nothing to remember: a row says in its first bytes
-which key it is sealed under, so a pass that a crash has interrupted is begun anew and skips what is
-done. The old data keys are retired only when a whole pass has been committed.
+The writer thread runs one batch at a time between its commits. No other thread encrypts rows, so
+rows that are written during the pass already use the newest key. The pass stores no progress,
+because each ciphertext starts with its key ID. After a crash, a new pass skips the rows that are
+done. Old data keys are retired only after a complete pass has been committed.
 """
 
 from __future__ import annotations
@@ -26,13 +26,16 @@ from secure_store.storage.connection import (
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import ID_BYTES, Keyring
 
-SLICE_ROWS = 512  # looked at
-SLICE_BYTES = 256 << 10  # sealed anew
+SLICE_ROWS = 512  # Rows examined per batch.
+SLICE_BYTES = 256 << 10  # Bytes re-encrypted per batch.
 
 
 class _Table:
-    """How one table's rows are called: `columns` begin with the one it is ordered by; `seal_name`
-    and `mark_name` take their values (the tally does not count a table without a mark)."""
+    """The queries and row identities for one table.
+
+    `columns` starts with the sort column. `aad` and `row_id` are called with the values of
+    `columns`. `row_id` is None for tables that the set hash does not cover.
+    """
 
     def __init__(
         self,
@@ -75,7 +78,7 @@ _TABLES = (
 
 
 class Reseal:
-    """One pass. `target`: the data key that was the newest when it began."""
+    """One pass over all tables. `target` is the ID of the newest data key at its start."""
 
     def __init__(self, target: int) -> None:
         self.target = target
@@ -86,8 +89,10 @@ class Reseal:
         self._before = self._at, self._after, 0, 0
 
     def slice(self, database: Database) -> bool:
-        """The next rows, inside the caller's transaction; True when the pass is through. A row that
-        does not open is counted and left as it is (then its data key must be kept)."""
+        """Re-encrypt the next rows in the caller's transaction. Return True when the pass is done.
+
+        Rows that cannot be decrypted are counted and skipped, and their data key must be kept.
+        """
         self._before = self._at, self._after, self.resealed, self.damaged
         table = _TABLES[self._at]
         rows = database.db.execute(table.page, (self._after,)).fetchall()
@@ -107,13 +112,13 @@ class Reseal:
         return False
 
     def undo(self) -> None:
-        """The last slice was rolled back: it is the next one again."""
+        """Rewind to the start of the last batch, because its transaction was rolled back."""
         self._at, self._after, self.resealed, self.damaged = self._before
 
     def retire(self, keyring: Keyring, data_dir: Path) -> str:
-        """Forget the data keys that nothing needs any more; gives why they are kept, else ""."""
+        """Retire the old data keys. Return the reason if they must be kept, or else ""."""
         if self.damaged:
-            return f"{self.damaged} rows do not open: run {typed('doctor')}"
+            return f"{self.damaged} rows cannot be decrypted: run {typed('doctor')}"
         if any(data_dir.glob("quarantine-*.db")):
             return "there are quarantined copies"
         try:

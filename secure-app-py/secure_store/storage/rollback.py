@@ -1,10 +1,10 @@
-"""Whether a whole older copy of the database was put back.
+"""Detection of a database that was replaced with an older copy.
 
-Nothing inside a database can tell that. What lies beside it can: the audit log's line of a write
-names the write's record (epoch and number), and no line is written before its record is durable
-here. On one node the end of the log never goes back: within an epoch it only grows, and a history
-is only ever replaced by one of a higher epoch. So a line of a record beyond the database's end says
-that the database is older than the line.
+A database cannot reveal this by itself, but the audit log can. The entry of each write names its
+record's epoch and sequence number, and is written only after the record is durable on this node. A
+node's log position never decreases, because the log grows within an epoch and is only replaced by a
+log of a higher epoch. An audit entry that refers to a record beyond the end of the database
+therefore proves a rollback.
 """
 
 from __future__ import annotations
@@ -18,13 +18,18 @@ from secure_store.storage.database import Database
 
 
 def told_beyond(database: Database, audit_files: Iterable[Path], key: bytes) -> str:
-    """What is wrong, in a sentence; "" if the database is as new as the audit log. Looks at the
-    lines after the last one that the database knows to be durable. Outside of transactions a node
-    may be running: the database is looked at after the lines. Raises ConfigError."""
+    """Return a description of the rollback, or "" if the database is as new as the audit log.
+
+    Only entries after the stored watermark are examined. The node may be running, provided that no
+    transaction is open, because the database is read after the audit entries.
+
+    Raises:
+        ConfigError: An audit file cannot be read.
+    """
     told = database.load_told()
     for path in audit_files:
         if not path.is_file():
-            continue  # there is none yet; or a pipe, which would hang (AuditLog refuses it)
+            continue  # The file does not exist yet, or is a pipe, which would block.
         try:
             epoch, record, entry = newest_record(path, key, told.line)
         except OSError as e:
@@ -32,8 +37,8 @@ def told_beyond(database: Database, audit_files: Iterable[Path], key: bytes) -> 
         last = database.last()
         if (epoch, record) > (last.epoch, last.seq):
             return (
-                f"the database ends at record {last.seq} of epoch {last.epoch}, and entry {entry} "
-                f"of the audit log tells of record {record} of epoch {epoch}: an older copy of the "
-                "database was put back"
+                f"the database ends at record {last.seq} of epoch {last.epoch}, but audit entry "
+                f"{entry} refers to record {record} of epoch {epoch}: the database was replaced "
+                "with an older copy"
             )
     return ""

@@ -1,6 +1,7 @@
-"""The tables that reads see: keys, values, tokens, policies, remembered answers.
+"""The state tables: keys, values, tokens, policies and cached responses.
 
-They are the fold of the log's *decided* records up to `applied`; the log may hold more.
+They contain the result of applying all decided records up to the `applied` position. The
+replication log may contain later records.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ _decode_position = msgspec.msgpack.Decoder(Position).decode
 
 
 class Remembered(msgspec.Struct, frozen=True, array_like=True):
-    """A stored answer (see changes.Remember)."""
+    """A cached response to a request with an idempotency key."""
 
     request_hash: bytes
     status: int
@@ -58,12 +59,12 @@ class Remembered(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, said: CacheResponse) -> Remembered:
+        """Build the stored form of a `CacheResponse` change."""
         return cls(said.request_hash, said.status, said.body, said.version, said.expires_ms)
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
-    """One row of a snapshot: `table`, the row's name, and its payload in the clear (inside
-    mTLS)."""
+    """One row of a snapshot. The payload is plaintext, protected only by mutual TLS."""
 
     table: str
     name: str
@@ -72,23 +73,23 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Decided(NamedTuple):
-    """What a decided record changes, and where it ends."""
+    """The decoded changes and the position of a decided record."""
 
     changes: tuple[Change, ...]
     position: Position
 
 
 class _KeyFold:
-    """What becomes of one key: its state now, and how the rows of its values change."""
+    """The accumulated effect of a batch of changes on one key."""
 
     __slots__ = ("before", "destroyed", "is_gone", "row", "state", "values")
 
     def __init__(self, before: KeyState | None, row: bytes) -> None:
         self.before = self.state = before
         self.row = row
-        self.values: dict[int, bytes] = {}  # that have no row yet
-        self.destroyed: list[int] = []  # that may have one
-        self.is_gone = False  # all that have one: numbers begin anew
+        self.values: dict[int, bytes] = {}  # New values to insert.
+        self.destroyed: list[int] = []  # Versions whose rows must be deleted.
+        self.is_gone = False  # Whether the whole key was destroyed, which restarts its numbering.
 
     def take(self, change: kv.KeyChange) -> None:
         self.state = kv.apply(self.state, change)
@@ -107,51 +108,55 @@ class _KeyFold:
 
 
 class Fold(Connection):
-    """Reading the tables, and folding decided records into them."""
+    """A connection that reads the state tables and applies decided records to them."""
 
     def applied(self) -> Position:
-        """The record up to which the tables are folded."""
+        """Return the position of the last record that was applied to the tables."""
         raw = self.get_meta("applied")
         return ORIGIN if raw is None else _decode_position(raw)
 
     def agreed_ms(self, now_ms: int) -> int:
-        """Up to when things were over at the last fold (see core/cluster_clock.py), whatever the wall
-        clock said; `now_ms` if nothing was ever written, 0 if nobody has said."""
+        """Return the stored agreed time (see `core/cluster_clock.py`).
+
+        If none is stored, return `now_ms` for a new database and 0 for an existing one.
+        """
         raw = self.get_meta("agreed")
         if raw is not None:
             return _decode_ms(raw)
         return now_ms if self.get_meta("pair") is None else 0
 
     def token_key(self) -> bytes | None:
-        """The cluster's token-hash key; None before the cluster is known."""
+        """Return the cluster's key for hashing tokens, or None before the node has joined."""
         return self.get_meta("token_key")
 
     def key_state(self, key: str) -> KeyState | None:
+        """Return the state of a key, or None if it does not exist."""
         row = self.db.execute("SELECT sealed FROM keys WHERE key = ?", (key,)).fetchone()
         return None if row is None else _decode_state(self.keyring.open(key_name(key), row[0]))
 
     def value(self, key: str, version: int) -> bytes | None:
-        """The JSON text of one version; None if it is not kept."""
+        """Return the JSON text of one version, or None if it is not stored."""
         row = self.db.execute(
             "SELECT sealed FROM vals WHERE key = ? AND version = ?", (key, version)
         ).fetchone()
         return None if row is None else self.keyring.open(value_name(key, version), row[0])
 
     def keys_from(self, start: str, limit: int) -> list[tuple[str, KeyState]]:
-        """Up to `limit` keys >= start in order, each opened (a renamed row does not open)."""
+        """Return up to `limit` keys from `start` on, in order, with their decrypted states."""
         rows = self.db.execute(
             "SELECT key, sealed FROM keys WHERE key >= ? ORDER BY key LIMIT ?", (start, limit)
         ).fetchall()
         return [(k, _decode_state(self.keyring.open(key_name(k), s))) for k, s in rows]
 
     def due(self, now_ms: int, limit: int) -> list[str]:
-        """Up to `limit` keys with a value to destroy (see kv.KeyState.due_ms), the oldest first."""
+        """Return up to `limit` keys that have an expired value, earliest expiry first."""
         rows = self.db.execute(
             "SELECT key FROM due WHERE due_ms <= ? ORDER BY due_ms LIMIT ?", (now_ms, limit)
         ).fetchall()
         return [key for (key,) in rows]
 
     def remembered(self, scope_hash: bytes) -> Remembered | None:
+        """Return the cached response for an idempotency scope, or None."""
         row = self.db.execute(
             "SELECT sealed FROM remembered WHERE name = ?", (scope_hash.hex(),)
         ).fetchone()
@@ -161,6 +166,7 @@ class Fold(Connection):
         return msgspec.msgpack.decode(plain, type=Remembered)
 
     def load_tokens(self) -> TokenSet:
+        """Load all tokens."""
         tokens = TokenSet()
         for name, sealed in self.db.execute("SELECT name, sealed FROM tokens ORDER BY name"):
             plain = self.keyring.open(named("tokens", name), sealed)
@@ -168,22 +174,28 @@ class Fold(Connection):
         return tokens
 
     def load_policies(self) -> list[PutPolicy]:
+        """Load all policies that were set through the API."""
         policies = []
         for name, sealed in self.db.execute("SELECT name, sealed FROM policies ORDER BY name"):
             plain = self.keyring.open(named("policies", name), sealed)
             policies.append(msgspec.msgpack.decode(plain, type=PutPolicy))
         return policies
 
-    # --- folding ------------------------------------------------------------------------------
+    # Applying records
 
     def apply(self, records: tuple[Record, ...], tokens: TokenSet, now_ms: int) -> None:
-        """`fold` of records as they stand in the log."""
+        """Decode log records and apply them."""
         decided = [Decided(decode_changes(r.payload), r.position) for r in records]
         self.fold(decided, tokens, now_ms)
 
     def fold(self, decided: Sequence[Decided], tokens: TokenSet, now_ms: int) -> None:
-        """Fold decided records, in order: each key is read and written once, whatever happened to
-        it. `tokens` is the writer's own copy of the token set, `now_ms` the agreed time."""
+        """Apply decided records in order. Each key's row is read and written only once.
+
+        Args:
+            decided: The records to apply.
+            tokens: The writer's own copy of the token set, which is updated.
+            now_ms: The agreed time, which determines the cached responses to drop.
+        """
         keys: dict[str, _KeyFold] = {}
         for record in decided:
             for change in record.changes:
@@ -218,10 +230,10 @@ class Fold(Connection):
             case Genesis(token_key):
                 self.put_meta("token_key", token_key)
             case AuditInfo():
-                pass  # told by the log, see node/audit_outbox.py
+                pass  # Handled by node/audit_outbox.py.
 
     def _key_row(self, key: str) -> tuple[KeyState | None, bytes]:
-        """A key's state, and its row as it stands there (empty: none)."""
+        """Return a key's state and ciphertext, or `(None, b"")` if the key does not exist."""
         row = self.db.execute("SELECT sealed FROM keys WHERE key = ?", (key,)).fetchone()
         if row is None:
             return None, b""
@@ -249,7 +261,7 @@ class Fold(Connection):
                 self._put_value(key, version, value)
 
     def _put_due(self, key: str, before: KeyState | None, after: KeyState | None) -> None:
-        """The index by expiry follows a key's state."""
+        """Update the expiry index after a key's state has changed."""
         was_ms = before.due_ms if before is not None else 0
         due_ms = after.due_ms if after is not None else 0
         if was_ms == due_ms:
@@ -262,13 +274,13 @@ class Fold(Connection):
             self.came(due_name(key, due_ms), b"")
 
     def _put_key(self, key: str, state: KeyState) -> None:
-        """(Whoever replaces a row has said so: `went`.)"""
+        """Write a key's row. If it replaces a row, the caller must call `track_delete` first."""
         sealed = self.keyring.seal(key_name(key), encode(state))
         self.db.execute("INSERT OR REPLACE INTO keys VALUES (?, ?)", (key, sealed))
         self.came(key_name(key), sealed)
 
     def _put_value(self, key: str, version: int, value: bytes) -> None:
-        """Version numbers are not used twice, so there is no such row yet."""
+        """Insert a value. Version numbers are never reused, so the row cannot exist yet."""
         sealed = self.keyring.seal(value_name(key, version), value)
         self.db.execute(
             "INSERT INTO vals (key, version, sealed) VALUES (?, ?, ?)", (key, version, sealed)
@@ -286,7 +298,7 @@ class Fold(Connection):
             self.db.execute(f"DELETE FROM vals WHERE key = ? AND {which}", (key, version))  # noqa: S608 - constants
 
     def _put_named(self, table: str, name: str, plain: bytes) -> None:
-        """A row of `tokens` or `policies`."""
+        """Insert or replace a row in `tokens` or `policies`."""
         self._drop_named(table, name)
         sealed = self.keyring.seal(named(table, name), plain)
         self.db.execute(f"INSERT INTO {table} VALUES (?, ?)", (name, sealed))  # noqa: S608 - constant
@@ -322,7 +334,7 @@ class Fold(Connection):
             self.db.execute("DELETE FROM remembered WHERE expires_ms < ?", (now_ms,))
 
     def install_row(self, row: Row) -> None:
-        """A row of a snapshot, into tables that were emptied; raises Damaged for a foreign one."""
+        """Insert a snapshot row into the emptied tables."""
         match row.table:
             case "token_key":
                 self.put_meta("token_key", row.payload)
@@ -337,4 +349,4 @@ class Fold(Connection):
             case "remembered":
                 self._put_remembered(row.name, row.number, row.payload)
             case _:
-                raise CorruptDataError("a snapshot row of an unknown table")
+                raise CorruptDataError("a snapshot row refers to an unknown table")

@@ -1,4 +1,4 @@
-"""Tokens and policies that come from files, and the seed's two demo tokens."""
+"""Static tokens and policies from configuration files, and the two demo tokens."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from secure_store.vendor.nodekit.system.files import is_private
 
 T = TypeVar("T")
 
-# Public by nature (they stand in the README): on loopback only, and only without a token file.
+# These tokens are published in the README. They work only on a loopback address and only without
+# --tokens_file.
 DEMO_TOKENS = {"token-user-ABC": "user", "token-admin-123": "admin"}
 
 
 class StaticToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One entry of --tokens_file: `sha256` (hex) of a random token, or the token itself."""
+    """An entry of `--tokens_file`. It contains either the token or its SHA-256 in hex."""
 
     name: str
     roles: tuple[str, ...]
@@ -29,7 +30,7 @@ class StaticToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load_tokens(config: Config) -> dict[bytes, Principal]:
-    """SHA-256 of each static token -> who holds it; raises ConfigError."""
+    """Map the SHA-256 of each static token to its principal, or raise `ConfigError`."""
     if config.tokens_file is None:
         if not config.demo_tokens:
             return {}
@@ -47,8 +48,10 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
         except (PolicyError, ValueError) as e:
             raise ConfigError(f"{what}: {e}") from None
         if bool(entry.token) == bool(entry.sha256) or not entry.name.isprintable():
-            raise ConfigError(f"{what}: needs a printable name and either token or sha256")
-        if entry.name in names:  # neither the audit log nor a revocation could tell them apart
+            raise ConfigError(
+                f"{what}: requires a printable name and exactly one of token and sha256"
+            )
+        if entry.name in names:  # The audit log and revocations identify a token by its name.
             raise ConfigError(f"{what}: the name is given twice")
         names.add(entry.name)
         if entry.token:
@@ -59,18 +62,18 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
         if len(hashed) != 32 or hashed in tokens:
             raise ConfigError(f"{what}: sha256 is not 64 hex digits, or is given twice")
         if hashed in {plain_hash(t) for t in DEMO_TOKENS}:
-            raise ConfigError(f"{what}: is a demo token, which everybody knows")
+            raise ConfigError(f"{what}: the demo tokens are public and cannot be used here")
         tokens[hashed] = Principal(f"file:{entry.name}", entry.roles)
     return tokens
 
 
 def read_tokens_file(path: Path) -> list[StaticToken]:
-    """What stands in a --tokens_file; raises ConfigError."""
+    """Parse a tokens file, or raise `ConfigError`."""
     return _read(path, "--tokens_file", list[StaticToken])
 
 
 def load_policies(config: Config) -> dict[str, tuple[Rule, ...]] | None:
-    """Role -> rules of --policies_file; raises ConfigError."""
+    """Return the rules of each role in `--policies_file`, or raise `ConfigError`."""
     if config.policies_file is None:
         return None
     path = config.policies_file
@@ -95,4 +98,4 @@ def _read(path: Path, flag: str, kind: type[T]) -> T:
 
 def _check_private(path: Path) -> None:
     if not is_private(path):
-        raise ConfigError(f"--tokens_file: {path} holds tokens and is readable by others")
+        raise ConfigError(f"--tokens_file: {path} contains tokens and is readable by others")

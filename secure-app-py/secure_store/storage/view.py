@@ -1,8 +1,12 @@
-"""What reads see, and what plans are made on: the tables, plus what is not in them yet.
+"""The in-memory view of the store that serves reads and write planning.
 
-Three layers. The *tables* are the fold of the decided records that have been applied. The *shown*
-overlay is what is decided but not applied yet: reads see it. The *head* overlay is what has been
-appended, decided or not: only plans see it. Overlay entries live until the tables have caught up.
+The view has three layers:
+
+* The *state tables* contain the decided records that have been applied.
+* The *visible* overlay adds records that are decided but not applied yet. Reads see it.
+* The *head* overlay adds all appended records, decided or not. Only planning sees it.
+
+An overlay entry is dropped when the tables have caught up with it.
 """
 
 from __future__ import annotations
@@ -34,11 +38,11 @@ from secure_store.storage.database import Database, Remembered
 CACHE_BYTES = 64 << 20
 REPLAY_RECORDS = 1024
 REPLAY_BYTES = 4 << 20
-_ENTRY_BYTES = 300  # a cached entry's own cost, besides key and value
+_ENTRY_BYTES = 300  # Estimated overhead of a cache entry, excluding the key and value.
 
 
 class _Overlay:
-    """Key states newer than the tables."""
+    """Key states that are newer than the tables, each with the record that produced it."""
 
     def __init__(self) -> None:
         self.states: dict[str, tuple[KeyState | None, int]] = {}
@@ -56,7 +60,7 @@ class _Overlay:
 
 
 class View:
-    """Used on the event loop only."""
+    """The layered view of the store, with an LRU cache of values. Use it only on the event loop."""
 
     def __init__(self, database: Database, base_roles: dict[str, tuple[Rule, ...]] | None) -> None:
         self._database = database
@@ -64,7 +68,7 @@ class View:
         self.reset()
 
     def reset(self) -> None:
-        """Start from the tables (at start, and after a snapshot replaced them)."""
+        """Rebuild the view from the tables, at startup or after a snapshot."""
         self._head = _Overlay()
         self._shown = _Overlay()
         self._values: dict[tuple[str, int], tuple[bytes, int]] = {}
@@ -83,31 +87,31 @@ class View:
                 policies.put(policy.role, policy.rules)
         self.token_key = self._database.token_key()
 
-    # --- what plans see -----------------------------------------------------------------------
+    # The head view, for planning
 
     def head_state(self, key: str) -> KeyState | None:
-        """A key's state after everything appended."""
+        """Return a key's state after all appended records."""
         found = self._head.states.get(key)
         return found[0] if found is not None else self.state(key)
 
     def due(self, now_ms: int, limit: int) -> list[tuple[str, int]]:
-        """(key, version) of values whose time is over, as far as the tables know; up to `limit`
-        keys, the oldest first."""
+        """Return (key, version) of the expired values of up to `limit` keys, oldest first."""
         found: list[tuple[str, int]] = []
         for key in self._database.due(now_ms, limit):
             try:
                 state = self.head_state(key)
             except kv.CorruptDataError:
-                continue  # whoever reads it is told; nothing is known of its versions
+                continue  # The key's versions are unknown. A read of the key reports the error.
             if state is not None:
                 found += [(key, v.number) for v in state.versions if v.is_due(now_ms)]
         return found
 
     def head_cached_response(self, scope_hash: bytes) -> Remembered | None:
+        """Return the cached response for an idempotency scope, decided or not."""
         return self._remembered.get(scope_hash) or self._database.remembered(scope_hash)
 
     def append(self, changes: tuple[Change, ...], seq: int) -> None:
-        """A record was appended (not decided)."""
+        """Apply an appended record to the head overlay."""
         for change in changes:
             match change:
                 case PutValue() | MarkDeleted() | Destroy():
@@ -123,24 +127,27 @@ class View:
                     pass
 
     def is_open(self, key: str, shown_seq: int) -> bool:
-        """Whether a record about this key is appended and not decided."""
+        """Return whether an undecided record changes this key."""
         found = self._head.states.get(key)
         return found is not None and found[1] > shown_seq
 
     def is_open_under(self, prefix: str, shown_seq: int) -> bool:
-        """The same of any key with this prefix."""
+        """Return whether an undecided record changes any key with this prefix."""
         states = self._head.states.items()
         return any(seq > shown_seq and key.startswith(prefix) for key, (_, seq) in states)
 
     def position(self, seq: int) -> Position | None:
-        """Of a record; None if it is not kept."""
+        """Return the position of record `seq`, or None if it was trimmed."""
         return self._database.position(seq)
 
     def decided_after(
         self, seq: int, hash_digits: str, shown_seq: int
     ) -> list[tuple[tuple[Change, ...], Position]] | None:
-        """The decided records after record `seq`, whose hash begins with these hex digits. None if
-        that is not in this history, or what followed is no longer kept, or too much."""
+        """Return the decided records after record `seq`, so that a watch can resume.
+
+        `hash_digits` is the hex prefix of that record's hash. The result is None if the record is
+        not in this history, or if the later records were trimmed or exceed the replay limits.
+        """
         position = self._database.position(seq)
         if position is None or seq > shown_seq or position.hash.hex()[:16] != hash_digits:
             return None
@@ -149,16 +156,16 @@ class View:
             return None
         return [(decode_changes(r.payload), r.position) for r in records if r.seq <= shown_seq]
 
-    # --- what reads see -----------------------------------------------------------------------
+    # The visible view, for reads
 
     def show(self, changes: tuple[Change, ...], seq: int) -> None:
-        """A record was decided."""
+        """Apply a decided record to the visible overlay."""
         for change in changes:
             match change:
                 case PutValue() | MarkDeleted() | Destroy():
                     planned = self._head.states.get(change.key)
                     if planned is not None and planned[1] == seq:
-                        after = planned[0]  # nothing newer was appended to this key
+                        after = planned[0]  # This is the newest record for the key.
                     else:
                         after = kv.apply(self.state(change.key), change)
                     self._shown.put(change.key, after, seq)
@@ -177,7 +184,7 @@ class View:
                     self.token_key = change.token_key
 
     def applied(self, seq: int) -> None:
-        """The tables hold everything up to `seq`."""
+        """Drop overlay entries up to record `seq`, which the tables now contain."""
         self._head.forget(seq)
         self._shown.forget(seq)
         while self._values_order and self._values_order[0][0] <= seq:
@@ -188,7 +195,7 @@ class View:
             self._remembered.pop(self._remembered_order.popleft()[1], None)
 
     def state(self, key: str) -> KeyState | None:
-        """A key's decided state. Raises Damaged if what is stored does not open."""
+        """Return a key's decided state. Raise `CorruptDataError` if its row is corrupt."""
         found = self._shown.states.get(key)
         if found is not None:
             return found[0]
@@ -196,12 +203,12 @@ class View:
         return cached[0] if cached is not None else self._database.key_state(key)
 
     def value(self, key: str, version: int) -> bytes | None:
-        """One version's JSON text, decided."""
+        """Return the JSON text of a decided version, or None."""
         found = self._values.get((key, version))
         return found[0] if found is not None else self._database.value(key, version)
 
     def current(self, key: str, now_ms: int) -> tuple[int, bytes] | None:
-        """(version, JSON text) that a read gives now; None: not found. The hot path."""
+        """Return a key's current version and JSON text, or None. This is the hot path of reads."""
         if key not in self._shown.states:
             cached = self._cache.get(key)
             if cached is not None:
@@ -230,7 +237,7 @@ class View:
             self._cache_bytes -= len(key) + len(dropped[1] or b"") + _ENTRY_BYTES
 
     def scan(self, prefix: str, after: str) -> Iterator[tuple[str, KeyState]]:
-        """The keys with this prefix that are greater than `after`, in order; deleted ones too."""
+        """Iterate over the keys with this prefix that sort after `after`, including deleted ones."""
         start = max(prefix, after + "\0" if after else prefix)
         newer = self._shown.states
         shown = [

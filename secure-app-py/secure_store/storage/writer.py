@@ -1,22 +1,21 @@
-"""The one writer: makes everything durable, many requests to one fsync.
+"""The single database writer, with group commit.
 
-No timer: what gathered while the last transaction was being committed goes into the next.
+Batching needs no timer: the operations that arrive during one commit form the next one.
 
-**Who commits?** The event loop, if the write is small and the disk quick; a thread for whatever may
-take long (snapshots, checkpoints, a background job) and for everything while the disk is slow. A
-commit takes a quick disk 0.2 ms, while a thread must be woken, wait for the interpreter's lock
-around each SQLite call, and wake the loop: that costs more than the wait. The loop commits one turn
-after the frames for the other node have left, so both disks work at the same time; requests that
-come meanwhile are the next batch.
+**Which thread commits.** The event loop commits inline if the batch is small and the disk is fast.
+A fast disk commits in 0.2 ms, which is less than it costs to wake a thread, pass the GIL around
+each SQLite call and wake the loop again. The writer thread handles slow work (snapshots,
+checkpoints and background jobs), and all commits while the disk is slow. An inline commit runs one
+loop iteration after the records were sent to the peer, so both disks work in parallel.
 
-**Folding.** The log's records are durable, so bringing decided ones into the tables is in no hurry
-and needs no fsync: it is done many at a time (a key that was written ten times is written once), in
-transactions of their own that nobody waits for, synced by whatever is committed next. A power cut
-takes such a transaction whole, and the next start folds the same records again.
+**Applying records.** Records are already durable in the log, so applying them to the state tables
+is not urgent and needs no fsync. They are applied in batches, which writes a frequently changed key
+only once. The next synced commit makes a batch durable. If a power failure loses a batch, the next
+start applies the same records again.
 
-**A full disk** is a slow one to the pair machine: what found no room is rolled back, and the thread
-tries it again until it fits. Any other commit that fails ends the node: after a failed fsync nobody
-knows what the disk holds, and going on would be a guess (fsyncgate, 2018).
+**Errors.** If the disk is full, the transaction is rolled back and the thread retries until it
+succeeds. To the state machine, this looks like a slow disk. Any other failure stops the node,
+because the contents of the disk are unknown after a failed fsync ("fsyncgate", 2018).
 """
 
 from __future__ import annotations
@@ -47,27 +46,26 @@ from secure_store.storage.state_tables import Decided
 
 log = logging.getLogger(__name__)
 
-# The loop commits no more than this by itself,
+# The largest batch that the event loop commits inline.
 OWN_BYTES = 256 << 10
-# and nothing while its commits take longer than this on average: a primary has requests to take in
-# meanwhile, a replica little else to do. Then the thread does the next so many, before the loop
-# tries again.
+# If the average inline commit takes longer than this, the thread does the next commits before the
+# loop tries again. The primary's limit is lower, because it must also accept requests.
 PATIENCE_PRIMARY_S = 0.0007
 PATIENCE_REPLICA_S = 0.003
 THREAD_DOES = 100
-_WEIGHT = 1 / 16  # of the last commit in the average
+_WEIGHT = 1 / 16  # Weight of the latest commit in the moving average.
 JOB_PAUSE_S = 0.02
-RETRY_S = 0.5  # while there is no room
+RETRY_S = 0.5
 LOG_RECORDS = 20_000
 LOG_BYTES = 64 << 20
 TRIM_RECORDS = 512
-MARK_LINES = 5_000  # of the audit log, before its mark is saved by itself
+MARK_LINES = 5_000  # Save the audit watermark separately after this many entries.
 PAGE_BYTES = 4096
-CHECKPOINT_BYTES = 3 << 20  # of the log's full length, see connection.WAL_BYTES
+CHECKPOINT_BYTES = 3 << 20  # Checkpoint after this much WAL data. See connection.WAL_BYTES.
 
 
 class _Job(NamedTuple):
-    """See `Writer.background`."""
+    """A background job. See `Writer.start_job`."""
 
     step: Callable[[Database], bool]
     on_done: Callable[[], None] | None
@@ -75,10 +73,10 @@ class _Job(NamedTuple):
 
 
 class Writer:
-    """Everything is called on the event loop, and calls back there, unless it says otherwise.
+    """The writer of the database. Methods and callbacks run on the event loop unless noted.
 
-    `on_durable(persisted number, applied seq)` follows each commit; `on_failed(reason)` comes once,
-    when the disk failed; nothing is written after it.
+    `on_durable(op_number, applied_seq)` is called after each commit. `on_failed(reason)` is called
+    once if the disk fails, and nothing is written afterward.
     """
 
     def __init__(
@@ -99,15 +97,15 @@ class Writer:
         self._now_ms = now_ms
         self._loop: asyncio.AbstractEventLoop
         self._failed = False
-        self.is_full = False  # the thread waits for room
-        # What the loop commits next, and its size.
+        self.is_full = False  # Whether the thread is waiting for disk space.
+        # The next inline commit and its size.
         self._own: list[PersistOp] = []
         self._own_bytes = 0
         self._patience_s = PATIENCE_PRIMARY_S
         self._mean_s = 0.0
-        self._slow_for = 0  # commits that the thread shall do because the disk was slow
-        self._given = 0  # pieces of work that the thread has and did not report
-        # Between loop and thread; a piece is done by the thread in the order it was given.
+        self._slow_for = 0  # Nonzero after the disk was slow.
+        self._given = 0  # Submissions that the thread has not reported back yet.
+        # Shared with the thread and guarded by `_wake`. Work is done in submission order.
         self._wake = threading.Condition()
         self._queue: list[PersistOp] = []
         self._chores: list[Callable[[], None]] = []
@@ -115,7 +113,7 @@ class Writer:
         self._stopping = False
         self._job: _Job | None = None
         self._job_at_s = 0.0
-        # Belongs to whoever commits: the thread while it has something to do, else the loop.
+        # Owned by the thread while it has work, and by the event loop otherwise.
         self._backlog = Backlog(database, now_ms)
         self._log_first, self._log_count, self._log_bytes = database.log_size()
         self._told = self._told_wished = database.load_told()
@@ -130,13 +128,14 @@ class Writer:
         self._thread = threading.Thread(target=self._run, name="writer", daemon=True)
 
     def start(self) -> None:
+        """Start the writer thread."""
         self._loop = asyncio.get_running_loop()
         self._thread.start()
 
-    # --- what is asked for --------------------------------------------------------------------
+    # Public interface
 
     def persist(self, ops: Sequence[PersistOp], *, is_primary: bool = True) -> None:
-        """Queue operations; they are committed in order."""
+        """Queue persist operations. They are committed in order."""
         if self._failed:
             return
         self._patience_s = PATIENCE_PRIMARY_S if is_primary else PATIENCE_REPLICA_S
@@ -150,18 +149,21 @@ class Writer:
             self._loop.call_soon(self._commit_own)
 
     def apply(self, decided: Sequence[Decided]) -> None:
-        """Queue decided records for the tables; no hurry."""
+        """Queue decided records to be applied to the state tables later."""
         self._backlog.put(decided)
         self._fold_later()
 
     def note_told(self, told: AuditWatermark, installs: int) -> None:
-        """Save this with what is folded next; it is void once a snapshot has been installed that it
-        does not know of (`installs`: how many it does)."""
+        """Save the audit watermark with the next batch of applied records.
+
+        `installs` is the number of snapshot installations that the caller has seen. The watermark
+        is ignored if another snapshot has been installed since.
+        """
         with self._wake:
             if installs == self._installs:
                 self._told_wished = told
         if told.line - self._told.line > MARK_LINES and not (self._marking or self._failed):
-            self._marking = True  # reads only: nothing is folded that would take it along
+            self._marking = True  # With only reads, there is no batch to save it with.
             self._give(self._mark)
 
     def background(
@@ -170,16 +172,20 @@ class Writer:
         on_done: Callable[[], None] | None = None,
         undo: Callable[[], None] = lambda: None,
     ) -> None:
-        """Do `job` on the thread, between commits, each step in a transaction of its own, until it
-        returns True; then call `on_done` (on the thread). It replaces a job that is under way.
-        `undo` follows a step that was rolled back."""
+        """Run a job on the writer thread between commits, replacing any running job.
+
+        Args:
+            job: Performs one step in its own transaction, and returns True when it is finished.
+            on_done: Called on the writer thread after the last step.
+            undo: Called after a step was rolled back.
+        """
         with self._wake:
             self._job, self._job_at_s = _Job(job, on_done, undo), 0.0
             self._wake.notify()
-        self._give()  # from here on the thread has the database
+        self._give()  # From now on, the thread owns the database.
 
     async def stop(self) -> None:
-        """Write what is queued, then end the thread."""
+        """Write everything that is queued, then stop the thread."""
         if self._folding is not None:
             self._folding.cancel()
         self._give()
@@ -188,10 +194,10 @@ class Writer:
             self._wake.notify()
         await self._loop.run_in_executor(None, self._thread.join)
 
-    # --- the loop's part ----------------------------------------------------------------------
+    # Code that runs on the event loop
 
     def _is_mine(self) -> bool:
-        """Whether the thread has nothing to do, so that the database is the loop's."""
+        """Return whether the thread is idle, so that the event loop may use the database."""
         return not (self._given or self._job is not None or self._stopping)
 
     def _may_commit(self, ops: Sequence[PersistOp]) -> bool:
@@ -203,7 +209,7 @@ class Writer:
         )
 
     def _give(self, *chores: Callable[[], None]) -> None:
-        """Give what the loop was about to commit, and these chores, to the thread."""
+        """Submit the pending inline operations and `tasks` to the thread."""
         ops, self._own, self._own_bytes = self._own, [], 0
         if self._failed or not (ops or chores):
             return
@@ -216,7 +222,7 @@ class Writer:
 
     def _commit_own(self) -> None:
         if not self._own or self._failed:
-            return  # the thread has it, or nobody any more
+            return  # The batch was submitted to the thread, or the disk has failed.
         ops, self._own, self._own_bytes = self._own, [], 0
         began_s = time.perf_counter()
         try:
@@ -224,7 +230,7 @@ class Writer:
                 self._own = ops
                 self._give()
                 return
-        except Exception as e:  # noqa: BLE001 - whatever failed, the node must not go on
+        except Exception as e:  # noqa: BLE001 - any failure must stop the node
             self._fail(e)
             return
         self.own_commits += 1
@@ -235,10 +241,10 @@ class Writer:
         self._check_room()
 
     def _fold_own(self) -> None:
-        """A slice of the backlog goes to the tables; the next one follows behind what waits."""
+        """Apply one batch of the backlog, and schedule the next one."""
         self._folding = None
         if self._own:
-            self._commit_own()  # somebody waits for this, for the tables nobody
+            self._commit_own()  # Commits take priority, because clients wait for them.
         if self._failed or self._backlog.due_in_s() != 0:
             self._fold_later()
             return
@@ -247,7 +253,7 @@ class Writer:
                 self._thread_folds = True
                 self._give(self._fold_slice)
                 return
-        except Exception as e:  # noqa: BLE001 - as above
+        except Exception as e:  # noqa: BLE001 - any failure must stop the node
             self._fail(e)
             return
         self._on_durable(0, self._backlog.applied_seq)
@@ -255,7 +261,7 @@ class Writer:
         self._fold_later()
 
     def _fold_later(self) -> None:
-        """See to it that the backlog is folded in time."""
+        """Schedule the next batch of the backlog for the time when it is due."""
         if self._failed or self._thread_folds or self._stopping:
             return
         after_s = self._backlog.due_in_s()
@@ -279,10 +285,10 @@ class Writer:
     def _fail(self, error: Exception) -> None:
         if not self._failed:
             self._failed = True
-            self._on_failed(f"the database cannot be written: {error}")
+            self._on_failed(f"cannot write to the database: {error}")
 
     def _thread_did(self, pieces: int, number: int, applied_seq: int) -> None:
-        """The thread has done so many pieces of work, and committed up to operation `number`."""
+        """Handle a report of completed submissions and of commits up to operation `number`."""
         self._given -= pieces
         self._on_durable(number, applied_seq)
         if number:
@@ -292,7 +298,7 @@ class Writer:
             self._thread_folds = False
             self._fold_later()
 
-    # --- the thread's part --------------------------------------------------------------------
+    # Code that runs on the writer thread
 
     def _run(self) -> None:
         try:
@@ -303,7 +309,7 @@ class Writer:
                         self._insist(partial(self._set_aside, op.begin))
                 if ops:
                     self._insist(partial(self._write, ops))
-                    done = 0 if chores else pieces  # then one wake-up of the loop says it all
+                    done = 0 if chores else pieces  # Without tasks, one wake-up reports everything.
                     self._tell(self._thread_did, done, ops[-1].number, self._backlog.applied_seq)
                     pieces -= done
                 for chore in chores:
@@ -314,29 +320,31 @@ class Writer:
                     self._insist(partial(self._step, self._job))
             while not self._failed and (self._backlog or self._told != self._told_wished):
                 self._fold_slice()
-        except Exception as e:  # noqa: BLE001 - whatever failed, the node must not go on
+        except Exception as e:  # noqa: BLE001 - any failure must stop the node
             self._tell(self._fail, e)
 
     def _insist(self, work: Callable[[], None]) -> None:
-        """Do it as soon as there is room. Raises OSError if the node stops before."""
+        """Run `work`, retrying while the disk is full. Raise `OSError` if the node stops first."""
         while not self._fits(work):
             if not self.is_full:
                 self.is_full = True
-                log.error("the disk is full: nothing is written until there is room")
+                log.error("the disk is full: writes are paused until space is available")
             if self._stopping:
                 raise OSError("the disk is full")
             time.sleep(RETRY_S)
         if self.is_full:
             self.is_full = False
-            log.warning("the database can be written again")
+            log.warning("disk space is available again: writes have resumed")
 
     def _tell(self, call: Callable[..., None], *arguments: object) -> None:
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(call, *arguments)
 
     def _take(self) -> tuple[list[PersistOp], list[Callable[[], None]], int] | None:
-        """What the loop gave; nothing at all when only the background job is to go on. None: the
-        end."""
+        """Wait for submitted work, or return None to stop.
+
+        The result is empty if only the background job is due.
+        """
         with self._wake:
             while not (self._pieces or self._stopping):
                 wait_s = None
@@ -352,7 +360,6 @@ class Writer:
             return work
 
     def _step(self, job: _Job) -> None:
-        """One step of the background job."""
         try:
             with self._database.transaction():
                 through = job.step(self._database)
@@ -367,10 +374,10 @@ class Writer:
         if done is not None:
             done()
 
-    # --- whoever's turn it is -----------------------------------------------------------------
+    # Code that runs on whichever thread owns the database
 
     def _fits(self, work: Callable[[], None]) -> bool:
-        """Do one transaction; False: there is no room for it, and nothing has changed."""
+        """Run a transaction. Return False, with nothing changed, if the disk is full."""
         before = self._log_first, self._log_count, self._log_bytes, self._told
         try:
             work()
@@ -382,7 +389,7 @@ class Writer:
         return True
 
     def _write(self, ops: Sequence[PersistOp]) -> None:
-        """One transaction, one fsync."""
+        """Commit the operations in one transaction, with one fsync."""
         with self._database.transaction():
             for op in ops:
                 self._persist(op)
@@ -425,7 +432,7 @@ class Writer:
             self._told = told
 
     def _fold_slice(self) -> None:
-        """Decided records go to the tables, without an fsync: they are in the log."""
+        """Apply one batch of the backlog. No fsync is needed, because the log has the records."""
         with self._database.transaction(is_synced=False):
             self._wal_room -= self._backlog.fold()
             self._save_told()
@@ -433,8 +440,7 @@ class Writer:
         self._backlog.folded()
 
     def _trim(self) -> None:
-        """Keep the log short, a little at a time; never what is not applied or has no audit line
-        yet."""
+        """Delete some old records if the log is too long. Keep unapplied and unaudited ones."""
         if self._log_count <= LOG_RECORDS and self._log_bytes <= LOG_BYTES:
             return
         below = min(
@@ -447,7 +453,7 @@ class Writer:
             self._log_bytes -= size
 
     def _set_aside(self, begin: SnapshotBegin) -> None:
-        """Keep what belongs to another history before a snapshot replaces it."""
+        """Save a copy of a database that may have diverged, before a snapshot replaces it."""
         last = self._database.last()
         if not begin.set_aside or last.seq == 0:
             return
