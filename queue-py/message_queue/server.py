@@ -151,7 +151,7 @@ async def serve(
     service = NodeService(node)
     streams = Streams(service, node.metrics, config.max_body_bytes, node.scheduler)
     peer_routes = (
-        Route("GET", LINK_PATH, links.accept, "Hold a link", None, streams=True),
+        Route("GET", LINK_PATH, links.accept, "Open a peer connection", None, streams=True),
         bootstrap.route(config.cluster_secret, node.membership.admit),
         # SQS clients sign their requests instead of sending a token, so these routes authenticate
         # requests themselves.

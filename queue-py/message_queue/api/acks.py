@@ -148,9 +148,7 @@ def pending_ack_from_item(item: AckItem, done: Callable[[Response], None]) -> Pe
         if item.message_id is None:
             raise ApiError(400, "Missing field", field="message_id")
         if item.receipts is not None:
-            raise ApiError(
-                400, "Requires message_ids", field="receipts", detail="Needs message_ids"
-            )
+            raise ApiError(400, "Invalid field", field="receipts", detail="Requires message_ids")
         return PendingAck((item.message_id,), (item.receipt,), False, done)
     if item.message_id is not None or item.receipt is not None:
         field = "message_id" if item.message_id is not None else "receipt"
