@@ -1,15 +1,15 @@
-"""The client for programs that are not asynchronous: the same names, arguments and errors.
+"""The blocking client, with the same names, arguments and errors as the asyncio client.
 
     from message_queue.blocking import QueueClient
 
     q = QueueClient(["http://127.0.0.1:8000", "http://127.0.0.1:8001"])
     q.produce("jobs", {"resize": "cat.png"})
     for message in q.consume("jobs", prefetch=1):
-        with message:  # acks at the end; gives it back if the body fails
+        with message:  # Acks on success. Nacks if the block raises.
             resize(message.body)
 
-Any thread may use it, and a forked process connects anew. It keeps the leases of what it has
-fetched; `prefetch=1` leaves what is not worked on to others.
+The client is thread-safe, and a forked process opens its own connection. Prefetched messages stay
+leased to this client, so use `prefetch=1` to leave waiting messages to other consumers.
 """
 
 from __future__ import annotations
@@ -52,14 +52,18 @@ __all__ = [
 
 
 class Message(Wrapped[client.Message]):
-    """One delivery. `with message:` acks at the end of the body, or nacks if it raises (and the
-    error goes on); `ack`, `nack` and `extend` do the same by hand, once."""
+    """A delivered message, which is leased to this client until it is settled.
+
+    Use it as a context manager. The message is acked when the block completes. If the block raises
+    an exception, the message is nacked and the exception propagates. Alternatively, call one of
+    `ack`, `nack` and `give_back`, once.
+    """
 
     def __init__(self, inner: client.Message) -> None:
         self._inner = inner
 
     def inner(self) -> client.Message:
-        """The asynchronous one."""
+        """Return the underlying asyncio message."""
         return self._inner
 
     ack = wrap_coroutine(client.Message.ack)
@@ -81,57 +85,64 @@ class Message(Wrapped[client.Message]):
 
     @property
     def lost(self) -> bool:
-        """The lease is gone: whatever is done now, somebody else may do again."""
+        """Whether the lease was lost, in which case another consumer may process the message too."""
         return self._inner.lost
 
     @property
     def id(self) -> str:
-        """Its name in the cluster."""
+        """The unique ID of the message."""
         return self._inner.id
 
     @property
     def queue(self) -> str:
-        """Where it came from."""
+        """The name of the queue that delivered the message."""
         return self._inner.queue
 
     @property
     def body(self) -> Any:
-        """The JSON value that was produced."""
+        """The decoded JSON body."""
         return self._inner.body
 
     @property
     def text(self) -> str:
-        """The body as it was produced."""
+        """The body as JSON text, exactly as it was produced."""
         return self._inner.text
 
     @property
     def headers(self) -> dict[str, Any]:
-        """As produced."""
+        """The headers that the producer set."""
         return self._inner.headers
 
     @property
     def attempt(self) -> int:
-        """1, and one more for each time that work on it had begun and failed."""
+        """The attempt number: 1, plus the number of times that processing started and failed."""
         return self._inner.attempt
 
     @property
     def receipt(self) -> str:
-        """Names this delivery."""
+        """The receipt that identifies this delivery."""
         return self._inner.receipt
 
     @property
     def enqueued_at(self) -> str:
-        """ISO 8601."""
+        """The time at which the message was stored, in ISO 8601 format."""
         return self._inner.enqueued_at
 
     @property
     def dead_letter(self) -> dict[str, str | None]:
-        """Of a dead letter: `source_id`, `source` and `reason`."""
+        """The `source_id`, `source` and `reason` of a dead letter.
+
+        They are None for other messages.
+        """
         return self._inner.dead_letter
 
 
 class QueueClient(Blocking[client.QueueClient]):
-    """Connects by itself, and gives back what was fetched ahead when it is closed."""
+    """A blocking client for the message queue.
+
+    It takes the same arguments as `message_queue.client.QueueClient`, and connects on first use.
+    Closing it returns prefetched messages to their queues.
+    """
 
     @signature_of(client.QueueClient)
     def __init__(self, *arguments: Any, **named: Any) -> None:
@@ -139,8 +150,14 @@ class QueueClient(Blocking[client.QueueClient]):
         mind_sigterm()
 
     def close(self, within_s: float | None = None) -> None:
-        """Give back what it holds, and disconnect. Inside of a `with message:` (from a signal's
-        handler, say) it waits for nothing, and the client closes when that is done."""
+        """Return all held messages to their queues, and disconnect.
+
+        When called inside `with message`, for example from a signal handler, this returns
+        immediately, and the client closes after that block has finished.
+
+        Args:
+            within_s: Maximum time to wait, in seconds.
+        """
         inner, me = self._client, current_thread()
         if inner is not None and any(its.worker is me for its in list(inner.held.values())):
             submit(inner.close())

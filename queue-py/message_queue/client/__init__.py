@@ -1,17 +1,19 @@
-"""The Python client.
+"""The asyncio client for the message queue.
 
     async with QueueClient(["http://127.0.0.1:8000", "http://127.0.0.1:8001"]) as q:
         await q.produce("jobs", {"resize": "cat.png"})
         async for message in q.consume("jobs", prefetch=10):
-            async with message:  # acks at the end; gives it back if the body fails
+            async with message:  # Acks on success. Nacks if the block raises.
                 resize(message.body)
 
-It keeps one connection (`GET /stream`) to one node, goes on at another when that one stops or
-dies, and sends again what was not answered. A produce carries a `dedupe_id`, so that what is sent
-twice is stored once. While a message is worked on, or waits here to be, its lease is extended by a
-thread, also while the work blocks this loop (`client/leases.py`). If it is lost all the same (this
-process slept, the cluster was away for too long), somebody else may have the message:
-`message.lost` becomes true and the `async with` ends with `LeaseLost`.
+The client keeps a WebSocket open to one node. If that node stops or fails, the client connects to
+another one and resends the requests that have no response yet. Each produce carries a `dedupe_id`,
+so a message that is sent twice is stored once.
+
+A background thread extends the leases of all prefetched and in-progress messages, even while the
+application blocks the event loop. A lease can still be lost, for example if the process is
+suspended or the cluster is unreachable for too long. Another consumer may then receive the message.
+In that case, `message.lost` becomes true and `async with message` raises `LeaseLost`.
 """
 
 from message_queue.client.delivery import (

@@ -1,9 +1,11 @@
-"""The client's way to the cluster: one WebSocket (`GET /stream`) to one node at a time.
+"""The client's connection to the cluster: one WebSocket to one node at a time.
 
-Items go out in frames: a lone one at once, together with whatever else was asked in the same turn
-of the event loop; while answers are under way, what gathers until the next answer comes, or for
-`LINGER_S`. When the connection breaks it is made again, to the next node, after a pause with
-jitter, and what was not answered is sent again if that is safe.
+Request items are batched into frames. If no request is in flight, the items of the current event
+loop iteration are sent immediately. Otherwise, items accumulate until the next response arrives, or
+for at most `LINGER_S`.
+
+When the connection breaks, the client connects to the next node after a jittered delay. It resends
+the requests without a response if they are safe to repeat.
 """
 
 from __future__ import annotations
@@ -25,28 +27,31 @@ import msgspec
 from message_queue.vendor.nodekit.formats.json_codec import encode
 
 LINGER_S = 0.002
-"""How long an item waits for company while others are under way."""
+"""How long an item waits for more items to batch with, while other requests are in flight."""
 BACKOFF_S = (0.02, 1.0)
 RETRY_S = (0.02, 0.5)
 CONNECT_TIMEOUT_S = 2.0
 HEARTBEAT_S = 5.0
 MAX_UNDER_WAY = 2048
-"""Below what a node takes from one connection; beyond it `ask` waits."""
+"""Further requests wait in `request`. This is below the server's limit per connection."""
 FRAME_ITEMS = 500
 FRAME_BYTES = 512 * 1024
 MAX_ANSWER_BYTES = 64 << 20
 HANG_UP_WITHIN_S = 1.0
 SHUT_OUT = {401: "Authorization token required or invalid", 403: "Insufficient permissions"}
 NO_NODE = (200, 400, 404, 405)
-"""What other servers answer to `GET /stream`."""
+"""Statuses for `GET /stream` which indicate that the server is not a queue node."""
 
 log = logging.getLogger(__name__)
 _forks = 0
 
 
 def forks() -> int:
-    """How often the processes that led to this one were forked. What was opened before the last
-    time belongs to the parent: its sockets, and its event loop's selector, are shared with it."""
+    """Return how many forks lie between the original process and this one.
+
+    An object that was opened at a lower count belongs to a parent process. It must not be used,
+    because its sockets and its event loop's selector are shared with that process.
+    """
     return _forks
 
 
@@ -55,12 +60,12 @@ def _forked() -> None:
     _forks += 1
 
 
-if hasattr(os, "register_at_fork"):  # not on Windows
+if hasattr(os, "register_at_fork"):  # Not available on Windows.
     os.register_at_fork(after_in_child=_forked)
 
 
 class Incoming(msgspec.Struct, frozen=True):
-    """From a node: an answer (`cid`), a delivery (`messages`) or a subscription's trouble."""
+    """An item from the server: a response (`cid`), a delivery (`messages`) or a subscription error."""
 
     cid: int | None = None
     status: int = 0
@@ -69,31 +74,37 @@ class Incoming(msgspec.Struct, frozen=True):
     subscription: int | None = None
     messages: list[msgspec.Raw] | None = None
     receipt: str | None = None
-    """Of all the messages."""
+    """A receipt for all the messages of a delivery."""
     visibility_ms: int | None = None
-    """The queue's, where the subscription has none of its own."""
+    """The queue's lease duration, present if the subscription did not specify one."""
 
 
 _incoming = msgspec.json.Decoder(list[Incoming])
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """An answer: the status and body of the HTTP row."""
+    """A response, with the status and body of the corresponding HTTP route."""
 
     status: int
     body: dict[str, Any]
     again: bool = False
-    """The item was sent more than once: an earlier one may have been done."""
+    """Whether the request was sent more than once, so that an earlier attempt may have succeeded.
+    """
 
     @property
     def definite(self) -> bool:
-        """Nothing was done, for certain (of a refusal)."""
+        """For an error, whether the request definitely had no effect."""
         return self.body.get("definite") is not False
 
 
 class NotDone(Exception):
-    """No answer in time. `sent`: it may have been done all the same; `last`: the last refusal;
-    `why`: the reason, if waiting was of no use."""
+    """A request did not receive a definite response.
+
+    Attributes:
+        sent: Whether the request may have taken effect.
+        last: The last error response, if there was one.
+        reason: Why the request failed early, if further waiting was pointless.
+    """
 
     def __init__(self, sent: bool, last: Reply | None = None, why: str = "") -> None:
         super().__init__(sent)
@@ -113,10 +124,18 @@ class _Pending:
 
 
 class Link:
-    """`items_at_connect()` gives what a fresh connection must hear first; `items_at_flush()` what
-    rides along with each frame; `on_delivery(subscription, item)` takes what comes by
-    itself, `on_answer(cid, reply)` the answers to what was not asked with `ask`;
-    `on_shut_out(reply)`: no node takes the token."""
+    """A connection to `/stream` that reconnects and retries automatically.
+
+    Args:
+        urls: Base URLs of the nodes.
+        tls: The TLS context for `https` URLs.
+        token: The bearer token, if the nodes require one.
+        items_at_connect: Returns the items to send first on each new connection.
+        items_at_flush: Returns additional items to send with each frame.
+        on_delivery: Receives the subscription ID and the item of each delivery.
+        on_response: Receives responses to items that were not sent with `request`.
+        on_auth_failure: Receives the error when all nodes have rejected the token.
+    """
 
     def __init__(
         self,
@@ -131,11 +150,11 @@ class Link:
         on_shut_out: Callable[[Reply], None] = lambda reply: None,
     ) -> None:
         self._urls = list(urls)
-        random.shuffle(self._urls)  # many clients spread over the nodes
+        random.shuffle(self._urls)  # Spread clients over the nodes.
         self._tls = tls
         self._headers = {"Authorization": f"Bearer {token}"} if token is not None else {}
         self._shut_out: set[str] = set()
-        """Nodes that refused the token, one after the other."""
+        """The nodes that have rejected the token since the last successful connection."""
         self._no_nodes: set[str] = set()
         self._items_at_connect = items_at_connect
         self._items_at_flush = items_at_flush
@@ -155,19 +174,19 @@ class Link:
         self._ws: aiohttp.ClientWebSocketResponse | None = None
         self._runner: asyncio.Task[None] | None = None
         self.connections = 0
-        """Made so far."""
+        """Number of connections made so far."""
         self.frames = 0
-        """Sent so far."""
+        """Number of frames sent so far."""
         self._trouble = ""
 
     def start(self) -> None:
-        """Begin to connect; what is asked meanwhile waits."""
+        """Start connecting in the background. Requests wait until the connection is ready."""
         connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
         self._session = aiohttp.ClientSession(connector=connector)
         self._runner = asyncio.create_task(self._run(), name="queue-client")
 
     async def close(self) -> None:
-        """End the connection. What was not answered fails."""
+        """Close the connection. Pending requests raise `NoResponseError`."""
         self.closed = True
         if self._flush_at is not None:
             self._flush_at.cancel()
@@ -179,33 +198,42 @@ class Link:
         for pending in self._pending.values():
             if not pending.answered.done():
                 pending.answered.set_exception(NotDone(pending.sent))
-                pending.answered.exception()  # whoever waited for it may be gone
+                pending.answered.exception()  # Mark it as retrieved, since the caller may be gone.
 
     def hang_up(self) -> None:
-        """End the connection from another thread, for good, whether this loop runs or not. When
-        this returns, the node has seen it, and delivers nothing more."""
+        """Close the connection permanently from another thread, even if its loop is not running.
+
+        This waits briefly for the node to close its side, after which it delivers no more messages.
+        """
         self.closed = True
         line = self._ws.get_extra_info("socket") if self._ws is not None else None
         if line is None:
             return
         until_s = time.monotonic() + HANG_UP_WITHIN_S
-        with suppress(OSError), line.dup() as copy:  # OSError: it has ended, or nobody answers
+        # OSError means that the socket is already closed, or that the node did not respond.
+        with suppress(OSError), line.dup() as copy:
             copy.shutdown(socket.SHUT_WR)
             while (left_s := until_s - time.monotonic()) > 0:
                 copy.settimeout(left_s)
                 if not copy.recv(1 << 16):
                     break
 
-    # ── asking ──────────────────────────────────────────────────────────────────────────────────
+    # --- Requests ---------------------------------------------------------------------------------
 
     def next_cid(self) -> int:
-        """A number for an item, or the name of a subscription."""
+        """Return a new correlation ID for an item or a subscription."""
         self._cid += 1
         return self._cid
 
     async def ask(self, item: dict[str, Any], *, repeatable: bool, within_s: float) -> Reply:
-        """The answer to an item. Passing trouble (429, 503, 507) is tried again until the time is
-        over, and so is a broken connection if the item is `repeatable`. Raises NotDone."""
+        """Send an item and return its response.
+
+        Temporary errors (429, 503 and 507) are retried until the timeout expires. After a broken
+        connection, the item is resent only if it is `repeatable`.
+
+        Raises:
+            NoResponseError: No definite response arrived in time.
+        """
         in_doubt = False
         last: Reply | None = None
         pending: _Pending | None = None
@@ -245,13 +273,13 @@ class Link:
             self._pending.pop(cid, None)
 
     def say(self, item: bytes) -> None:
-        """Send an item that is not asked again; nothing happens without a connection."""
+        """Send an item without waiting or retrying. Do nothing if there is no connection."""
         if self.connected:
             self._batched.append(item)
             self.flush_soon()
 
     def flush_soon(self) -> None:
-        """Send the batch: now-ish, or with the next answer."""
+        """Schedule a flush: immediately if nothing is in flight, or else after `LINGER_S`."""
         if not self.connected or self._flush_at is not None or self._forks != _forks:
             return
         loop = asyncio.get_running_loop()
@@ -264,7 +292,7 @@ class Link:
         self._flush_at = None
         self._wake.set()
 
-    # ── the connection ──────────────────────────────────────────────────────────────────────────
+    # --- Connection management --------------------------------------------------------------------
 
     async def _run(self) -> None:
         backoff_s = BACKOFF_S[0]
@@ -279,19 +307,21 @@ class Link:
                 status = e.status if isinstance(e, aiohttp.WSServerHandshakeError) else 0
                 if status in SHUT_OUT:
                     self._refused(url, Reply(status, {"error": SHUT_OUT[status]}))
-                elif status in NO_NODE and not self.connections:  # else a balancer, for a while
+                elif status in NO_NODE and not self.connections:
+                    # After a successful connection, this is more likely a load balancer without
+                    # backends.
                     self._is_no_node(url, status)
                 trouble = f"{url}: {str(e) or type(e).__name__}"
-                if trouble != self._trouble:  # once, not at every attempt
+                if trouble != self._trouble:  # Log each error once, not at every attempt.
                     self._trouble = trouble
-                    log.warning("no stream to %s", trouble)
+                    log.warning("cannot connect to %s", trouble)
             if asyncio.get_running_loop().time() - began_s > BACKOFF_S[1]:
                 backoff_s = BACKOFF_S[0]
             await asyncio.sleep(backoff_s * random.uniform(0.5, 1.0))  # noqa: S311 - jitter
             backoff_s = min(2 * backoff_s, BACKOFF_S[1])
 
     def _refused(self, url: str, reply: Reply) -> None:
-        """A node does not take the token. When none does, that is the answer to everything."""
+        """Record that a node rejected the token. Once all have, fail every pending request."""
         self._shut_out.add(url)
         if self._shut_out.issuperset(self._urls):
             self._shut_out.clear()
@@ -301,18 +331,18 @@ class Link:
             self._on_shut_out(reply)
 
     def _is_no_node(self, url: str, status: int) -> None:
-        """Another server is there. When that goes for all, waiting is of no use."""
+        """Record that `url` is not a queue node. Once none is, fail every pending request."""
         self._no_nodes.add(url)
         if self._no_nodes.issuperset(self._urls):
             self._no_nodes.clear()
-            why = f"{url} is no node of a message queue: it answers {status} to GET /stream"
+            why = f"{url} is not a message queue node: it responded to GET /stream with {status}"
             for pending in self._pending.values():
                 if not pending.answered.done():
                     pending.answered.set_exception(NotDone(sent=False, why=why))
 
     async def _converse(self, url: str) -> None:
-        """Connect and talk until the connection ends."""
-        assert self._session is not None  # noqa: S101 - start() made it
+        """Connect to `url`, and exchange frames until the connection ends."""
+        assert self._session is not None  # noqa: S101 - created by start()
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             ws = await self._session.ws_connect(
                 f"{url}/stream",
@@ -325,7 +355,7 @@ class Link:
         self._ws = ws
         self.connections += 1
         self.connected = True
-        # Once more, in the order in which they were asked first.
+        # Resend the pending requests in their original order.
         self._batched = [*self._items_at_connect()]
         for pending in self._pending.values():
             self._batched.append(pending.item)
@@ -353,10 +383,14 @@ class Link:
                 if self._on_delivery is not None:
                     self._on_delivery(item.subscription, item)
             elif item.subscription is not None:
-                log.info("subscription %d waits: %s", item.subscription, bytes(item.body).decode())
+                log.info(
+                    "subscription %d is temporarily unavailable: %s",
+                    item.subscription,
+                    bytes(item.body).decode(),
+                )
             elif item.cid is not None:
-                # Out with it now: its caller resumes later, and what that one asks next must not
-                # wait for company of those who are answered already.
+                # Remove the request now instead of when its caller resumes. Otherwise, `flush_soon`
+                # would count it as in flight and delay the next request.
                 pending = self._pending.pop(item.cid, None)
                 reply = Reply(item.status, msgspec.json.decode(item.body, type=dict[str, Any]))
                 if pending is None:
@@ -365,7 +399,7 @@ class Link:
                 elif not pending.answered.done():
                     pending.answered.set_result(reply)
             else:
-                log.warning("a node refused an item: %s", bytes(item.body).decode())
+                log.warning("the node rejected an item: %s", bytes(item.body).decode())
         if self._batched:
             if self._flush_at is not None:
                 self._flush_at.cancel()
@@ -390,7 +424,11 @@ class Link:
                 await ws.send_frame(text, aiohttp.WSMsgType.TEXT)
 
     def _broken(self, too_big: bool) -> None:
-        """Who may ask again waits for the next connection; the others are told."""
+        """Fail the sent requests that cannot be resent. The others wait for the next connection.
+
+        If the node closed the connection because a frame was too large, the largest request fails
+        with 413.
+        """
         largest = max((len(p.item) for p in self._pending.values() if p.sent), default=0)
         for pending in self._pending.values():
             if pending.answered.done() or not pending.sent:

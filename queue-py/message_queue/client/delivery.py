@@ -1,4 +1,4 @@
-"""What a client is given: messages, by a subscription."""
+"""Delivered messages, subscriptions, and the client's exceptions."""
 
 from __future__ import annotations
 
@@ -19,15 +19,23 @@ log = logging.getLogger(__name__)
 
 
 class QueueError(Exception):
-    """Base of all errors of this client."""
+    """Base class of all errors that the queue client raises."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Process pools pickle errors; by default that calls `__init__` with the message alone."""
+        """Support pickling, which process pools use to pass exceptions between processes.
+
+        The default implementation would call `__init__` with only the message.
+        """
         return type(self).__new__, (type(self), *self.args), vars(self)
 
 
 class Refused(QueueError):
-    """The cluster said no; `status` and `body` of the HTTP answer."""
+    """The cluster rejected a request.
+
+    Attributes:
+        status: The HTTP status code.
+        body: The decoded response body, which includes an `error` string.
+    """
 
     def __init__(self, status: int, body: Mapping[str, Any]) -> None:
         told = (body.get(name) for name in ("error", "field", "detail"))
@@ -37,60 +45,67 @@ class Refused(QueueError):
 
 
 class Unavailable(QueueError):
-    """No node could be reached in time: nothing was done."""
+    """No node could be reached before the timeout. The request had no effect."""
 
 
 class OutcomeUnknown(QueueError):
-    """No answer in time: it may have been done. A retry of a produce with the same `dedupe_id` is
-    safe, and so is one of an ack."""
+    """No definite response arrived before the timeout, so the request may have taken effect.
+
+    It is safe to retry an ack, or a produce with the same `dedupe_id`.
+    """
 
 
 class LeaseLost(QueueError):
-    """The message is not this client's any more: its lease ended, and it may have been, or will be,
-    delivered again."""
+    """The lease on a message has expired, so the message was or will be delivered again.
+
+    Attributes:
+        message_id: The ID of the message.
+    """
 
     def __init__(self, message_id: str) -> None:
-        super().__init__(f"the lease of {message_id} is lost")
+        super().__init__(f"the lease on message {message_id} was lost")
         self.message_id = message_id
 
 
 class Client(Protocol):
-    """What is needed of it."""
+    """The part of `QueueClient` that messages and subscriptions use."""
 
     held: dict[str, Message]
-    """By id: delivered, and neither settled for certain nor given back."""
+    """The messages that this client has received and not yet settled or returned, by ID."""
     suspect: Message | None
-    """It may kill its worker, and is being worked on."""
+    """The suspect message that is being processed in isolation, if any."""
 
     async def ask(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
-        """The answer to an item. Raises OutcomeUnknown, Unavailable."""
+        """Send an item and return its response, or raise `OutcomeUnknown` or `Unavailable`."""
 
     def tell(self) -> None:
-        """There is credit to pass on."""
+        """Send pending flow-control credit to the server."""
 
     def say(self, item: bytes) -> None:
-        """Send an item that needs no answer."""
+        """Send an item without waiting for a response."""
 
     def forget(self, subscription: Subscription) -> None:
-        """It is closed."""
+        """Stop tracking a closed subscription."""
 
     def began(self, message: Message) -> None:
-        """Somebody works on it."""
+        """Record that the application has started to process a message."""
 
     def done(self, message: Message) -> None:
-        """It is not held any more."""
+        """Record that the client no longer holds a message."""
 
     def leave(self, op: str, message: Message) -> None:
-        """Settle it in the background, whatever becomes of this loop."""
+        """Settle a message from the lease thread, which does not depend on this event loop."""
 
     def interrupted(self, message: Message) -> None:
-        """Work on it was cancelled."""
+        """Return a message whose processing was canceled."""
 
     async def rest(self, within_s: float) -> None:
-        """Wait until nobody works on any message; that long at most."""
+        """Wait until no message is being processed, or until the timeout expires."""
 
 
 class DeliveryFields(msgspec.Struct, frozen=True):
+    """The fields of a delivered message, as the server sends them."""
+
     id: str
     queue: str
     attempt: int
@@ -108,8 +123,11 @@ delivered_decoder = msgspec.json.Decoder(DeliveryFields)
 
 
 class Together:
-    """Messages that came together, with a receipt for all of them. If all are acked in one turn of
-    the loop, one item says so; else each is acked by itself."""
+    """Messages that were delivered together, with one receipt for all of them.
+
+    If the application acks them all in the same event loop iteration, the client sends a single
+    ack. Otherwise, it acks each message separately.
+    """
 
     def __init__(self, client: Client, receipt: str, count: int) -> None:
         self._client = client
@@ -119,30 +137,37 @@ class Together:
         self._whole: asyncio.Task[Reply] | None = None
 
     async def ack(self, message_id: str) -> Reply | None:
-        """One of them is done. What became of it; None: it has to be acked by itself."""
+        """Ack one message as part of the batch. Return None if it must be acked separately."""
         self._acked += 1
-        await asyncio.sleep(0)  # for company
+        await asyncio.sleep(0)  # Give the other messages a chance to be acked.
         if self._acked < self._count:
-            self._count = -1  # some go alone: it is no whole any more
+            # Some messages are acked separately, so the batch receipt cannot be used.
+            self._count = -1
         if self._count < 0:
             return None
         if self._whole is None:
             item = {"op": "ack", "delivery": self._receipt}
             self._whole = asyncio.create_task(self._client.ask(item, repeatable=True))
-            # Whoever waited for it may be gone when it fails.
+            # Retrieve any exception, because all waiters may have been canceled.
             self._whole.add_done_callback(lambda task: task.cancelled() or task.exception())
         reply = await asyncio.shield(self._whole)
         if reply.status in (404, 409):
-            # Of the others, all are acked.
+            # The messages that the error does not list were acked.
             lost = reply.body.get("overtaken") or reply.body.get("unknown") or (message_id,)
             return reply if message_id in lost else Reply(200, {})
         return reply
 
 
 class Message:
-    """One delivery. `async with message:` acks at the end of the body, or nacks if it raises (and
-    the error goes on); `ack`, `nack` and `extend` do the same by hand, once. Work that is cancelled
-    (or ended by Ctrl-C or `sys.exit`) did not fail: its message goes back and counts no attempt."""
+    """A delivered message, which is leased to this client until it is settled.
+
+    Use it as an asynchronous context manager. The message is acked when the block completes. If the
+    block raises an exception, the message is nacked and the exception propagates. Alternatively,
+    call one of `ack`, `nack` and `give_back`, once.
+
+    If the block is canceled, or interrupted by Ctrl-C or `sys.exit`, the message returns to the
+    queue without counting as a failed attempt.
+    """
 
     def __init__(
         self,
@@ -152,32 +177,39 @@ class Message:
         leased_ms: int = 0,
     ) -> None:
         self.id = raw.id
-        """Its name in the cluster."""
+        """The unique ID of the message."""
         self.visibility_ms = subscription.visibility_ms
-        """How long its lease lasts when nobody extends it."""
+        """The duration of the lease in milliseconds, unless it is extended."""
         self.receipt = raw.receipt
-        """Names this delivery."""
+        """The receipt that identifies this delivery."""
         self._raw = raw
         self._subscription = subscription
         self._together = together
         self.worker: object = None
-        """The task that is inside of its `async with`, or the thread inside of its `with`."""
+        """The task or thread that is inside the message's `async with` or `with` block."""
         self.leased_until_ms = leased_ms + self.visibility_ms
-        """At least. Monotonic time, as `extend` moves it on."""
+        """The monotonic time until which the lease is known to be valid."""
         self._fresh = raw.receipt.endswith(".1")
-        """Nobody has had it before. (A receipt ends with the number of the delivery.)"""
+        """True for a first delivery, or after `begin` succeeded.
+
+        A receipt ends with the delivery's number.
+        """
         self.settled = False
         self.lost = False
-        """The lease is gone: whatever is done now, somebody else may do again."""
+        """Whether the lease was lost, in which case another consumer may process the message too.
+        """
 
     @property
     def queue(self) -> str:
-        """Where it came from."""
+        """The name of the queue that delivered the message."""
         return self._raw.queue
 
     @property
     def body(self) -> Any:
-        """The JSON value that was produced; with Decimals if a number is too large for a float."""
+        """The decoded JSON body.
+
+        If a number is too large for a float, `Decimal` is used instead.
+        """
         try:
             return msgspec.json.decode(self._raw.body)
         except msgspec.ValidationError:
@@ -185,47 +217,76 @@ class Message:
 
     @property
     def text(self) -> str:
-        """The body as it was produced: `json.loads(message.text, parse_float=Decimal)`."""
+        """The body as JSON text, exactly as it was produced.
+
+        To preserve all digits, decode it with `json.loads(message.text, parse_float=Decimal)`.
+        """
         return bytes(self._raw.body).decode()
 
     @property
     def headers(self) -> dict[str, Any]:
-        """As produced."""
+        """The headers that the producer set."""
         return self._raw.headers
 
     @property
     def attempt(self) -> int:
-        """1, and one more for each time that work on it had begun and failed."""
+        """The attempt number: 1, plus the number of times that processing started and failed."""
         return self._raw.attempt
 
     @property
     def suspect(self) -> bool:
-        """Its last worker vanished, and one more failure makes it a dead letter: it is worked on
-        alone."""
+        """Whether this is the last attempt at a message whose previous consumer disappeared.
+
+        The message may have crashed that consumer, so the client processes it in isolation.
+        """
         return self._raw.suspect
 
     @property
     def enqueued_at(self) -> str:
-        """ISO 8601."""
+        """The time at which the message was stored, in ISO 8601 format."""
         return self._raw.enqueued_at
 
     @property
     def dead_letter(self) -> dict[str, str | None]:
-        """Of a dead letter: `source_id`, `source` and `reason`."""
+        """The `source_id`, `source` and `reason` of a dead letter.
+
+        They are None for other messages.
+        """
         raw = self._raw
         return {"source_id": raw.source_id, "source": raw.source, "reason": raw.reason}
 
     async def ack(self) -> None:
-        """It is done, for ever. Raises LeaseLost, OutcomeUnknown."""
+        """Acknowledge the message, which removes it from the queue permanently.
+
+        Raises:
+            LeaseLost: The lease was lost before the ack took effect.
+            OutcomeUnknown: No definite response arrived before the timeout.
+        """
         await self._settle("ack")
 
     async def nack(self, delay_ms: int = 0) -> None:
-        """Deliver it again, after `delay_ms`. Raises LeaseLost, OutcomeUnknown."""
+        """Return the message to the queue as a failed attempt.
+
+        Args:
+            delay_ms: How long to wait before the message is delivered again.
+
+        Raises:
+            LeaseLost: The lease was lost before the nack took effect.
+            OutcomeUnknown: No definite response arrived before the timeout.
+        """
         await self._settle("nack", delay_ms=delay_ms)
 
     async def extend(self, visibility_ms: int) -> None:
-        """Let the lease end that much later than now (this happens by itself while it is held).
-        Raises LeaseLost, OutcomeUnknown, Refused (12 hours in total)."""
+        """Extend the lease. This is rarely needed, because the client extends leases automatically.
+
+        Args:
+            visibility_ms: The new duration of the lease, counted from now.
+
+        Raises:
+            LeaseLost: The lease was already lost.
+            OutcomeUnknown: No definite response arrived before the timeout.
+            Refused: The lease would exceed 12 hours in total.
+        """
         reply = await self._ask("extend", visibility_ms=visibility_ms)
         if reply.status in (404, 409):
             if not self.settled:
@@ -234,21 +295,32 @@ class Message:
         check(reply)
 
     async def give_back(self) -> None:
-        """Nobody has begun: let others have it, as if it had not been delivered."""
+        """Return an unprocessed message to the queue without counting an attempt.
+
+        Raises:
+            LeaseLost: The lease was already lost.
+            OutcomeUnknown: No definite response arrived before the timeout.
+        """
         await self._settle("release")
 
     @property
     def certain(self) -> bool:
-        """It can be begun without asking: nobody has had it before, and the lease lasts for so long
-        that it will be extended."""
+        """Whether processing can start without first calling `begin`.
+
+        This requires a first or confirmed delivery, with enough lease time left for the lease
+        thread to extend it.
+        """
         return self._fresh and monotonic_ms() < self.leased_until_ms - self.visibility_ms // 3
 
     async def begin(self) -> None:
-        """Make certain that this client still has it; `lost` says if not. If its worker vanishes
-        from now on, that was an attempt."""
+        """Confirm the lease with the server, and report that processing starts.
+
+        If the lease is gone, set `lost`. After this call, a crash of the consumer counts as an
+        attempt.
+        """
         began_ms = monotonic_ms()
         reply = await self._ask("extend", visibility_ms=self.visibility_ms, begun=True)
-        if reply.status in (400, 404, 409):  # 400: it was held for 12 hours
+        if reply.status in (400, 404, 409):  # 400 means that the 12-hour limit was reached.
             self.lost = True
         else:
             check(reply)
@@ -256,8 +328,10 @@ class Message:
             self._fresh = True
 
     def renew(self, raw: DeliveryFields, leased_ms: int, visibility_ms: int) -> None:
-        """It was delivered to this client again, which has not let go of it: its lease had ended,
-        and nobody else was given it."""
+        """Adopt a new delivery of this message, which the client received while still holding it.
+
+        This happens if the lease expired and the server chose the same client again.
+        """
         self.receipt = raw.receipt
         self.visibility_ms = visibility_ms
         self.leased_until_ms = leased_ms + visibility_ms
@@ -265,7 +339,7 @@ class Message:
         self.lost = False
 
     def leave(self, op: str) -> None:
-        """Settle it without waiting for an answer."""
+        """Ack, nack or release the message without waiting for the response."""
         self._end()
         self._subscription.client.leave(op, self)
 
@@ -275,7 +349,7 @@ class Message:
 
     def _end(self) -> None:
         if self.settled:
-            raise QueueError(f"{self.id} was settled before")
+            raise QueueError(f"message {self.id} has already been settled")
         self.settled = True
         self._subscription.settled()
 
@@ -283,10 +357,11 @@ class Message:
         self._end()
         client = self._subscription.client
         if op != "ack":
-            client.held.pop(self.id, None)  # from now on, whatever comes is another delivery
+            client.held.pop(self.id, None)  # From now on, treat a redelivery as a new message.
         try:
             if op == "ack" and monotonic_ms() > self.leased_until_ms:
-                # An ack of what others have done meanwhile succeeds, and settles nothing.
+                # Confirm the lease first. An ack would succeed even if another consumer had
+                # processed the message in the meantime.
                 await self.begin()
             while not self.lost:
                 receipt, reply = self.receipt, None
@@ -299,10 +374,11 @@ class Message:
                     break
                 if reply.status not in (404, 409):
                     raise Refused(reply.status, reply.body)
-                # Unless it has come back to this client meanwhile (see `renew`).
+                # Retry if the message was redelivered to this client meanwhile (see `renew`).
                 self.lost = receipt == self.receipt
         except asyncio.CancelledError:
-            client.leave(op, self)  # it was done, or failed, all the same
+            # The outcome of the processing is known, so settle the message anyway.
+            client.leave(op, self)
             raise
         finally:
             client.done(self)
@@ -330,12 +406,16 @@ class Message:
             try:
                 await self.nack()
             except QueueError as e:
-                # The body's own error says more; the lease ends by itself.
-                log.warning("could not give back %s: %s", self.id, e)
+                # Let the block's own exception propagate. The lease will expire anyway.
+                log.warning("cannot nack message %s: %s", self.id, e)
 
 
 class Subscription:
-    """Invariant: credit at the node + owed + unsettled messages here = prefetch."""
+    """The client's state for one subscription: its prefetch buffer and its credit.
+
+    The credit at the server, the credit not yet sent, and the unsettled messages always add up to
+    `prefetch`.
+    """
 
     def __init__(
         self, client: Client, cid: int, queue: str, prefetch: int, visibility_ms: int | None
@@ -344,20 +424,23 @@ class Subscription:
         self.cid = cid
         self._own_visibility_ms = visibility_ms
         self.visibility_ms = visibility_ms or 30_000
-        """Of the latest delivery, which names the queue's unless this has its own."""
+        """The lease duration of the latest delivery.
+
+        It follows the queue's setting unless one was requested.
+        """
         self._queue = queue
         self._prefetch = prefetch
         self._buffer: deque[Message] = deque()
-        """Delivered, and given to nobody yet."""
+        """Messages that were received but not yet yielded to the application."""
         self._unsettled = 0
-        """The buffer included."""
+        """Number of unsettled messages, including those in the buffer."""
         self._owed = 0
         self._arrived = asyncio.Event()
         self._closed = False
         self._refusal: Refused | None = None
 
     def subscribing(self) -> bytes:
-        """The item that makes it (again), with the credit that is free."""
+        """Return the item that creates the subscription on a connection, with all free credit."""
         self._owed = 0
         return encode(
             {
@@ -371,14 +454,14 @@ class Subscription:
         )
 
     def crediting(self) -> bytes | None:
-        """What became free since last asked."""
+        """Return an item with the credit that was freed since the last call, or None."""
         if not self._owed or self._closed:
             return None
         owed, self._owed = self._owed, 0
         return encode({"op": "credit", "subscription": self.cid, "credit": owed})
 
     def take(self, messages: list[msgspec.Raw], receipt: str | None, leased_ms: int) -> None:
-        """A delivery. `leased_ms`: not before that moment."""
+        """Buffer delivered messages. Their leases started no earlier than `leased_ms`."""
         together = None
         if receipt is not None and len(messages) > 1:
             together = Together(self.client, receipt, len(messages))
@@ -398,12 +481,16 @@ class Subscription:
         self._arrived.set()
 
     def refused(self, error: Refused) -> None:
-        """There will be no deliveries."""
+        """End the subscription with an error, which `next` raises once the buffer is empty."""
         self._refusal = error
         self._arrived.set()
 
     async def next(self) -> Message | None:
-        """The next one, in order; None when the subscription is closed. Raises Refused."""
+        """Return the next message, or None if the subscription is closed.
+
+        Raises:
+            Refused: The server rejected the subscription.
+        """
         while True:
             while not self._buffer:
                 if self._refusal is not None:
@@ -413,7 +500,7 @@ class Subscription:
                 self._arrived.clear()
                 await self._arrived.wait()
             message = self._buffer[0]
-            if message.lost:  # nobody has seen it: as if it never came
+            if message.lost:  # The application has not seen this message, so drop it silently.
                 self._buffer.popleft()
                 self.client.done(message)
                 self.settled()
@@ -431,17 +518,18 @@ class Subscription:
         if not message.certain:
             try:
                 await message.begin()
-            except (OutcomeUnknown, Unavailable, Refused) as e:  # after a while: not in a circle
-                log.warning("could not begin %s: %s", message.id, e)
+            except (OutcomeUnknown, Unavailable, Refused) as e:
+                # These errors normally follow a timeout, so the caller's loop does not spin.
+                log.warning("cannot confirm the lease on message %s: %s", message.id, e)
 
     def settled(self) -> None:
-        """Another may come in the place of one that was here."""
+        """Record that a message was settled, which frees one credit."""
         self._unsettled -= 1
         self._owed += 1
         self.client.tell()
 
     def close(self) -> None:
-        """Unsubscribe, and give back what nobody has begun to work on."""
+        """Unsubscribe, and return the buffered messages to the queue."""
         if self._closed:
             return
         self._closed = True
@@ -454,7 +542,7 @@ class Subscription:
 
 
 def check(reply: Reply) -> dict[str, Any]:
-    """The body of a success. Raises Refused."""
+    """Return the body of a successful response, or raise `Refused`."""
     if reply.status >= 400:
         raise Refused(reply.status, reply.body)
     return reply.body

@@ -1,11 +1,16 @@
-"""Whatever a client's event loop does, its messages' leases live: a thread with a loop and a
-connection of its own extends them, and settles what the client's loop cannot settle any more.
+"""The background thread that keeps a client's leases alive.
 
-```
-handler blocks for an hour ──▶ extended here, three times a lease
-task cancelled, loop closed, process ends, SIGTERM ──▶ given back here, at once
-process paused, hung as a whole, or killed ──▶ nobody extends: others get the messages
-```
+The thread has its own event loop and connection, so it does not depend on the application's event
+loop:
+
+* If a handler blocks that loop, the thread keeps extending the leases, three times per lease
+  period.
+
+* If a task is canceled, the loop is closed, the process exits or SIGTERM arrives, the thread
+  returns the messages to the queue immediately.
+
+* If the whole process is suspended, hangs or is killed, the leases expire and other consumers
+  receive the messages.
 """
 
 from __future__ import annotations
@@ -30,42 +35,50 @@ log = logging.getLogger(__name__)
 
 EXTENDS_PER_LEASE = 3
 LOOK_S = 1.0
-"""So often at least it is seen whether the client's loop is closed."""
+"""The thread checks at least this often whether the client's event loop has been closed."""
 SETTLE_WITHIN_S = 30.0
 LAST_WORDS_S = 2.0
-"""For giving back, at the end."""
+"""How long to wait for messages to be returned at shutdown."""
 
 
 class Held(Protocol):
-    """A delivered message."""
+    """The attributes of `Message` that the lease thread uses."""
 
     id: str
     receipt: str
     visibility_ms: int
-    """How long a lease lasts."""
+    """The duration of the lease."""
     leased_until_ms: int
-    """At least. Monotonic time."""
+    """The monotonic time until which the lease is known to be valid."""
     lost: bool
-    """The lease is gone."""
+    """Whether the lease was lost."""
     settled: bool
-    """Its end, or its return, is on its way."""
+    """Whether an ack, nack or release has been started."""
 
 
 class Leases:
-    """Of one client. `held`, by id, belongs to the client's loop; this thread only reads it."""
+    """The lease thread of one client.
+
+    Args:
+        held: The client's messages by ID. Only the client's event loop modifies this mapping.
+        connect: Creates the thread's own connection.
+        disconnect: Closes the client's connection, on which messages arrive.
+    """
 
     def __init__(
         self, held: Mapping[str, Held], link: Callable[[], Link], hang_up: Callable[[], None]
     ) -> None:
         self._held = held
         self._hang_up = hang_up
-        """The client's own connection, on which messages come."""
         self._make_link = link
         self._link: Link | None = None
         self._client_loop = asyncio.get_running_loop()
         self._client_context = copy_context()
         self.awake_ms = self._called_ms = monotonic_ms()
-        """What the client reads now came later than this: its loop was not blocked then."""
+        """A time at which the client's loop was responsive.
+
+        Data that it reads now arrived after this time.
+        """
         self._calling = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._wake = asyncio.Event()
@@ -76,10 +89,10 @@ class Leases:
         self._stopping = self._closed = False
         self._ended: Future[None] = Future()
 
-    # ── called by the client's loop ─────────────────────────────────────────────────────────────
+    # --- Called from the client's event loop ------------------------------------------------------
 
     def start(self) -> None:
-        """Begin, in a thread that keeps no process alive."""
+        """Start the thread. It is a daemon thread, so it does not keep the process alive."""
         name = "queue-client-leases"
         thread = threading.Thread(target=lambda: asyncio.run(self.run()), name=name, daemon=True)
         thread.start()
@@ -87,17 +100,20 @@ class Leases:
         mind_sigterm()
 
     def expect(self, visibility_ms: int) -> None:
-        """Messages will come whose leases last so long."""
+        """Poll often enough to extend leases that last `visibility_ms`."""
         self._pause_s = min(self._pause_s, visibility_ms / 1000 / EXTENDS_PER_LEASE / 2)
         self._call()
 
     def settle(self, op: str, message_id: str, receipt: str) -> None:
-        """Ack, nack or release a message; nobody waits for it."""
+        """Ack, nack or release a message in the background."""
         self._left.append((op, message_id, receipt))
         self._call()
 
     async def stop(self) -> None:
-        """Give back all that is held, and end. Within `LAST_WORDS_S`, or a little more."""
+        """Return all held messages and stop the thread.
+
+        This takes about `SHUTDOWN_TIMEOUT_S` at most.
+        """
         self._closed = True
         self._finish()
         await asyncio.wrap_future(self._ended)
@@ -109,34 +125,37 @@ class Leases:
 
     def _call(self) -> None:
         if self._loop is not None:
-            with suppress(RuntimeError):  # it has ended, because the client's loop is closed
+            # The thread has already ended because the client's loop was closed.
+            with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._wake.set)
 
     @staticmethod
     def end_all() -> None:
-        """This process ends: what its clients hold need not wait for its leases to end."""
+        """Return the messages of all clients at process exit, instead of letting the leases expire."""
         for leases in list(_alive):
             leases._finish()
         for leases in list(_alive):
             with suppress(TimeoutError):
                 leases._ended.result(2 * LAST_WORDS_S)
 
-    # ── the thread ──────────────────────────────────────────────────────────────────────────────
+    # --- Running in the thread --------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Extend and settle until the client is closed, or its loop is."""
+        """Extend and settle leases until the client or its event loop is closed."""
         self._loop = asyncio.get_running_loop()
         try:
             while not (self._stopping or self._client_loop.is_closed()):
                 self._settle_all()
-                if self._client_loop.is_running():  # else nobody works on them
+                # If the loop is not running, no message is being processed.
+                if self._client_loop.is_running():
                     self._extend_all(monotonic_ms())
                     self._call_client()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self._pause_s):
                         await self._wake.wait()
                 self._wake.clear()
-            if not self._closed:  # else what goes back would come here again
+            # Disconnect first, or the returned messages would be delivered to this client again.
+            if not self._closed:
                 self._hang_up()
             for message in list(self._held.values()):
                 if not message.settled:
@@ -150,7 +169,7 @@ class Leases:
             self._ended.set_result(None)
 
     def _extend_all(self, now_ms: int) -> None:
-        """Those whose time has come: when a third of the lease is over."""
+        """Extend every lease of which a third has elapsed."""
         for message in list(self._held.values()):
             due_ms = message.leased_until_ms - (1 - 1 / EXTENDS_PER_LEASE) * message.visibility_ms
             if due_ms <= now_ms and not message.lost and message not in self._extending:
@@ -158,14 +177,15 @@ class Leases:
                 self._begin(self._extend(message))
 
     def _call_client(self) -> None:
-        """See whether its loop is blocked."""
+        """Schedule a callback on the client's loop, to learn when that loop is responsive."""
         if not self._calling:
             self._calling = True
-            with suppress(RuntimeError):  # it was closed in this very moment
+            with suppress(RuntimeError):  # The loop has just been closed.
                 self._client_loop.call_soon_threadsafe(self._called, context=self._client_context)
 
     def _called(self) -> None:
-        # What had come until now may still wait behind this call: the one before it says more.
+        # Data that arrived before this callback may still be unread, so only the previous probe is
+        # a safe lower bound.
         self.awake_ms, self._called_ms = self._called_ms, monotonic_ms()
         self._calling = False
 
@@ -194,7 +214,7 @@ class Leases:
     async def _ask(
         self, within_s: float, op: str, message_id: str, receipt: str, **fields: Any
     ) -> int:
-        """The status of the answer; 0: there was none."""
+        """Send a request for one message. Return the status, or 0 if there was no response."""
         if self._link is None:
             self._link = self._make_link()
             self._link.start()
@@ -202,29 +222,31 @@ class Leases:
         try:
             reply = await self._link.ask(item, repeatable=True, within_s=within_s)
         except NotDone:
-            log.warning("no answer to %s of %s within %s s", op, message_id, within_s)
+            log.warning("no response to %s for message %s within %s s", op, message_id, within_s)
             return 0
-        if reply.status == 400:  # it is held for 12 hours already
+        if reply.status == 400:  # The lease has reached the 12-hour limit.
             log.warning("cannot %s %s: %s", op, message_id, reply.body)
         return reply.status
 
 
 _alive: set[Leases] = set()
 atexit.register(Leases.end_all)
-if hasattr(os, "register_at_fork"):  # not on Windows
+if hasattr(os, "register_at_fork"):  # Not available on Windows.
     os.register_at_fork(after_in_child=_alive.clear)
 
 
 def mind_sigterm() -> None:
-    """Give back what is held when SIGTERM ends this process, unless somebody else handles it. Only
-    the main thread can see to that."""
+    """Arrange for held messages to be returned when SIGTERM terminates the process.
+
+    This does nothing if the application has its own handler, or outside the main thread.
+    """
     in_main = threading.current_thread() is threading.main_thread()
     if in_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _terminated)
 
 
 def _terminated(number: int, _: object) -> None:
-    """Nobody else handles SIGTERM. It ends the process as ever, a moment later."""
+    """Return all held messages, then let the signal terminate the process as usual."""
     Leases.end_all()
     signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)

@@ -1,4 +1,4 @@
-"""The asyncio client."""
+"""`QueueClient`, the asyncio client for producing and consuming messages."""
 
 from __future__ import annotations
 
@@ -28,28 +28,40 @@ from message_queue.vendor.nodekit.formats.json_codec import to_json
 log = logging.getLogger("message_queue.client")
 
 CLOSE_WITHIN_S = 5.0
-"""How long `close` waits for work that has begun."""
+"""How long `close` waits for messages that are being processed."""
 INTERRUPTED = 10_000
-"""Ids that are remembered."""
+"""Maximum number of IDs of canceled messages to remember."""
 
 
 class MessageId(str):
-    """What `produce` returns."""
+    """The ID of a produced message: a string with an additional `duplicate` attribute."""
 
     __slots__ = ("duplicate",)
 
     duplicate: bool | None
-    """Its `dedupe_id` had been used before, and nothing was stored now. None: nobody can tell, for
-    the connection broke, and the message was sent twice."""
+    """Whether the `dedupe_id` had been used before, so that no new message was stored.
+
+    None if this is unknown, because the client had to send the message twice.
+    """
 
 
 class QueueClient:
-    """Connects by itself; `close` (or the end of `async with`) gives back what was fetched ahead.
+    """An asyncio client for the message queue.
 
-    In: `urls` of some nodes (`http(s)://host:port`, or `host:port`); `timeout_s`: how long a call
-    goes on trying; `tls`: for https with a private CA; `token`: what nodes that ask for one are
-    shown (it needs the right to write).
+    Use it as an asynchronous context manager. It connects in the background, and fails over to
+    another node when necessary. Closing it returns prefetched messages to their queues.
 
+    Args:
+        urls: Addresses of one or more nodes, as a sequence or a comma-separated string. Each is
+            `host:port`, `http://host:port` or `https://host:port`.
+        timeout_s: How long a request is retried before it fails.
+        tls: The TLS context, needed for `https` with a private certificate authority.
+        token: A bearer token with the `write` permission, if the nodes require one.
+
+    Raises:
+        ValueError: `urls` is empty, or `token` is malformed.
+
+    Example:
         async with QueueClient("127.0.0.1:8000,127.0.0.1:8001") as q:
             message_id = await q.produce("jobs", {"n": 1}, headers={"trace": "abc"})
     """
@@ -65,9 +77,9 @@ class QueueClient:
         named = urls.split(",") if isinstance(urls, str) else urls
         bases = [_base(url) for url in named if url.strip()]
         if not bases:
-            raise ValueError("urls names no node")
+            raise ValueError("urls must contain at least one node address")
         if token is not None and not (token.isascii() and token.isprintable() and token.strip()):
-            raise ValueError("the token is empty, or holds characters that no token has")
+            raise ValueError("token must be a non-empty string of printable ASCII characters")
         self.timeout_s = timeout_s
         self._bases = bases
         self._tls = tls
@@ -76,23 +88,25 @@ class QueueClient:
         self.held: dict[str, Message] = {}
         self.suspect: Message | None = None
         self._working: set[Message] = set()
-        """Somebody works on these."""
+        """Messages that the application is processing."""
         self._rested = asyncio.Event()
-        """Set whenever that has become none, for those who wait."""
+        """Set whenever `_in_progress` becomes empty."""
         self._interrupted: set[str] = set()
-        """Work on these was cancelled, and this client lived on."""
+        """IDs of messages whose processing was canceled while this client stayed open."""
         self._link: Link | None = None
         self._leases: Leases | None = None
         self._closing: asyncio.Task[None] | None = None
         self._forks = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._life = ""
-        """Of this opening: copies of one client, in forked processes, share no `dedupe_id`."""
+        """Regenerated each time the client is opened, so that forked copies never share a
+        `dedupe_id`.
+        """
         self._produced = 0
 
     async def __aenter__(self) -> Self:
         if self._link is not None and not self._link.closed:
-            raise QueueError("this client is open already")
+            raise QueueError("this client is already open")
         self._forks = forks()
         self._loop = asyncio.get_running_loop()
         self._life = secrets.token_hex(8)
@@ -119,18 +133,22 @@ class QueueClient:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if kind is not GeneratorExit:  # else nothing can be waited for: its loop is gone
+        # During GeneratorExit, the event loop is gone and nothing can be awaited.
+        if kind is not GeneratorExit:
             await self.close()
 
     async def close(self) -> None:
-        """Give back what nobody has begun to work on, wait for what somebody has (`CLOSE_WITHIN_S`
-        at most; then it goes back, too), and disconnect. Called where a message is worked on, it
-        waits for nothing, and the client closes when that is done."""
+        """Return prefetched messages to their queues, and disconnect.
+
+        This waits up to five seconds for messages that are being processed, and then returns those
+        too. When called inside `async with message`, it returns immediately, and the client closes
+        after that block has finished.
+        """
         if self._link is None or self._forks != forks():
             return
-        me = asyncio.current_task()  # raises where there is no loop any more
+        me = asyncio.current_task()  # Raises RuntimeError if no event loop is running.
         if self._loop is not None and self._loop.is_closed():
-            self._link.closed = True  # the leases' thread has given back what was held
+            self._link.closed = True  # The lease thread has already returned the held messages.
             return
         if self._closing is None:
             self._closing = asyncio.create_task(self._close(self._link))
@@ -142,13 +160,16 @@ class QueueClient:
             for subscription in list(self._subscriptions.values()):
                 subscription.close()
             if link.connected and self._leases is not None:
-                # What is answered to this comes after all that was delivered before.
+                # Use a request as a barrier: its response arrives after all earlier deliveries.
                 with suppress(NotDone):
                     item = {"op": "unsubscribe", "subscription": 0}
                     await link.ask(item, repeatable=False, within_s=CLOSE_WITHIN_S)
             await self.rest(CLOSE_WITHIN_S)
             for message in self.held.values():
-                log.warning("%s goes back: it is still worked on", message.id)
+                log.warning(
+                    "returning message %s to the queue although it is still being processed",
+                    message.id,
+                )
                 message.lost = True
         finally:
             if self._leases is not None:
@@ -157,15 +178,18 @@ class QueueClient:
 
     @property
     def connections(self) -> int:
-        """Made so far, for the curious: more than one means that a node went away."""
+        """The number of connections made so far.
+
+        More than one means that the client reconnected.
+        """
         return self._link.connections if self._link is not None else 0
 
     @property
     def frames(self) -> int:
-        """Sent so far, for the curious: calls that run side by side share them."""
+        """The number of WebSocket frames sent so far. Concurrent requests share frames."""
         return self._link.frames if self._link is not None else 0
 
-    # ── producing ───────────────────────────────────────────────────────────────────────────────
+    # --- Producing --------------------------------------------------------------------------------
 
     async def produce(
         self,
@@ -180,14 +204,33 @@ class QueueClient:
         group_id: str | None = None,
         once: bool = True,
     ) -> MessageId:
-        """Store a message on a majority of its replicas; returns its id, which knows whether it is
-        a `duplicate`.
+        """Add a message to a queue, and wait until a majority of its replicas has stored it.
 
-        `body` is anything that JSON can say (a Decimal is a number); what it cannot say raises
-        TypeError or ValueError. `once`: a retry after a broken connection stores
-        nothing twice (by a `dedupe_id` of this client's, unless one is given), which costs the
-        cluster a small record; without it such a produce raises OutcomeUnknown instead of being
-        retried. Raises OutcomeUnknown, Refused (400, 413; 429, 503, 507 that did not pass in time).
+        Args:
+            queue: Name of the queue. It is created if it does not exist.
+            body: Any value that can be serialized as JSON. A `Decimal` is sent as a number.
+            headers: Metadata for consumers. The values must be JSON scalars.
+            delay_ms: How long the message stays invisible to consumers.
+            priority: A number from 0 to 9. Messages with a higher priority are delivered first.
+            ttl_ms: How long the message is kept before it expires. By default, only the queue's
+                retention period applies.
+            dedupe_id: An idempotency key. A second message with the same key is not stored if it
+                arrives within five minutes.
+            group_id: Messages with the same group ID are delivered one at a time, in order.
+            once: Whether to generate a `dedupe_id` if none is given, so that the client can retry
+                safely. This costs the cluster a small extra record. Without any `dedupe_id`, a
+                broken connection raises `OutcomeUnknown`.
+
+        Returns:
+            The ID of the message. Its `duplicate` attribute shows whether it was deduplicated.
+
+        Raises:
+            Refused: The request is invalid (400) or too large (413), or a temporary error (429, 503
+                or 507) lasted until the timeout.
+            Unavailable: No node could be reached before the timeout.
+            OutcomeUnknown: The message may or may not have been stored.
+            TypeError: An argument has a type that JSON cannot represent.
+            ValueError: An argument has a value that JSON cannot represent.
         """
         fields = _fields(headers, delay_ms, priority, ttl_ms, group_id)
         if dedupe_id is None and once:
@@ -213,9 +256,22 @@ class QueueClient:
         group_id: str | None = None,
         once: bool = True,
     ) -> list[str]:
-        """Store up to 1000 messages, all or none; returns their ids. Like `produce` otherwise.
+        """Add up to 1000 messages to a queue atomically.
 
-        ids = await q.produce_many("jobs", [{"n": n} for n in range(100)])
+        The options apply to every message. See `produce` for details and for the exceptions.
+
+        Args:
+            queue: Name of the queue. It is created if it does not exist.
+            bodies: The message bodies, each a value that can be serialized as JSON.
+            headers: Metadata for consumers.
+            delay_ms: How long the messages stay invisible to consumers.
+            priority: A number from 0 to 9. Messages with a higher priority are delivered first.
+            ttl_ms: How long the messages are kept before they expire.
+            group_id: Messages with the same group ID are delivered one at a time, in order.
+            once: Whether to generate deduplication IDs, so that the client can retry safely.
+
+        Returns:
+            The IDs of the messages, in the order of `bodies`.
         """
         fields = _fields(headers, delay_ms, priority, ttl_ms, group_id)
         messages = []
@@ -232,20 +288,33 @@ class QueueClient:
         self._produced += 1
         return f"{self._life}-{self._produced:x}"
 
-    # ── consuming ───────────────────────────────────────────────────────────────────────────────
+    # --- Consuming --------------------------------------------------------------------------------
 
     async def consume(
         self, queue: str, *, prefetch: int = 10, visibility_ms: int | None = None
     ) -> AsyncGenerator[Message, None]:
-        """Messages as they come, for ever; at most `prefetch` (1 to 1000) are held unsettled.
+        """Iterate over a queue's messages as they arrive, until the client is closed.
 
-        Work on several at once by handing them to tasks; each must be settled (`async with
-        message`, `ack` or `nack`) for the next to come. `visibility_ms` is how long a message stays
-        hidden from others when this client dies (None: the queue's setting); while it lives,
-        leases are extended. Leaving the loop gives back what was fetched ahead.
+        Settle each message with `async with message`, `ack` or `nack`. To process several
+        concurrently, hand them to tasks. Leaving the loop returns the prefetched messages to the
+        queue.
+
+        Args:
+            queue: Name of the queue.
+            prefetch: Maximum number of unsettled messages, from 1 to 1000.
+            visibility_ms: How long a message stays hidden from other consumers if this client
+                crashes. While the client runs, it extends the leases. The minimum is 100, and the
+                default is the queue's setting.
+
+        Yields:
+            Each delivered message.
+
+        Raises:
+            Refused: The server rejected the subscription.
+            ValueError: `prefetch` or `visibility_ms` is out of range.
         """
         if not 1 <= prefetch <= 1000:
-            raise ValueError("prefetch must be 1 to 1000")
+            raise ValueError("prefetch must be between 1 and 1000")
         if visibility_ms is not None and visibility_ms < 100:
             raise ValueError("visibility_ms must be at least 100")
         _checked({"queue": queue, "visibility_ms": visibility_ms})
@@ -268,55 +337,68 @@ class QueueClient:
         finally:
             subscription.close()
 
-    # ── inside ──────────────────────────────────────────────────────────────────────────────────
+    # --- Internal interface for messages and subscriptions ----------------------------------------
 
     def _open(self) -> Link:
-        """The connection. Raises QueueError where there is none, and never will be."""
+        """Return the connection, or raise `QueueError` if the client cannot be used here."""
         if self._link is None:
             raise QueueError("this client is not open: use it in `async with QueueClient(…) as q:`")
         if self._link.closed:
             raise QueueError("this client is closed")
         if self._forks != forks():
-            raise QueueError("this client was opened by the parent process: open one here")
+            raise QueueError(
+                "this client was opened by the parent process: open a new one in this process"
+            )
         if self._loop is not asyncio.get_running_loop():
-            raise QueueError("this client was opened in another event loop: open one here")
+            raise QueueError(
+                "this client was opened in another event loop: open a new one in this loop"
+            )
         return self._link
 
     async def ask(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
-        """The answer to an item of the stream. Raises Unavailable, OutcomeUnknown."""
+        """Send an item on the stream and return its response.
+
+        Args:
+            item: The item, without a `cid`.
+            repeatable: Whether the item is safe to resend after a broken connection.
+
+        Raises:
+            Unavailable: No node could be reached before the timeout.
+            OutcomeUnknown: The request may or may not have taken effect.
+        """
         link = self._open()
         try:
             return await link.ask(item, repeatable=repeatable, within_s=self.timeout_s)
         except NotDone as e:
             when = "before the client was closed" if link.closed else f"within {self.timeout_s} s"
             if not e.sent:
-                raise Unavailable(e.why or f"no node reached {when}") from None
-            what = f"no certain answer to {item['op']} {when}"
-            last = f", the last was {e.last.status} {e.last.body.get('error')}" if e.last else ""
+                raise Unavailable(e.why or f"no node could be reached {when}") from None
+            what = f"no definite response to {item['op']} {when}"
+            last = f"; last error: {e.last.status} {e.last.body.get('error')}" if e.last else ""
             raise OutcomeUnknown(what + last) from None
 
     def say(self, item: bytes) -> None:
-        """Send an item that needs no answer, if there is a connection."""
+        """Send an item without waiting for a response. Do nothing if there is no connection."""
         if self._link is not None:
             self._link.say(item)
 
     def tell(self) -> None:
-        """There is credit to pass on."""
+        """Send pending flow-control credit to the server."""
         if self._link is not None:
             self._link.flush_soon()
 
     def forget(self, subscription: Subscription) -> None:
-        """It is closed."""
+        """Stop tracking a closed subscription."""
         self._subscriptions.pop(subscription.cid, None)
 
     def began(self, message: Message) -> None:
-        """Somebody works on it."""
+        """Record that the application has started to process a message."""
         self._working.add(message)
         if message.suspect:
             self.suspect = message
 
     def done(self, message: Message) -> None:
-        """It is not held any more."""
+        """Record that the client no longer holds a message."""
         if self.held.get(message.id) is message:
             del self.held[message.id]
         self._working.discard(message)
@@ -324,14 +406,18 @@ class QueueClient:
             self._rested.set()
 
     def leave(self, op: str, message: Message) -> None:
-        """Settle it in the background, whatever becomes of this loop."""
+        """Settle a message from the lease thread, which does not depend on this event loop."""
         if self._leases is not None and self._forks == forks():
             self._leases.settle(op, message.id, message.receipt)
         self.done(message)
 
     def interrupted(self, message: Message) -> None:
-        """Work on it was cancelled. If that ends this client, it is no fault of the message's; if
-        it happens here again, the message itself seems to be what takes too long."""
+        """Return a message whose processing was canceled.
+
+        The first cancellation does not count as an attempt, because the application is probably
+        shutting down. A second one in the same client does count, because it suggests that this
+        message takes too long.
+        """
         again = message.id in self._interrupted
         if len(self._interrupted) == INTERRUPTED:
             self._interrupted.clear()
@@ -339,7 +425,7 @@ class QueueClient:
         message.leave("nack" if again else "release")
 
     async def rest(self, within_s: float) -> None:
-        """Wait until nobody works on any message; that long at most."""
+        """Wait until no message is being processed, or until the timeout expires."""
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 while self._working:
@@ -354,7 +440,7 @@ class QueueClient:
 
     def _delivered(self, cid: int, delivery: Incoming) -> None:
         if self._leases is None:
-            return  # nothing was subscribed
+            return  # There has never been a subscription.
         messages = delivery.messages or []
         subscription = self._subscriptions.get(cid)
         if subscription is not None:
@@ -363,7 +449,7 @@ class QueueClient:
                 self._leases.expect(delivery.visibility_ms)
             subscription.take(messages, delivery.receipt, self._leases.awake_ms)
             return
-        for raw in messages:  # it was closed meanwhile
+        for raw in messages:  # The subscription has been closed, so return its messages.
             unseen = delivered_decoder.decode(raw)
             self._leases.settle("release", unseen.id, unseen.receipt)
 
@@ -389,13 +475,14 @@ def _fields(
     given = {"headers": headers, "ttl_ms": ttl_ms, "group_id": group_id}
     fields = {name: value for name, value in given.items() if value is not None}
     for name, value in (("delay_ms", delay_ms), ("priority", priority)):
-        if value or type(value) is not int:  # False and 0.0 are none, and nodes say so
+        # Omit only the integer 0. Send False and 0.0, so that the server rejects them.
+        if value or type(value) is not int:
             fields[name] = value
     return fields
 
 
 def _checked(fields: dict[str, Any]) -> dict[str, Any]:
-    """`fields`, if JSON can say all that is in them. Raises TypeError or ValueError, by name."""
+    """Return `fields`, or raise `TypeError` or `ValueError` naming a field that is not JSON."""
     for name, value in fields.items():
         if not (value is None or type(value) is int or (type(value) is str and value.isascii())):
             to_json(value, name)

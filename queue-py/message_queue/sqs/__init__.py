@@ -1,12 +1,10 @@
-"""Amazon SQS's protocol in front of the queue: what programs written for SQS ask is translated into
-the queue's own operations, and its answers into theirs.
+"""A compatibility layer that serves the Amazon SQS API.
 
-```
-POST / ─▶ front (which protocol, who asks) ─▶ sending | receiving | queues | moving ─▶ api.service
-                                                   │
-                                 messages, attributes: SQS's nouns in terms of the queue's
-```
+`dispatch` identifies the protocol and the action of a request, and authenticates it. The handlers
+in `sending`, `receiving`, `queues` and `move_tasks` translate the action into operations on
+`api.service.Service`. `messages` and `attributes` convert between the two data models.
 
-Nothing is kept here: what only SQS knows of a queue (its tags, say) stands in the queue's settings
-under `sqs`, what only SQS knows of a message in its headers, under names that begin with `AWS.`.
+This layer has no storage of its own. SQS-specific properties of a queue, such as its tags, are
+stored under `sqs` in the queue's settings. Those of a message are stored in headers whose names
+begin with `AWS.`.
 """

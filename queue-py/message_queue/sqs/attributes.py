@@ -1,7 +1,7 @@
-"""A queue's attributes in SQS's words and in the queue's settings.
+"""Conversion between SQS queue attributes and the queue's settings.
 
-Visibility, retention and the dead letter queue are settings that the queue has anyway; the others
-stand as they are in `sqs`, with the tags.
+The visibility timeout, the retention period and the redrive policy map to native settings. The
+other attributes and the tags are stored unchanged in the `sqs` setting.
 """
 
 from __future__ import annotations
@@ -63,11 +63,14 @@ _FIFO_DEFAULTS: Final[Mapping[str, str]] = {
     "FifoThroughputLimit": "perQueue",
 }
 WITHOUT_EFFECT: Final = ("KmsMasterKeyId", "Policy", "SqsManagedSseEnabled")
-"""Kept, so that programs find what they have set: rights and encryption are the node's."""
+"""These are stored and returned, but have no effect.
+
+Access control and encryption are configured on the node.
+"""
 SETTABLE: Final = frozenset({*_RANGES, *_CHOICES, *_TEXTS})
 KNOWN: Final = SETTABLE | {*_COUNTED, "QueueArn", CREATED, MODIFIED}
 _encode: Final = msgspec.json.Encoder().encode
-# What SQS creates a queue with, where the queue's own defaults are others.
+# The SQS defaults for a new queue, which replace the native defaults.
 NEW: Final[Mapping[str, object]] = {
     "visibility_ms": 30_000,
     "max_deliveries": None,
@@ -77,14 +80,14 @@ NEW: Final[Mapping[str, object]] = {
 
 
 class RedrivePolicy(msgspec.Struct, omit_defaults=True):
-    """Where a queue's dead letters go, and after how many deliveries."""
+    """The dead-letter queue of a queue, and the number of deliveries before a message moves there."""
 
     deadLetterTargetArn: str
     maxReceiveCount: int
 
 
 class RedriveAllowPolicy(msgspec.Struct, omit_defaults=True):
-    """Which queues may send their dead letters here."""
+    """The queues that may use this queue as their dead-letter queue."""
 
     redrivePermission: str = "allowAll"
     sourceQueueArns: list[str] = []
@@ -95,7 +98,7 @@ _allow: Final = msgspec.json.Decoder(RedriveAllowPolicy)
 
 
 def normalized(attributes: Mapping[str, str]) -> dict[str, str]:
-    """With `True`, as Python's `str` writes it, as `true`."""
+    """Convert boolean values to lowercase, because Python programs often send `str(True)`."""
     return {
         name: value.lower() if "true" in _CHOICES.get(name, ()) else value
         for name, value in attributes.items()
@@ -103,7 +106,7 @@ def normalized(attributes: Mapping[str, str]) -> dict[str, str]:
 
 
 def check_queue_name(name: str, attributes: Mapping[str, str]) -> None:
-    """Of a queue that is to be created."""
+    """Raise `SqsError` if `name` is not a valid name for a new queue with these attributes."""
     if attributes.get("FifoQueue") == "true":
         if _FIFO_NAME.fullmatch(name) is None:
             raise invalid(
@@ -117,7 +120,7 @@ def check_queue_name(name: str, attributes: Mapping[str, str]) -> None:
 
 
 def check(queue: str, attributes: Mapping[str, str]) -> None:
-    """Raises SqsError for a name or a value that SQS does not have."""
+    """Raise `SqsError` if an attribute has a name or a value that SQS does not accept."""
     for name, value in attributes.items():
         if name not in SETTABLE or (name in _FIFO_ONLY and not queue.endswith(".fifo")):
             raise unknown(name)
@@ -132,6 +135,7 @@ def check(queue: str, attributes: Mapping[str, str]) -> None:
 
 
 def unknown(name: str) -> SqsError:
+    """Return the error for an unknown attribute name."""
     return SqsError("InvalidAttributeName", f"Unknown Attribute {name}.")
 
 
@@ -140,7 +144,7 @@ def _bad(name: str) -> SqsError:
 
 
 def read_redrive(policy: str) -> RedrivePolicy | None:
-    """None: no dead letter queue. Raises SqsError."""
+    """Parse a `RedrivePolicy`. Return None if it is empty, or raise `SqsError` if it is invalid."""
     if not policy.strip() or policy.strip() == "{}":
         return None
     try:
@@ -157,7 +161,7 @@ def read_redrive(policy: str) -> RedrivePolicy | None:
 
 
 def read_allowed(policy: str) -> RedriveAllowPolicy:
-    """Raises SqsError."""
+    """Parse a `RedriveAllowPolicy`. Raise `SqsError` if it is invalid."""
     try:
         found = _allow.decode(policy) if policy.strip() else RedriveAllowPolicy()
     except msgspec.MsgspecError as e:
@@ -165,13 +169,13 @@ def read_allowed(policy: str) -> RedriveAllowPolicy:
     if found.redrivePermission not in ("allowAll", "denyAll", "byQueue"):
         raise invalid_value(policy, "RedriveAllowPolicy", "Unknown redrivePermission.")
     if bool(found.sourceQueueArns) != (found.redrivePermission == "byQueue"):
-        reason = "sourceQueueArns belongs to the redrivePermission byQueue."
+        reason = "sourceQueueArns must be given if and only if redrivePermission is byQueue."
         raise invalid_value(policy, "RedriveAllowPolicy", reason)
     return found
 
 
 def changes_of(attributes: Mapping[str, str], now_s: int) -> dict[str, Any]:
-    """What `Configure` is to change for attributes that `check` let pass."""
+    """Convert validated attributes into the changes for a `Configure` operation."""
     kept: dict[str, str | None] = {MODIFIED: str(now_s)}
     changes: dict[str, Any] = {"sqs": kept}
     for name, value in attributes.items():
@@ -184,13 +188,13 @@ def changes_of(attributes: Mapping[str, str], now_s: int) -> dict[str, Any]:
             target = queue_of(policy.deadLetterTargetArn) if policy is not None else None
             changes["dead_letter"] = target
             changes["max_deliveries"] = policy.maxReceiveCount if policy is not None else None
-        elif name != "FifoQueue":  # the name says so
+        elif name != "FifoQueue":  # The `.fifo` suffix of the name already implies it.
             kept[name] = value or None
     return changes
 
 
 def shown(figures: Mapping[str, Any], region: str) -> dict[str, str]:
-    """All attributes of a queue, from what the queue says about itself."""
+    """Return all SQS attributes of a queue, given its statistics and settings."""
     queue = str(figures["queue"])
     settings = msgspec.convert(figures["settings"], Settings)
     found = {name: str(figures[figure]) for name, figure in _COUNTED.items()}
@@ -207,7 +211,7 @@ def shown(figures: Mapping[str, Any], region: str) -> dict[str, str]:
 
 
 def chosen(attributes: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
-    """Those of the attributes that were asked for. Raises SqsError for a name that SQS lacks."""
+    """Return the attributes listed in `names`. Raise `SqsError` for an unknown name."""
     wanted = frozenset(names)
     for name in names:
         if name != "All" and name not in KNOWN:
@@ -218,7 +222,7 @@ def chosen(attributes: Mapping[str, str], names: Sequence[str]) -> dict[str, str
 
 
 def differing(attributes: Mapping[str, str], there: Mapping[str, str]) -> str | None:
-    """The name of an attribute that a queue has, but not so."""
+    """Return the name of an attribute whose value differs from that in `existing`, or None."""
     for name, value in attributes.items():
         have = there.get(name, "")
         if name == "RedrivePolicy":
@@ -239,13 +243,14 @@ def differing(attributes: Mapping[str, str], there: Mapping[str, str]) -> str | 
 
 
 def tags_of(settings: Mapping[str, Any]) -> dict[str, str]:
+    """Return the tags that are stored in a queue's settings."""
     kept: Mapping[str, str] = settings.get("sqs") or {}
     return {name.removeprefix(TAG): v for name, v in kept.items() if name.startswith(TAG)}
 
 
 def queue_of(queue_arn: str) -> str:
-    """The queue that an ARN names, whatever its region and account."""
+    """Return the queue name in an ARN, ignoring its region and account."""
     parts = queue_arn.split(":", 5)
     if len(parts) != 6 or parts[0] != "arn" or parts[2] != "sqs" or not parts[5]:
-        raise invalid(f"{queue_arn} is not a valid ARN of a queue.")
+        raise invalid(f"{queue_arn} is not a valid queue ARN.")
     return parts[5]

@@ -1,5 +1,7 @@
-"""What all batches have in common: ten entries at most, each with an id of its own and, in the
-answer, a fate of its own."""
+"""Validation and results that all SQS batch actions share.
+
+A batch has up to ten entries with distinct IDs. Each entry succeeds or fails independently.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +18,21 @@ _ID: Final = re.compile(r"[A-Za-z0-9_-]{1,80}", re.ASCII)
 
 
 class BatchEntry(Protocol):
+    """An entry of a batch request."""
+
     @property
-    def Id(self) -> str: ...
+    def Id(self) -> str:
+        """The ID that the client chose for this entry."""
 
 
 class Done(Struct):
-    """An entry that was done."""
+    """The result of an entry that succeeded."""
 
     Id: str
 
 
 class Failed(Struct):
-    """An entry that was not."""
+    """The result of an entry that failed."""
 
     Id: str
     Code: str
@@ -36,18 +41,19 @@ class Failed(Struct):
 
 
 class Fates(Struct):
-    """What became of the entries."""
+    """The response to a batch action."""
 
     Successful: Sequence[Struct]
     Failed: Sequence[Failed]
 
 
 def failed(entry_id: str, error: SqsError) -> Failed:
+    """Return the result for an entry that failed with `error`."""
     return Failed(entry_id, error.code, error.message, error.status < 500)
 
 
 def check_entries(entries: Sequence[BatchEntry], action: str) -> None:
-    """Raises SqsError for a batch that is none."""
+    """Raise `SqsError` if a batch is empty or too large, or has invalid or duplicate IDs."""
     if not entries:
         raise SqsError(
             "EmptyBatchRequest",

@@ -1,4 +1,4 @@
-"""POST /: which protocol a client speaks, what it wants, and whether it may."""
+"""The entry point of SQS requests, which decodes, authorizes and dispatches them."""
 
 from __future__ import annotations
 
@@ -28,16 +28,29 @@ _ACTION: Final = re.compile(rb"(?:^|&)Action=([A-Za-z]+)(?:&|$)", re.ASCII)
 
 
 def routes(service: Service, scheme: str, tokens: Tokens | None) -> tuple[Route, ...]:
-    """`scheme`: of the URLs that clients are given. Without `tokens` any key is taken."""
+    """Return the routes of the SQS API.
+
+    `scheme` is used in the queue URLs that clients receive. Without `tokens`, any access key is
+    accepted.
+    """
     handler = Sqs(service, scheme, tokens).handle
-    # Who may do what is judged by the handler: SQS's clients sign, and send no token.
+    # The handler checks permissions itself, because SQS clients sign their requests instead of
+    # sending a token.
     return (
-        Route("POST", "/", handler, "Amazon SQS's protocol", None),
-        Route("POST", f"/{ACCOUNT}/{{queue}}", handler, "The same, at a queue's URL", None),
+        Route("POST", "/", handler, "Call an Amazon SQS action", None),
+        Route(
+            "POST",
+            f"/{ACCOUNT}/{{queue}}",
+            handler,
+            "Call an Amazon SQS action at a queue's URL",
+            None,
+        ),
     )
 
 
 class Sqs:
+    """The handler of all SQS requests."""
+
     def __init__(self, service: Service, scheme: str, tokens: Tokens | None) -> None:
         self._scheme = scheme
         self._tokens = tokens
@@ -48,6 +61,7 @@ class Sqs:
         }
 
     def handle(self, call: Request) -> Later | None:
+        """Run the requested action. Return a coroutine if the action has to wait."""
         target = call.headers.get("X-Amz-Target")
         asked = Asked(call, self._scheme)
         if target is None:
@@ -55,7 +69,7 @@ class Sqs:
         try:
             found = self._decoders.get(target)
             if found is None:
-                raise SqsError("UnknownOperationException", f"There is no operation {target}.")
+                raise SqsError("UnknownOperationException", f"Unknown operation {target}.")
             action, decoder = found
             if self._tokens is not None:
                 signatures.check(self._tokens, call, action.right)
@@ -66,7 +80,10 @@ class Sqs:
         return None if waits is None else _finish(asked, waits)
 
     def _handle_form(self, asked: Asked) -> Later | None:
-        """The older protocol, or nothing of Amazon's."""
+        """Handle a request in the older query protocol.
+
+        Reject it with 405 if it has no `Action`.
+        """
         call = asked.call
         named = _ACTION.search(call.body)
         if named is None:
@@ -110,7 +127,7 @@ def _read(decoder: msgspec.json.Decoder[msgspec.Struct], body: bytes) -> msgspec
 
 
 def bad_field(e: msgspec.ValidationError) -> SqsError:
-    """What is wrong with a request's parameters."""
+    """Convert a validation error in a request's parameters into an `SqsError`."""
     said = str(e)
     if "missing required field" in said:
         return missing(said.split("`")[1])
@@ -152,5 +169,5 @@ def _actions(service: Service) -> Mapping[str, Action]:
 
 
 def _no_permissions(_: Asked, __: schemas.OfQueue) -> None:
-    message = "Who may do what stands in the file of --tokens_file, for all queues."
+    message = "Queue policies are not supported. Set permissions for all queues with --tokens_file."
     raise SqsError("UnsupportedOperation", message)

@@ -1,4 +1,4 @@
-"""Errors as SQS words them, so that the exceptions that programs catch are raised."""
+"""Errors with the same names and codes as in SQS, so that SDKs raise the usual exceptions."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 from message_queue.core.operations import Response
 
 _PREFIX = "AWS.SimpleQueueService."
-# What the older protocol calls them, and what boto3 still gives as `Error.Code`.
+# The error codes of the older query protocol, which boto3 still reports as `Error.Code`.
 _CODES: Mapping[str, str] = {
     "QueueDoesNotExist": f"{_PREFIX}NonExistentQueue",
     "QueueNameExists": "QueueAlreadyExists",
@@ -30,7 +30,7 @@ _CODES: Mapping[str, str] = {
 
 
 class SqsError(Exception):
-    """`shape`: the exception's name in SQS's model."""
+    """An error to report to an SQS client. `shape` is the exception's name in the SQS API model."""
 
     def __init__(self, shape: str, message: str, status: int = 400) -> None:
         super().__init__(message)
@@ -40,37 +40,45 @@ class SqsError(Exception):
 
     @property
     def code(self) -> str:
+        """The error's code in the query protocol."""
         return _CODES.get(self.shape, self.shape)
 
     @property
     def fault(self) -> str:
+        """The party at fault: `Sender` for a client error, or `Receiver` for a server error."""
         return "Sender" if self.status < 500 else "Receiver"
 
 
 def no_such_queue() -> SqsError:
+    """Return the error for a queue that does not exist."""
     return SqsError("QueueDoesNotExist", "The specified queue does not exist.")
 
 
 def invalid(message: str) -> SqsError:
-    """A parameter is not what it may be."""
+    """Return an `InvalidParameterValue` error with the given message."""
     return SqsError("InvalidParameterValue", message)
 
 
 def invalid_value(value: object, parameter: str, reason: str) -> SqsError:
+    """Return an `InvalidParameterValue` error that names the parameter and its value."""
     return invalid(f"Value {value} for parameter {parameter} is invalid. Reason: {reason}")
 
 
 def missing(parameter: str) -> SqsError:
+    """Return the error for a missing parameter."""
     return SqsError("MissingParameter", f"The request must contain the parameter {parameter}.")
 
 
 def bad_receipt() -> SqsError:
+    """Return the error for an invalid receipt handle."""
     return SqsError("ReceiptHandleIsInvalid", "The input receipt handle is invalid.")
 
 
 def refused(answer: Response) -> SqsError:
-    """What the queue's refusal (400 and above) is in SQS's words. SDKs try again by themselves
-    after a 503, and slower when throttled."""
+    """Convert a leader's error response (status 400 or above) into an `SqsError`.
+
+    SDKs automatically retry `ServiceUnavailable`, and retry `RequestThrottled` more slowly.
+    """
     said = msgspec.json.decode(answer.body, type=dict[str, object])
     sentence = ": ".join(str(said[key]) for key in ("error", "detail") if key in said)
     if answer.status == 429:

@@ -1,9 +1,11 @@
-"""A message in SQS's words and in the queue's.
+"""Conversion between SQS messages and the queue's messages.
 
-A body is a text there and any JSON here: a text stays one, and other JSON (which only the queue's
-own clients send) is read as its text. Message attributes are headers. Of one that a header cannot
-tell from a plain text or number, a second header says the type; SQS reserves names that begin with
-`AWS.` for itself, so that none of a program's own can be in the way.
+An SQS body is a string, while a native body is any JSON value. A string is passed through
+unchanged. Any other value, which only a native client can produce, is delivered as JSON text.
+
+Message attributes are stored as headers. If an attribute is not a plain string or integer, a second
+header records its type. The names of such internal headers begin with `AWS.`, a prefix that SQS
+reserves, so they cannot collide with an application's attributes.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ _TYPE: Final = "AWS.DataType."
 _DEDUPE: Final = "AWS.MessageDeduplicationId"
 _GROUP: Final = "AWS.MessageGroupId"
 _TRACE: Final = "AWS.TraceHeader"
-# XML 1.0, section 2.2: a message has none of these characters.
+# The characters that XML 1.0 (section 2.2) forbids are also forbidden in messages.
 _CONTROL: Final = bytes(set(range(32)) - set(b"\t\n\r"))
 _WITHOUT_CONTROLS: Final = bytes.maketrans(_CONTROL, b" " * len(_CONTROL))
 _NO_CHARACTERS: Final = (b"\xef\xbf\xbe", b"\xef\xbf\xbf")
@@ -54,7 +56,7 @@ Scalar = str | int | float | bool | None
 
 
 class Traits(Struct, frozen=True):
-    """What sending to a queue and receiving from it depends on, beside the queue's own settings."""
+    """The SQS attributes of a queue that affect sending and receiving, in parsed form."""
 
     is_fifo: bool = False
     delay_ms: int = 0
@@ -66,6 +68,7 @@ class Traits(Struct, frozen=True):
 
 
 def traits_of(queue: str, settings: Settings) -> Traits:
+    """Extract a queue's SQS options from its settings."""
     kept = settings.sqs or {}
     return Traits(
         queue.endswith(".fifo"),
@@ -78,11 +81,11 @@ def traits_of(queue: str, settings: Settings) -> Traits:
     )
 
 
-# --- out of a program, into the queue ------------------------------------------------------------
+# --- Sending --------------------------------------------------------------------------------------
 
 
 class Outgoing(Struct, gc=False):
-    """What the queue is to store, and the digests by which an SDK sees that it came whole."""
+    """A message that is ready to store, with the digests that the sender's SDK verifies."""
 
     message: NewMessage
     body_md5: str
@@ -91,7 +94,7 @@ class Outgoing(Struct, gc=False):
 
 
 def outgoing(sent: SendMessage, traits: Traits) -> Outgoing:
-    """Raises SqsError for what SQS does not take."""
+    """Validate a `SendMessage` request and convert it. Raise `SqsError` if SQS would reject it."""
     text = sent.MessageBody
     body = text.encode()
     if not text:
@@ -120,7 +123,8 @@ def outgoing(sent: SendMessage, traits: Traits) -> Outgoing:
         group, dedupe = _fifo(sent, body, traits, headers)
     elif sent.MessageDeduplicationId is not None:
         raise invalid_value(sent.MessageDeduplicationId, "MessageDeduplicationId", _WRONG_KIND)
-    elif sent.MessageGroupId is not None:  # a tenant's name here, which orders nothing
+    elif sent.MessageGroupId is not None:
+        # On a standard queue, the group ID only names a tenant and does not affect order.
         headers[_GROUP] = _token(sent.MessageGroupId, "MessageGroupId")
     message = NewMessage(
         _encode(text), _encode(headers) if headers else None, delay_ms, 0, 0, dedupe, group
@@ -130,7 +134,7 @@ def outgoing(sent: SendMessage, traits: Traits) -> Outgoing:
 
 
 def check_fifo(sent: SendMessage, traits: Traits) -> None:
-    """Raises SqsError for what is missing in a message to a FIFO queue."""
+    """Raise `SqsError` if a message for a FIFO queue lacks a group or a deduplication ID."""
     if traits.is_fifo:
         if not sent.MessageGroupId:
             raise missing("MessageGroupId")
@@ -141,7 +145,7 @@ def check_fifo(sent: SendMessage, traits: Traits) -> None:
 def _fifo(
     sent: SendMessage, body: bytes, traits: Traits, headers: dict[str, Scalar]
 ) -> tuple[str, str]:
-    """The group, and by what repetitions are known."""
+    """Return the group ID and the deduplication ID of a message for a FIFO queue."""
     check_fifo(sent, traits)
     group = _token(sent.MessageGroupId or "", "MessageGroupId")
     if sent.MessageDeduplicationId:
@@ -182,7 +186,7 @@ def _token(text: str, parameter: str) -> str:
 
 
 def size_of(attributes: Values | None) -> int:
-    """The bytes that count against a message's limit: of a binary value those before base64."""
+    """Return the size that counts toward the message limit, with binary values decoded."""
     if not attributes:
         return 0
     return sum(
@@ -224,7 +228,7 @@ def _check_name(name: str) -> None:
 
 
 def _check_value(name: str, value: Value) -> str:
-    """The value's text."""
+    """Validate an attribute's type and value, and return the value as a string."""
     kind = value.DataType.partition(".")[0]
     if not kind:
         raise invalid(
@@ -242,9 +246,9 @@ def _check_value(name: str, value: Value) -> str:
             f"message attribute type '{value.DataType}'."
         )
     if value.BinaryValue and value.StringValue:
-        raise invalid(f"The message attribute '{name}' has a string and a binary value.")
+        raise invalid(f"The message attribute '{name}' has both a string and a binary value.")
     if kind == "Binary" and not _is_base64(text):
-        raise invalid(f"The value of the message attribute '{name}' is no base64.")
+        raise invalid(f"The value of the message attribute '{name}' is not valid base64.")
     if kind == "Number" and _NUMBER.fullmatch(text) is None:
         raise invalid(f"Can't cast the value of message (user) attribute '{name}' to a number.")
     _check_characters((value.DataType + text).encode())
@@ -252,7 +256,7 @@ def _check_value(name: str, value: Value) -> str:
 
 
 def _number(text: str) -> int | None:
-    """An integer that says itself as `text` does, also after another program has read it."""
+    """Return `text` as an integer if it survives a round trip through any JSON parser unchanged."""
     if len(text) > 15 or not text.lstrip("-").isdecimal() or str(int(text)) != text:
         return None
     return int(text)
@@ -274,7 +278,7 @@ def _is_base64(text: str) -> bool:
 
 
 def digest(attributes: Mapping[str, Value]) -> str:
-    """MD5 of message attributes, as the developer guide of SQS defines it."""
+    """Return the MD5 digest of message attributes, as defined in the SQS developer guide."""
     parts: list[bytes] = []
     for name in sorted(attributes):
         value = attributes[name]
@@ -288,17 +292,17 @@ def digest(attributes: Mapping[str, Value]) -> str:
     return md5(b"".join(parts), usedforsecurity=False).hexdigest()
 
 
-# --- out of the queue, into a program ------------------------------------------------------------
+# --- Receiving ------------------------------------------------------------------------------------
 
 
 class Stored(Struct, gc=False):
-    """A message as the queue delivers it."""
+    """A message in the format that the native API delivers."""
 
     id: str
     queue: str
     body: msgspec.Raw
     headers: dict[str, Any]
-    """Untyped, so that a fraction is read as a Decimal and keeps its digits."""
+    """The values are untyped, so that a fraction is decoded as a `Decimal` and keeps its digits."""
     attempt: int
     receipt: str
     enqueued_at: datetime
@@ -309,6 +313,8 @@ class Stored(Struct, gc=False):
 
 
 class StoredMessages(Struct, gc=False):
+    """The body of a native consume response."""
+
     messages: list[Stored]
 
 
@@ -316,7 +322,7 @@ deliveries: Final = msgspec.json.Decoder(StoredMessages, float_hook=Decimal).dec
 
 
 class ReceivedMessage(Struct, gc=False, omit_defaults=True):
-    """As SQS gives it."""
+    """A message in the format of a `ReceiveMessage` response."""
 
     MessageId: str
     ReceiptHandle: str
@@ -328,7 +334,7 @@ class ReceivedMessage(Struct, gc=False, omit_defaults=True):
 
 
 class Wanted:
-    """Which attributes a ReceiveMessage asks for."""
+    """The system attributes and message attributes that a `ReceiveMessage` requests."""
 
     __slots__ = ("_names", "_prefixes", "all", "system")
 
@@ -343,6 +349,7 @@ class Wanted:
         return bool(self._names)
 
     def has(self, name: str) -> bool:
+        """Return whether the message attribute `name` was requested."""
         return (
             self.all
             or name in self._names
@@ -353,12 +360,12 @@ class Wanted:
 def received(
     stored: Stored, handle: str, traits: Traits, wanted: Wanted, region: str
 ) -> ReceivedMessage:
-    """`handle`: by which its consumer names this delivery."""
+    """Convert a delivered message to the SQS format, with `handle` as its receipt handle."""
     raw = bytes(stored.body)
     text = _decode(raw) if raw.startswith(b'"') else raw.decode()
     body = text.encode()
     message = ReceivedMessage(
-        # A dead letter keeps the id that its sender was told.
+        # A dead letter keeps the ID that its sender received.
         stored.source_id or stored.id,
         handle,
         md5(body, usedforsecurity=False).hexdigest(),
@@ -393,7 +400,7 @@ def _attributes(headers: Mapping[str, Scalar], wanted: Wanted) -> Values:
             found[name] = Value(kind, StringValue=value)
         elif _is_base64(value):
             found[name] = Value(kind, BinaryValue=value)
-        else:  # the queue's own clients may send any header: it must not block the delivery
+        else:  # Native clients can set any header, and an invalid one must not block the delivery.
             found[name] = Value("String", StringValue=value)
     return found
 
@@ -407,7 +414,7 @@ def _system(
         "SenderId": ACCOUNT,
         "SentTimestamp": sent,
         "ApproximateReceiveCount": str(stored.attempt + stored.deliveries),
-        # Of later deliveries nobody remembers when the first one was.
+        # The time of the first delivery is not stored, so redeliveries report the send time.
         "ApproximateFirstReceiveTimestamp": (
             str(int(time() * 1000)) if stored.attempt == 1 else sent
         ),
@@ -428,10 +435,11 @@ def _system(
 
 
 def sequence_number(message_id: str) -> str:
-    """Grows with each message of a queue, as they were stored."""
+    """Return a number that increases in the order in which a queue's messages were stored."""
     name = parse_id(message_id)
     return f"{name.lsn if name is not None else 0:020d}"
 
 
 def arn(queue: str, region: str) -> str:
+    """Return the ARN of a queue."""
     return f"arn:aws:sqs:{region}:{ACCOUNT}:{queue}"

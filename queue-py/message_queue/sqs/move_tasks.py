@@ -1,9 +1,8 @@
-"""Message move tasks: the dead letters of a queue go back to where they came from, or to a queue of
-the caller's choice, at a rate of its choice.
+"""SQS message move tasks, which move dead letters to their source or to another queue.
 
-A task runs on the node that was asked. What it does is kept in the dead letter queue's settings,
-so every node can list it and cancel it; one whose node has stopped is told as failed, and may be
-started again: what it has moved is moved.
+A task runs on the node that received the request, optionally at a limited rate. Its state is stored
+in the dead-letter queue's settings, so any node can list or cancel it. If its node stops, the task
+is reported as failed and can be started again. Messages that were already moved stay moved.
 """
 
 from __future__ import annotations
@@ -41,13 +40,13 @@ AT_ONCE: Final = 500
 STEP_S: Final = 1.0
 TOLD_EVERY_S: Final = 5.0
 LOST_AFTER_S: Final = 30.0
-"""A task that nobody has told of for so long runs no more."""
+"""A running task whose state has not been saved for this long is considered failed."""
 PATIENCE: Final = 30
-"""Steps in which nothing may move before a task gives up."""
+"""A task fails after this many consecutive steps without progress."""
 
 
 class Task(Struct, omit_defaults=True):
-    """As it is kept; times in milliseconds of the wall clock."""
+    """The stored state of a move task. Times are wall-clock milliseconds."""
 
     id: str
     started_ms: int
@@ -61,7 +60,7 @@ class Task(Struct, omit_defaults=True):
 
 
 class Shown(Struct):
-    """As SQS tells of it."""
+    """An entry in the response to `ListMessageMoveTasks`."""
 
     Status: str
     SourceArn: str
@@ -75,7 +74,7 @@ class Shown(Struct):
 
 
 class TaskHandle(Struct):
-    """What a task handle says."""
+    """The decoded contents of a task handle."""
 
     task: str
     queue: str
@@ -86,12 +85,15 @@ _handle: Final = msgspec.json.Decoder(TaskHandle).decode
 
 
 class Moving:
+    """Handlers for the move task actions."""
+
     def __init__(self, service: Service, known: Known) -> None:
         self._service = service
         self._known = known
         self._running: set[asyncio.Task[None]] = set()
 
     async def start(self, asked: Asked, wanted: StartMessageMoveTask) -> None:
+        """Handle `StartMessageMoveTask`."""
         queue = attributes.queue_of(wanted.SourceArn)
         figures = await self._figures(queue, "SourceArn")
         target = attributes.queue_of(wanted.DestinationArn) if wanted.DestinationArn else ""
@@ -122,6 +124,7 @@ class Moving:
         asked.give({"TaskHandle": _handle_of(queue, task)})
 
     async def tasks(self, asked: Asked, wanted: ListMessageMoveTasks) -> None:
+        """Handle `ListMessageMoveTasks`."""
         queue = attributes.queue_of(wanted.SourceArn)
         if not 1 <= wanted.MaxResults <= MAX_TASKS:
             reason = f"Must be between 1 and {MAX_TASKS}."
@@ -130,10 +133,13 @@ class Moving:
         asked.give({"Results": [_shown(queue, task, asked.region) for task in tasks]})
 
     async def cancel(self, asked: Asked, wanted: CancelMessageMoveTask) -> None:
+        """Handle `CancelMessageMoveTask`."""
         try:
             handle = _handle(urlsafe_b64decode(wanted.TaskHandle))
         except (ValueError, msgspec.MsgspecError):
-            raise invalid_value(wanted.TaskHandle, "TaskHandle", "It names no task.") from None
+            raise invalid_value(
+                wanted.TaskHandle, "TaskHandle", "The task handle is malformed."
+            ) from None
         for task in _kept(await self._figures(handle.queue, "TaskHandle")):
             if task.id == handle.task and task.status == "RUNNING":
                 await self._change(handle.queue, {attributes.CANCELLED: task.id})
@@ -141,11 +147,14 @@ class Moving:
                 return
         raise SqsError("ResourceNotFoundException", "The task is not running.", 404)
 
-    # --- a task's life ----------------------------------------------------------------------------
+    # --- Running a task ---------------------------------------------------------------------------
 
     async def _run(self, queue: str, task: Task) -> None:
-        """Until as many have moved as were there at its start (those that fail again come back, and
-        would go round for ever), it is cancelled, or nothing moves any more."""
+        """Move messages until the task completes, stalls or is canceled.
+
+        The task moves only as many messages as the queue held at its start. Messages that fail
+        again return to the dead-letter queue, and would otherwise circulate forever.
+        """
         told_s = time()
         patience = PATIENCE
         try:
@@ -160,7 +169,8 @@ class Moving:
                 elif task.moved >= task.to_move:
                     task.status = "COMPLETED"
                 elif not moved and not why and figures["ready"]:
-                    # Nobody knows where they came from: somebody has sent them here.
+                    # The remaining messages have no source, because a client sent them here
+                    # directly.
                     task.status, task.reason = "FAILED", "CouldNotDetermineMessageSource"
                 elif not moved and not why:
                     task.status = "COMPLETED"
@@ -176,23 +186,28 @@ class Moving:
         try:
             await self._tell(queue, task)
         except SqsError as e:
-            log.warning("queue %s: how its move task ended is not kept: %s", queue, e)
+            log.warning("queue %s: cannot save the final state of its move task: %s", queue, e)
 
     async def _move(self, queue: str, task: Task, most: int) -> tuple[int, str]:
-        """How many were moved, and why no more, if more should be."""
+        """Move up to `limit` messages. Return the count, and the reason if the move was held up."""
         if task.destination:
             return await self._carry(queue, task.destination, most)
         answer = await self._service.execute(Redrive(queue, None, most))
         if answer.status == 409:
-            return 0, "Another redrive is under way"
+            return 0, "Another redrive is in progress"
         if answer.status != 200:
             return 0, refused(answer).message
         said = msgspec.json.decode(answer.body, type=dict[str, Any])
-        return said["messages"], "It goes on" if said["status"] == "redriving" else ""
+        return said["messages"], "The redrive is still in progress" if said[
+            "status"
+        ] == "redriving" else ""
 
     async def _carry(self, queue: str, target: str, most: int) -> tuple[int, str]:
-        """To a queue of the caller's choice: stored there under one id each before it ends here, so
-        that a move that is broken off loses none and doubles none."""
+        """Move messages to a specific queue.
+
+        Each message is stored at the target with a deduplication ID before it is acked at the
+        source. An interrupted move therefore neither loses nor duplicates a message.
+        """
         taken = await self._service.consume(Consume(queue, most, batch=True))
         if taken.response.status != 200:
             return 0, "" if taken.response.status == 204 else refused(taken.response).message
@@ -220,7 +235,7 @@ class Moving:
         answer = await self._service.execute(ended)
         return len(found), "" if answer.status == 200 else refused(answer).message
 
-    # --- what is kept -----------------------------------------------------------------------------
+    # --- Stored state -----------------------------------------------------------------------------
 
     async def _tell(self, queue: str, task: Task) -> None:
         task.told_ms = int(time() * 1000)
@@ -248,7 +263,7 @@ class Moving:
 
 
 def _kept(figures: dict[str, Any]) -> list[Task]:
-    """The latest first."""
+    """Return a queue's tasks, newest first, with stale tasks marked as failed."""
     text = (figures["settings"].get("sqs") or {}).get(attributes.TASKS, "[]")
     tasks = _tasks(text)
     for task in tasks:

@@ -1,4 +1,7 @@
-"""SQS's older protocol: forms in, XML out. Both say the same as the JSON one, in other shapes."""
+"""The older SQS query protocol, with form-encoded requests and XML responses.
+
+It carries the same data as the JSON protocol, so this module only converts the representation.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ MAX_FIELDS: Final = 2000
 _XML: Final = "text/xml"
 _SPACE: Final = "http://queue.amazonaws.com/doc/2012-11-05/"
 _NO_XML: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
-# Of a request: `TagKey.1=…` is a list, `Attribute.1.Name=…&Attribute.1.Value=…` a map.
+# In requests, `TagKey.1=…` is a list, and `Attribute.1.Name=…&Attribute.1.Value=…` is a map.
 _LISTS: Final[Mapping[str, str]] = {
     "AttributeName": "AttributeNames",
     "MessageAttributeName": "MessageAttributeNames",
@@ -33,7 +36,7 @@ _MAPS: Final[Mapping[str, tuple[str, str]]] = {
     "MessageSystemAttribute": ("MessageSystemAttributes", "Name"),
     "Tag": ("Tags", "Key"),
 }
-# Of an answer: field -> its elements' name and, of a map, the name of their keys.
+# For each repeated response field: the name of its elements, and for a map the name of its keys.
 _REPEATED: Final[Mapping[str, tuple[str, str]]] = {
     "Attributes": ("Attribute", "Name"),
     "Failed": ("BatchResultErrorEntry", ""),
@@ -47,27 +50,30 @@ _REPEATED: Final[Mapping[str, tuple[str, str]]] = {
 
 
 def read_form(body: bytes) -> dict[str, Any]:
-    """The fields of a form, `a.b.c` as fields within fields. Raises SqsError."""
+    """Parse a form into nested dictionaries, splitting names at dots.
+
+    Raise `SqsError` if invalid.
+    """
     found: dict[str, Any] = {}
     try:
         fields = parse_qsl(
             body.decode(), keep_blank_values=True, errors="strict", max_num_fields=MAX_FIELDS
         )
     except ValueError as e:
-        raise SqsError("MalformedQueryString", f"The body is no form: {e}") from None
+        raise SqsError("MalformedQueryString", f"The body is not a valid form: {e}") from None
     for name, value in fields:
         *way, last = name.split(".", 6)
         inner = found
         for part in way:
             inner = inner.setdefault(part, {})
             if not isinstance(inner, dict):
-                raise invalid(f"{name} is given in two shapes.")
+                raise invalid(f"{name} conflicts with another parameter.")
         inner[last] = value
     return found
 
 
 def parameters(form: Mapping[str, Any]) -> dict[str, Any]:
-    """A form's fields as the JSON protocol has them."""
+    """Convert a parsed form into the parameters of the JSON protocol."""
     found: dict[str, Any] = {}
     for name, value in form.items():
         if not isinstance(value, dict):
@@ -81,19 +87,19 @@ def parameters(form: Mapping[str, Any]) -> dict[str, Any]:
             pairs = [each for each in _numbered(value) if isinstance(each, dict)]
             found[field] = {str(each.get(key, "")): each.get("Value", "") for each in pairs}
     if "Tags" in found:
-        found["tags"] = found["Tags"]  # as CreateQueue has it
+        found["tags"] = found["Tags"]  # CreateQueue spells this parameter in lowercase.
     return found
 
 
 def _numbered(fields: Mapping[str, Any]) -> list[Any]:
-    """`1`, `2`, … in order."""
+    """Return the values of the fields `1`, `2`, … in numeric order."""
     if not all(name.isascii() and name.isdecimal() and len(name) < 10 for name in fields):
-        raise invalid("Elements of a list are numbered from 1.")
+        raise invalid("List elements must be numbered, starting from 1.")
     return [fields[name] for name in sorted(fields, key=int)]
 
 
 class AskedByForm(Asked):
-    """Answers with XML."""
+    """A request in the query protocol, which receives an XML response."""
 
     __slots__ = ("_action",)
 
@@ -102,14 +108,17 @@ class AskedByForm(Asked):
         self._action = action
 
     def give(self, result: object) -> None:
+        """Send a successful response."""
         action = self._action
         said = "".join(_elements(msgspec.to_builtins(result), f"{action}ResultEntry"))
-        said = f"<{action}Result>{said}</{action}Result>"  # also of nothing: boto3 1.26 asks for it
+        # boto3 1.26 requires this element even when it is empty.
+        said = f"<{action}Result>{said}</{action}Result>"
         about = f"<RequestId>{_text(self.call.request_id)}</RequestId>"
         about = f"<ResponseMetadata>{about}</ResponseMetadata>"
         self._answer(f'<{action}Response xmlns="{_SPACE}">{said}{about}</{action}Response>', 200)
 
     def refuse(self, error: SqsError) -> None:
+        """Send an error response."""
         said = (
             f"<Type>{error.fault}</Type><Code>{error.code}</Code>"
             f"<Message>{_text(error.message)}</Message><Detail/>"
@@ -126,7 +135,7 @@ class AskedByForm(Asked):
 
 
 def _elements(fields: Mapping[str, Any], entry: str) -> Iterator[str]:
-    """`entry`: the name of what a batch has done."""
+    """Yield the XML elements for `fields`. `entry` names the successful entries of a batch."""
     for name, value in fields.items():
         element, key = _REPEATED.get(name, (entry if name == "Successful" else name, ""))
         if isinstance(value, dict) and key:
@@ -148,6 +157,7 @@ def _element(name: str, value: Any) -> str:
 
 
 def _text(text: str) -> str:
-    """What XML cannot say becomes U+FFFD: else no parser would read the rest of the answer."""
+    """Escape text for XML. Forbidden characters become U+FFFD, so that the response parses."""
     escaped = escape(_NO_XML.sub("\ufffd", text), quote=False)
-    return escaped.replace("\r", "&#xD;")  # else a parser makes a line feed of it
+    # A parser would turn a literal carriage return into a line feed.
+    return escaped.replace("\r", "&#xD;")

@@ -1,4 +1,4 @@
-"""What a node knows of queues without asking anybody: whether they exist, and their traits."""
+"""A cache of which queues exist and of their SQS options."""
 
 from __future__ import annotations
 
@@ -17,12 +17,15 @@ from message_queue.sqs.errors import no_such_queue, refused
 from message_queue.sqs.messages import Traits, traits_of
 
 REMEMBERED_S: Final = 1.0
-"""What another node has said of a queue (SQS itself gives a change 60 s to be known everywhere)."""
+"""How long to cache a queue that another node owns.
+
+SQS itself allows 60 seconds for a change to propagate.
+"""
 _MOST: Final = 4096
 
 
 class Known:
-    """Of queues that this node owns it is what is so now."""
+    """A cache of queue options. Entries for the queues that this node owns are always current."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -31,7 +34,7 @@ class Known:
         self._elsewhere: dict[str, tuple[float, Traits]] = {}
 
     def traits(self, queue: str) -> Traits | None:
-        """None: ask for them."""
+        """Return a queue's options without waiting, or None if the caller must `fetch` them."""
         settings = self._service.local_settings(queue)
         if settings is None:
             until_s, traits = self._elsewhere.get(queue, (0.0, None))
@@ -46,7 +49,11 @@ class Known:
         return traits
 
     async def ask(self, queue: str) -> Traits:
-        """Raises SqsError when there is no such queue, or nobody can say."""
+        """Load a queue's options from its owner, and cache them.
+
+        Raises:
+            SqsError: The queue does not exist, or its owner is unavailable.
+        """
         settings = msgspec.convert((await self.figures(queue))["settings"], Settings)
         traits = traits_of(queue, settings)
         if len(self._elsewhere) >= _MOST:
@@ -55,7 +62,7 @@ class Known:
         return traits
 
     async def figures(self, queue: str) -> dict[str, Any]:
-        """As GET /queues/{q} gives them. Raises SqsError like `ask`."""
+        """Load a queue's statistics and settings from its owner. Raise `SqsError` like `fetch`."""
         if len(queue.encode()) > 256 or "\x00" in queue:
             raise no_such_queue()
         answer: Response = await self._service.execute(ShowQueue(queue))
@@ -66,11 +73,15 @@ class Known:
         return msgspec.json.decode(answer.body, type=dict[str, Any])
 
     async def dead_letter_queues(self) -> dict[str, str | None]:
-        """Every queue, and where its dead letters go. Raises SqsError rather than leave some out:
-        SQS has no way to say that a list is incomplete."""
+        """Return a mapping from every queue to its dead-letter queue, or to None.
+
+        Raises:
+            SqsError: Some queues cannot be listed. SQS has no way to mark a list as incomplete.
+        """
         found: Any = await self._service.queues()
         if not found["complete"]:
-            # A node is away. That hides nothing once every partition has a leader that answers.
+            # A node is unreachable. The list is still complete if every partition has a responsive
+            # leader, so check that and list again.
             asks = [self._service.execute(ShowQueue(name)) for name in _one_name_a_partition()]
             for answer in await asyncio.gather(*asks):
                 if answer.status not in (200, 404):
@@ -79,7 +90,7 @@ class Known:
         return {its["queue"]: its["settings"]["dead_letter"] for its in found["queues"]}
 
     def forget(self, queue: str) -> None:
-        """It was changed."""
+        """Drop the cached options of a queue that has changed."""
         self._elsewhere.pop(queue, None)
 
 

@@ -1,4 +1,4 @@
-"""Queues by SQS's names: create, find, list, describe, change, tag, empty and delete them."""
+"""The SQS actions that create, list, describe, configure, tag, purge and delete queues."""
 
 from __future__ import annotations
 
@@ -37,12 +37,14 @@ _encode: Final = msgspec.json.Encoder().encode
 
 
 class Queues:
+    """Handlers for the actions that manage queues."""
+
     def __init__(self, service: Service, known: Known) -> None:
         self._service = service
         self._known = known
 
     async def create(self, asked: Asked, wanted: CreateQueue) -> None:
-        """Also of a queue that is there already, if its attributes are those."""
+        """Handle `CreateQueue`, which also succeeds if the queue exists with the same attributes."""
         name, given = wanted.QueueName, attributes.normalized(wanted.Attributes)
         attributes.check_queue_name(name, given)
         attributes.check(name, given)
@@ -54,7 +56,7 @@ class Queues:
                 raise
         else:
             settings = msgspec.convert(figures["settings"], Settings)
-            # One that came to be by its first message has no attributes yet.
+            # A queue that was created by its first message has no attributes yet, so adopt it.
             if not given or settings != default_settings(name):
                 wrong = attributes.differing(given, attributes.shown(figures, asked.region))
                 if wrong is not None:
@@ -65,7 +67,8 @@ class Queues:
                     )
                 asked.give({"QueueUrl": asked.url(name)})
                 return
-            del defaults["retention_ms"]  # it would end old messages that were sent without one
+            # A retention period would expire the messages that it already holds.
+            del defaults["retention_ms"]
         now_s = int(time())
         changes = {**defaults, **attributes.changes_of(given, now_s)}
         changes["sqs"] |= {attributes.CREATED: str(now_s), **_tags(name, wanted.tags)}
@@ -73,15 +76,18 @@ class Queues:
         asked.give({"QueueUrl": asked.url(name)})
 
     async def url(self, asked: Asked, wanted: GetQueueUrl) -> None:
+        """Handle `GetQueueUrl`."""
         await self._known.figures(wanted.QueueName)
         asked.give({"QueueUrl": asked.url(wanted.QueueName)})
 
     async def list(self, asked: Asked, wanted: ListQueuesRequest) -> None:
+        """Handle `ListQueues`."""
         every = await self._known.dead_letter_queues()
         names = [name for name in every if name.startswith(wanted.QueueNamePrefix)]
         asked.give(_page(asked, "QueueUrls", names, wanted.MaxResults, wanted.NextToken))
 
     async def sources(self, asked: Asked, wanted: ListDeadLetterSourceQueues) -> None:
+        """Handle `ListDeadLetterSourceQueues`."""
         queue = asked.queue(wanted.QueueUrl)
         await self._known.figures(queue)
         every = await self._known.dead_letter_queues()
@@ -90,12 +96,14 @@ class Queues:
         asked.give({"queueUrls": [], **page})
 
     async def get_attributes(self, asked: Asked, wanted: GetQueueAttributes) -> None:
+        """Handle `GetQueueAttributes`."""
         figures = await self._known.figures(asked.queue(wanted.QueueUrl))
         shown = attributes.shown(figures, asked.region)
         found = attributes.chosen(shown, wanted.AttributeNames)
         asked.give({"Attributes": found} if found else {})
 
     async def set_attributes(self, asked: Asked, wanted: SetQueueAttributes) -> None:
+        """Handle `SetQueueAttributes`."""
         queue = asked.queue(wanted.QueueUrl)
         await self._known.figures(queue)
         given = attributes.normalized(wanted.Attributes)
@@ -114,14 +122,14 @@ class Queues:
             await self._check_target(asked, queue, changes["dead_letter"])
         for name in attributes.WITHOUT_EFFECT:
             if given.get(name, "") not in ("", "false"):
-                log.warning("queue %s: its attribute %s is kept, and has no effect", queue, name)
+                log.warning("queue %s: the attribute %s is stored but has no effect", queue, name)
         answer = await self._service.configure(queue, _encode(changes))
         if answer.status != 200:
             raise refused(answer)
         self._known.forget(queue)
 
     async def _check_target(self, asked: Asked, queue: str, target: str) -> None:
-        """Whether dead letters may go there."""
+        """Raise `SqsError` unless `queue` may use `target` as its dead-letter queue."""
         try:
             figures = await self._known.figures(target)
         except SqsError as e:
@@ -140,14 +148,16 @@ class Queues:
             reason = f"Queue {arn(target, asked.region)} does not allow {queue} to redrive to it."
             raise invalid_value(target, "RedrivePolicy", reason)
 
-    # --- tags -------------------------------------------------------------------------------------
+    # --- Tags -------------------------------------------------------------------------------------
 
     async def tags(self, asked: Asked, wanted: OfQueue) -> None:
+        """Handle `ListQueueTags`."""
         figures = await self._known.figures(asked.queue(wanted.QueueUrl))
         tags = attributes.tags_of(figures["settings"])
         asked.give({"Tags": tags} if tags else {})
 
     async def tag(self, asked: Asked, wanted: TagQueue) -> None:
+        """Handle `TagQueue`."""
         queue = asked.queue(wanted.QueueUrl)
         figures = await self._known.figures(queue)
         if not wanted.Tags:
@@ -158,6 +168,7 @@ class Queues:
         asked.give({})
 
     async def untag(self, asked: Asked, wanted: UntagQueue) -> None:
+        """Handle `UntagQueue`."""
         queue = asked.queue(wanted.QueueUrl)
         await self._known.figures(queue)
         if not wanted.TagKeys:
@@ -166,12 +177,14 @@ class Queues:
         await self._change(asked, queue, {}, {"sqs": gone})
         asked.give({})
 
-    # --- their end --------------------------------------------------------------------------------
+    # --- Purging and deleting ---------------------------------------------------------------------
 
     async def purge(self, asked: Asked, wanted: OfQueue) -> None:
+        """Handle `PurgeQueue`."""
         await self._end(asked, wanted, delete=False)
 
     async def delete(self, asked: Asked, wanted: OfQueue) -> None:
+        """Handle `DeleteQueue`."""
         await self._end(asked, wanted, delete=True)
 
     async def _end(self, asked: Asked, wanted: OfQueue, *, delete: bool) -> None:
@@ -185,7 +198,7 @@ class Queues:
 
 
 def _tags(queue: str, tags: Mapping[str, str]) -> dict[str, str]:
-    """As they are kept."""
+    """Validate tags, and return them with the keys under which they are stored."""
     if len(tags) > attributes.MAX_TAGS:
         raise invalid(f"Too many tags added for queue {queue}.")
     for key, value in tags.items():
@@ -199,7 +212,7 @@ def _tags(queue: str, tags: Mapping[str, str]) -> dict[str, str]:
 def _page(
     asked: Asked, field: str, names: list[str], most: int | None, token: str
 ) -> dict[str, object]:
-    """Names in order, from behind the one in the token."""
+    """Return one page of queue URLs, sorted by name and starting after the name in `token`."""
     if most is not None and not 1 <= most <= MOST_LISTED:
         raise invalid_value(most, "MaxResults", f"Must be between 1 and {MOST_LISTED}.")
     after = ""

@@ -1,7 +1,7 @@
-"""ReceiveMessage, and what a consumer does with what it got: delete it, or keep it for longer.
+"""The SQS actions that receive and delete messages and change their visibility.
 
-A receipt handle is the message's id, the queue's receipt and a checksum of the queue's name: it
-names one delivery, settles no other, and counts at its own queue's URL only.
+A receipt handle consists of the message ID, the native receipt, and a checksum of the queue name.
+It therefore identifies exactly one delivery, and is valid only at its own queue's URL.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ MAX_VISIBILITY_S: Final = MAX_VISIBILITY_MS // 1000
 
 
 class ReceiptHandle(NamedTuple):
-    """What a receipt handle names."""
+    """The decoded contents of a receipt handle."""
 
     partition: int
     lsn: int
@@ -50,11 +50,12 @@ class ReceiptHandle(NamedTuple):
 
 
 def handle_of(stored: Stored) -> str:
+    """Return the receipt handle for a delivered message."""
     return f"{stored.id}/{stored.receipt}/{crc32(stored.queue.encode()):x}"
 
 
 def read_handle(text: str, queue: str) -> ReceiptHandle:
-    """Raises SqsError for one that `queue` never gave."""
+    """Parse a receipt handle. Raise `SqsError` if `queue` cannot have issued it."""
     text, _, checksum = text.rpartition("/")
     if checksum != f"{crc32(queue.encode()):x}":
         raise bad_receipt()
@@ -66,13 +67,19 @@ def read_handle(text: str, queue: str) -> ReceiptHandle:
 
 
 class Receiving:
+    """Handlers for the actions that consumers use."""
+
     def __init__(self, service: Service, known: Known) -> None:
         self._service = service
         self._known = known
 
-    # --- receive ----------------------------------------------------------------------------------
+    # --- Receiving --------------------------------------------------------------------------------
 
     def receive(self, asked: Asked, wanted: ReceiveMessage) -> Later | None:
+        """Handle `ReceiveMessage`.
+
+        Return a coroutine if no message can be delivered immediately.
+        """
         queue = asked.queue(wanted.QueueUrl)
         traits = self._known.traits(queue)
         if traits is None:
@@ -95,16 +102,18 @@ class Receiving:
     ) -> None:
         delivered = await self._service.consume(operation)
         if _only_looks(operation, traits) and delivered.response.status == 200:
-            # Whoever only looks finds them again at once, not when the next lease is looked at.
+            # With a visibility timeout of 0, the messages must be visible again immediately, so end
+            # the leases now instead of at the next timer tick.
             found = deliveries(delivered.response.body).messages
-            # (If this is refused the lease still ends, a moment later.)
+            # Errors can be ignored, because the leases expire a moment later anyway.
             ends = (Extend(*read_handle(handle_of(stored), stored.queue), 0) for stored in found)
             await asyncio.gather(*map(self._service.execute, ends))
         _deliver(asked, delivered, wanted, traits)
 
-    # --- delete -----------------------------------------------------------------------------------
+    # --- Deleting ---------------------------------------------------------------------------------
 
     def delete(self, asked: Asked, wanted: DeleteMessage) -> Later | None:
+        """Handle `DeleteMessage`."""
         queue = asked.queue(wanted.QueueUrl)
         if self._known.traits(queue) is None:
             return self._delete_later(asked, queue, wanted)
@@ -116,6 +125,7 @@ class Receiving:
         asked.tell(_deleted, await self._service.execute(_settle(queue, wanted)))
 
     async def delete_batch(self, asked: Asked, wanted: DeleteMessageBatch) -> None:
+        """Handle `DeleteMessageBatch`."""
         queue = await self._existing(asked.queue(wanted.QueueUrl))
         check_entries(wanted.Entries, "DeleteMessage")
         done: dict[str, Failed | None] = {}
@@ -148,14 +158,16 @@ class Receiving:
                     done[entry_id] = failed(entry_id, bad_receipt())
         asked.give(_fates(done))
 
-    # --- keep for longer --------------------------------------------------------------------------
+    # --- Changing visibility ----------------------------------------------------------------------
 
     async def change(self, asked: Asked, wanted: ChangeMessageVisibility) -> None:
+        """Handle `ChangeMessageVisibility`."""
         queue = await self._existing(asked.queue(wanted.QueueUrl))
         await self._change(queue, wanted.ReceiptHandle, wanted.VisibilityTimeout)
         asked.give({})
 
     async def change_batch(self, asked: Asked, wanted: ChangeMessageVisibilityBatch) -> None:
+        """Handle `ChangeMessageVisibilityBatch`."""
         queue = await self._existing(asked.queue(wanted.QueueUrl))
         check_entries(wanted.Entries, "ChangeMessageVisibility")
         errors = await asyncio.gather(
@@ -170,7 +182,7 @@ class Receiving:
         asked.give(_fates(done))
 
     async def _change(self, queue: str, handle: str, seconds: int) -> None:
-        """Raises SqsError."""
+        """Set the remaining lease time of one delivery, or raise `SqsError`."""
         if not 0 <= seconds <= MAX_VISIBILITY_S:
             reason = f"VisibilityTimeout must be an integer between 0 and {MAX_VISIBILITY_S}."
             raise invalid_value(seconds, "VisibilityTimeout", reason)
@@ -191,7 +203,7 @@ class Receiving:
             raise refused(answer)
 
     async def _existing(self, queue: str) -> str:
-        """Raises SqsError when there is no such queue."""
+        """Return `queue`, or raise `SqsError` if it does not exist."""
         if self._known.traits(queue) is None:
             await self._known.ask(queue)
         return queue
@@ -216,13 +228,13 @@ def _consume(queue: str, wanted: ReceiveMessage, traits: Traits) -> Consume:
 
 
 def _only_looks(operation: Consume, traits: Traits) -> bool:
-    """Whether the visibility timeout is 0, the request's or else the queue's."""
+    """Return whether the effective visibility timeout of a receive is 0."""
     own_ms = operation.visibility_ms
     return (traits.visibility_ms if own_ms is None else own_ms) == 0
 
 
 def _deliver(asked: Asked, delivered: Delivered, wanted: ReceiveMessage, traits: Traits) -> None:
-    """A client that has hung up before it is answered has leased nothing."""
+    """Send a delivery, and undo its leases if the client has already disconnected."""
     asked.call.on_disconnect = delivered.undo
     asked.tell(partial(_messages, asked, wanted, traits), delivered.response)
 
@@ -248,8 +260,10 @@ def _settle(queue: str, wanted: DeleteMessage) -> Settle:
 
 
 def _deleted(answer: Response) -> Mapping[str, object]:
-    """An old receipt deletes nothing that somebody else has been given since, and SQS says yes to
-    it, too."""
+    """Return the result of `DeleteMessage`.
+
+    As in SQS, a superseded receipt handle succeeds but does not delete the message.
+    """
     if ack_statuses_decoder.decode(answer.body).statuses[0] == 404:
         raise bad_receipt()
     return {}

@@ -1,4 +1,4 @@
-"""One request of an SQS client, whichever of the two protocols it speaks, and the way to answer."""
+"""The request object that SQS handlers use to respond, regardless of the protocol."""
 
 from __future__ import annotations
 
@@ -26,8 +26,11 @@ Later = Coroutine[Any, Any, None]
 
 
 class Asked:
-    """A handler answers it with `give`, or raises SqsError; one that is called back by the queue
-    goes on with `tell`."""
+    """A request in the JSON protocol. `QueryRequest` overrides the response format.
+
+    A handler either calls `respond` or raises `SqsError`. A callback from the queue uses `complete`
+    instead.
+    """
 
     __slots__ = ("call", "scheme")
 
@@ -36,11 +39,12 @@ class Asked:
         self.scheme = scheme
 
     def give(self, result: object) -> None:
-        """Done: `result` is what SQS's model says of the action."""
+        """Send a successful response. `result` must match the action's output in the SQS model."""
         headers = (("x-amzn-RequestId", self.call.request_id),)
         self.call.respond(_encode(result), 200, headers, JSON)
 
     def refuse(self, error: SqsError) -> None:
+        """Send an error response."""
         headers = (
             ("x-amzn-RequestId", self.call.request_id),
             ("x-amzn-query-error", f"{error.code};{error.fault}"),
@@ -49,8 +53,10 @@ class Asked:
         self.call.respond(_encode(body), error.status, headers, JSON)
 
     def tell(self, result: Callable[[Response], object], answer: Response) -> None:
-        """Answer with what `result` makes of the queue's answer. Never raises: the queue is in the
-        middle of telling its answers."""
+        """Respond with `make_result(response)`, or with the error in a leader's response.
+
+        This must not raise, because the leader calls it while it completes a whole batch.
+        """
         try:
             if answer.status >= 400:
                 raise refused(answer)
@@ -62,14 +68,16 @@ class Asked:
             self.refuse(SqsError("InternalFailure", "Internal error", 500))
 
     def queue(self, url: str) -> str:
-        """The queue's name: the last part of its URL, or the name itself."""
+        """Return the last segment of a queue URL, or the queue in the request's path if it is
+        empty.
+        """
         name = url.rpartition("/")[2] if url else self.call.path_params.get("queue", "")
         if not name:
             raise missing("QueueUrl")
         return unquote(name) if "%" in name else name
 
     def url(self, queue: str) -> str:
-        """Where this client finds a queue: at the address that it has asked."""
+        """Return a queue's URL, based on the address to which the client sent this request."""
         forwarded = self.call.headers.get("X-Forwarded-Proto")
         scheme = forwarded if forwarded in ("http", "https") else self.scheme
         host = self.call.headers.get("Host", "")
@@ -77,7 +85,7 @@ class Asked:
 
     @property
     def region(self) -> str:
-        """The client's. It only stands in names: there is one cluster."""
+        """The region in the client's signature. It is used only to build ARNs."""
         found = _SCOPE.search(self.call.headers.get("Authorization", ""))
         return found[1] if found else DEFAULT_REGION
 
@@ -86,7 +94,7 @@ Handler = Callable[[Asked, Any], Later | None]
 
 
 class Action(msgspec.Struct, frozen=True):
-    """`takes`: the struct in `requests` that it is asked with."""
+    """An SQS action: the schema of its parameters, its handler and the permission it needs."""
 
     takes: type[msgspec.Struct]
     handler: Handler

@@ -1,5 +1,7 @@
-"""What each action is asked with: SQS's names, which both of its protocols share. Fields that are
-not known are left alone: SDKs grow."""
+"""The parameters of the SQS actions, with the field names that both protocols use.
+
+Unknown fields are ignored, because newer SDKs may add some.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,7 @@ from msgspec import Struct
 
 
 class Value(Struct, gc=False):
-    """Of a message attribute. Binary values come in base64."""
+    """The value of a message attribute. Binary values are base64-encoded."""
 
     DataType: str = ""
     StringValue: str | None = None
@@ -18,12 +20,14 @@ Values = dict[str, Value]
 
 
 class OfQueue(Struct, kw_only=True):
-    """Who posts to the queue's URL itself need not name it again."""
+    """Parameters of an action on one queue. `QueueUrl` is optional when posting to that URL."""
 
     QueueUrl: str = ""
 
 
 class SendMessage(OfQueue, kw_only=True):
+    """Parameters of `SendMessage`."""
+
     MessageBody: str
     DelaySeconds: int | None = None
     MessageAttributes: Values | None = None
@@ -33,14 +37,20 @@ class SendMessage(OfQueue, kw_only=True):
 
 
 class SendEntry(SendMessage, kw_only=True):
+    """An entry of `SendMessageBatch`."""
+
     Id: str
 
 
 class SendMessageBatch(OfQueue, kw_only=True):
+    """Parameters of `SendMessageBatch`."""
+
     Entries: list[SendEntry]
 
 
 class ReceiveMessage(OfQueue, kw_only=True):
+    """Parameters of `ReceiveMessage`."""
+
     AttributeNames: list[str] = []
     MessageSystemAttributeNames: list[str] = []
     MessageAttributeNames: list[str] = []
@@ -50,80 +60,114 @@ class ReceiveMessage(OfQueue, kw_only=True):
 
 
 class DeleteMessage(OfQueue, kw_only=True):
+    """Parameters of `DeleteMessage`."""
+
     ReceiptHandle: str
 
 
 class DeleteEntry(Struct):
+    """An entry of `DeleteMessageBatch`."""
+
     Id: str
     ReceiptHandle: str
 
 
 class DeleteMessageBatch(OfQueue, kw_only=True):
+    """Parameters of `DeleteMessageBatch`."""
+
     Entries: list[DeleteEntry]
 
 
 class ChangeMessageVisibility(OfQueue, kw_only=True):
+    """Parameters of `ChangeMessageVisibility`."""
+
     ReceiptHandle: str
     VisibilityTimeout: int
 
 
 class ChangeEntry(Struct):
+    """An entry of `ChangeMessageVisibilityBatch`."""
+
     Id: str
     ReceiptHandle: str
     VisibilityTimeout: int = 0
 
 
 class ChangeMessageVisibilityBatch(OfQueue, kw_only=True):
+    """Parameters of `ChangeMessageVisibilityBatch`."""
+
     Entries: list[ChangeEntry]
 
 
 class CreateQueue(Struct, kw_only=True):
+    """Parameters of `CreateQueue`."""
+
     QueueName: str
     Attributes: dict[str, str] = {}
     tags: dict[str, str] = {}
 
 
 class GetQueueUrl(Struct, kw_only=True):
+    """Parameters of `GetQueueUrl`."""
+
     QueueName: str
 
 
 class ListQueuesRequest(Struct, kw_only=True):
+    """Parameters of `ListQueues`."""
+
     QueueNamePrefix: str = ""
     MaxResults: int | None = None
     NextToken: str = ""
 
 
 class GetQueueAttributes(OfQueue, kw_only=True):
+    """Parameters of `GetQueueAttributes`."""
+
     AttributeNames: list[str] = []
 
 
 class SetQueueAttributes(OfQueue, kw_only=True):
+    """Parameters of `SetQueueAttributes`."""
+
     Attributes: dict[str, str]
 
 
 class TagQueue(OfQueue, kw_only=True):
+    """Parameters of `TagQueue`."""
+
     Tags: dict[str, str]
 
 
 class UntagQueue(OfQueue, kw_only=True):
+    """Parameters of `UntagQueue`."""
+
     TagKeys: list[str]
 
 
 class ListDeadLetterSourceQueues(OfQueue, kw_only=True):
+    """Parameters of `ListDeadLetterSourceQueues`."""
+
     MaxResults: int | None = None
     NextToken: str = ""
 
 
 class StartMessageMoveTask(Struct, kw_only=True):
+    """Parameters of `StartMessageMoveTask`."""
+
     SourceArn: str
     DestinationArn: str = ""
     MaxNumberOfMessagesPerSecond: int | None = None
 
 
 class ListMessageMoveTasks(Struct, kw_only=True):
+    """Parameters of `ListMessageMoveTasks`."""
+
     SourceArn: str
     MaxResults: int = 1
 
 
 class CancelMessageMoveTask(Struct, kw_only=True):
+    """Parameters of `CancelMessageMoveTask`."""
+
     TaskHandle: str

@@ -1,4 +1,4 @@
-"""SendMessage and SendMessageBatch: answered when the messages are synced on a majority."""
+"""`SendMessage` and `SendMessageBatch`, which respond once a majority has stored the messages."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _ID_AT: Final = len(b'{"id":"')
 
 
 class Sent(Struct, gc=False):
-    """What a sender is told."""
+    """The response to `SendMessage`, or one successful entry of a batch."""
 
     MessageId: str
     MD5OfMessageBody: str
@@ -47,11 +47,14 @@ _ids: Final = msgspec.json.Decoder(_Ids).decode
 
 
 class Sending:
+    """Handlers for the actions that producers use."""
+
     def __init__(self, service: Service, known: Known) -> None:
         self._service = service
         self._known = known
 
     def one(self, asked: Asked, sent: SendMessage) -> Later | None:
+        """Handle `SendMessage`. Return a coroutine if the queue's options are not cached."""
         queue = asked.queue(sent.QueueUrl)
         traits = self._known.traits(queue)
         if traits is None:
@@ -68,7 +71,7 @@ class Sending:
         asked.tell(partial(_stored, out, traits.is_fifo), answer)
 
     async def batch(self, asked: Asked, sent: SendMessageBatch) -> None:
-        """Those that SQS takes are stored together, all or none."""
+        """Handle `SendMessageBatch`. The valid entries are stored atomically."""
         queue = asked.queue(sent.QueueUrl)
         traits = self._known.traits(queue) or await self._known.ask(queue)
         check_entries(sent.Entries, "SendMessage")
@@ -100,7 +103,8 @@ class Sending:
 
 
 def _stored(out: Outgoing, is_fifo: bool, answer: Response) -> Sent:
-    body = answer.body  # {"id":"…", as the owner writes it
+    # The owner's response always starts with {"id":"…", so it need not be parsed.
+    body = answer.body
     return _sent(out, body[_ID_AT : body.index(b'"', _ID_AT)].decode(), is_fifo)
 
 

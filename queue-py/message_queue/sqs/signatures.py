@@ -1,7 +1,7 @@
-"""Who signs: AWS Signature Version 4, checked against the keys in the tokens file.
+"""Verification of AWS Signature Version 4 against the keys in the tokens file.
 
-A signature is an HMAC that begins with the secret key itself, so a hash of it would not do: the
-file holds the secret, unlike a token's.
+The signing key is derived from the secret key itself, so a hash of the secret cannot verify a
+signature. Unlike bearer tokens, secret keys are therefore stored in the file in plain text.
 """
 
 from __future__ import annotations
@@ -31,7 +31,12 @@ _SIGNED: Final = re.compile(
 
 
 def check(tokens: Tokens, call: Request, right: Permission) -> None:
-    """Raises SqsError (or ApiError, for a bearer token) unless the client may do that."""
+    """Verify that the request is authenticated and has `permission`.
+
+    Raises:
+        SqsError: The signature is missing or invalid, or its key lacks the permission.
+        ApiError: The request has a bearer token that is invalid or lacks the permission.
+    """
     authorization = call.headers.get("Authorization", "")
     if authorization[:7].lower() == "bearer ":
         tokens.check(authorization, right)
@@ -61,16 +66,23 @@ def check(tokens: Tokens, call: Request, right: Permission) -> None:
             403,
         )
     if not holder.allows(right):
-        raise SqsError("AccessDenied", f"Access denied: it needs the right {right}.", 403)
+        raise SqsError(
+            "AccessDenied", f"Access denied: this action requires the {right} permission.", 403
+        )
 
 
 @lru_cache(maxsize=256)
 def _seconds(moment: str) -> float:
-    """Remembered: `strptime` is slow, and the requests of one second have the same date."""
+    """Parse `X-Amz-Date`.
+
+    This is cached, because `strptime` is slow and many requests share a value.
+    """
     try:
         return datetime.strptime(moment, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC).timestamp()
     except ValueError:
-        raise SqsError("IncompleteSignature", "X-Amz-Date is missing or no date.", 403) from None
+        raise SqsError(
+            "IncompleteSignature", "X-Amz-Date is missing or is not a valid date.", 403
+        ) from None
 
 
 def _check_time(moment: str, date: str) -> None:
@@ -80,12 +92,12 @@ def _check_time(moment: str, date: str) -> None:
 
 
 def canonical(call: Request, names: list[str]) -> str:
-    """The request as both sides write it down before they sign it."""
+    """Return the canonical form of the request, over which the signature is computed."""
     if "host" not in names:
         raise SqsError("IncompleteSignature", "The Host header is not signed.", 403)
     header = call.headers.get
     if "x-amz-target" not in names and header("X-Amz-Target") is not None:
-        # The signature would hold for any other action with the same parameters.
+        # Otherwise, the signature would be valid for any action with the same parameters.
         raise SqsError("IncompleteSignature", "The X-Amz-Target header is not signed.", 403)
     lines = "".join([f"{name}:{' '.join(header(name, '').split())}\n" for name in names])
     hashed = sha256(call.body).hexdigest()
@@ -100,7 +112,7 @@ def _target(target: str) -> str:
 
 @lru_cache(maxsize=256)
 def _signer(secret: str, date: str, region: str) -> HMAC:
-    """The same all day long."""
+    """Return an HMAC initialized with the signing key, which is valid for a whole day."""
     key = f"AWS4{secret}".encode()
     for part in (date, region, "sqs", "aws4_request"):
         key = digest(key, part.encode(), "sha256")
