@@ -138,7 +138,6 @@ def _actions(service: Service) -> Mapping[str, Action]:
     known = Known(service)
     sending, receiving = Sending(service, known), Receiving(service, known)
     queues, moving = Queues(service, known), Moving(service, known)
-    r = schemas
     return {
         "SendMessage": Action(r.SendMessage, sending.one, "write"),
         "SendMessageBatch": Action(r.SendMessageBatch, sending.batch, "write"),

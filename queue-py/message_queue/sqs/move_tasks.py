@@ -56,7 +56,7 @@ class Task(Struct, omit_defaults=True):
     status: str = "RUNNING"
     moved: int = 0
     reason: str = ""
-    told_ms: int = 0
+    told_ms: int = msgspec.field(default=0, name="told_ms")
 
 
 class Shown(Struct):
