@@ -1,9 +1,10 @@
-"""What a request costs a server: the front beside aiohttp, in one run.
+"""Compare the CPU time per request of nodekit's HTTP server with that of aiohttp.
 
     python nodekit/bench/request_cost.py [--seconds 2] [--rounds 3]
 
-Each server answers the same two JSON calls in a process of its own; this one is the client, with 32
-connections. What counts is the server's CPU time a request: it hardly depends on who else is busy.
+Each server runs in its own process and implements the same two JSON endpoints. This process
+generates load on 32 connections. The benchmark reports the server's CPU time, which depends much
+less on other load on the machine than throughput does.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ async def serve_aiohttp(listening: socket.socket) -> None:
 
 
 async def serve_constant(listening: socket.socket) -> None:
-    """The floor: a packet in, the same packet out."""
+    """Reply with a constant response without parsing. This is the lower bound for any server."""
     body = _encode({"key": "kota", "value": "Bandung", "hit": True})
     answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
 
@@ -112,9 +113,9 @@ async def serve_constant(listening: socket.socket) -> None:
 
 
 SERVERS: dict[str, Callable[[socket.socket], Awaitable[None]]] = {
-    "front": serve_front,
+    "nodekit": serve_front,
     "aiohttp application": serve_aiohttp,
-    "a constant": serve_constant,
+    "constant response": serve_constant,
 }
 
 
@@ -133,7 +134,7 @@ def cpu_s(pid: int) -> float:
 
 
 async def load(port: int, kind: str, seconds: float) -> int:
-    """Requests answered within `seconds`."""
+    """Send requests for `seconds` and return how many completed."""
     until = time.monotonic() + seconds
     answered = 0
 
@@ -166,7 +167,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2.0)
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    kinds = ("GET", "POST", "POST, body apart")
+    kinds = ("GET", "POST", "POST, split body")
     took: dict[tuple[str, str], list[float]] = {}
     context = get_context("fork")
     for _ in range(options.rounds):
@@ -185,7 +186,7 @@ def main() -> None:
             server.terminate()
             server.join()
             listening.close()
-    print(f"{'CPU of the server, µs a request':34}" + "".join(f"{kind:>18}" for kind in kinds))
+    print(f"{'Server CPU time per request (µs)':34}" + "".join(f"{kind:>18}" for kind in kinds))
     for name in SERVERS:
         cells = [f"{statistics.median(took[name, kind]):.1f}" for kind in kinds]
         print(f"{name:34}" + "".join(f"{cell:>18}" for cell in cells))

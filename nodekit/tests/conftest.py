@@ -1,5 +1,8 @@
-"""The tests run on the event loop that nodes have; what differs most between loops, also on
-asyncio's own, which nodes have on Windows and in other people's programs."""
+"""Event loop selection for the tests.
+
+Tests run on uvloop, as nodes do. The TLS and peer connection tests also run on asyncio's own loop,
+which nodes use on Windows and when they are embedded in an application.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ import pytest
 
 from nodekit.system.process import loop_factory
 
-ON_BOTH = ("test_tls", "test_links")
+ON_BOTH = ("test_tls", "test_connections")
 
 
 def pytest_asyncio_loop_factories(

@@ -1,6 +1,8 @@
-"""A whole node made of nodekit: what it is told by POST /say, its peers have heard.
+"""A minimal but complete node built with nodekit. It broadcasts words to its peers.
 
-python -m nodekit.tests.small_node --id=n1 --addr=127.0.0.1:8000 --peers=http://127.0.0.1:8001
+Start a node as follows, and send it a word with `POST /say`:
+
+    python -m nodekit.tests.small_node --id=n1 --addr=127.0.0.1:8000 --peers=http://127.0.0.1:8001
 """
 
 from __future__ import annotations
@@ -39,8 +41,8 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class Config(settings.NodeConfig):
-    addr: Address = setting(parse_address, "host:port for clients and peers")
-    peers: tuple[str, ...] = setting(parse_urls, "URLs of the other nodes", default=())
+    addr: Address = setting(parse_address, "Address (host:port) for clients and peers.")
+    peers: tuple[str, ...] = setting(parse_urls, "URLs of the other nodes.", default=())
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -80,7 +82,7 @@ class Node:
         )
 
     def refuse(self, hello: Hello, _: bytes | None) -> str | None:
-        return None if hello.url in self.config.peers else f"{hello.url} is not among --peers"
+        return None if hello.url in self.config.peers else f"{hello.url} is not listed in --peers"
 
     def on_batch(self, link: Link[str, Hello, Said], messages: Sequence[Said]) -> None:
         for message in messages:
@@ -107,7 +109,7 @@ def own_routes(node: Node) -> Sequence[Route]:
         reached = sum(node.links.send(url, Said(word)) for url in node.config.peers)
         call.respond(msgspec.json.encode({"reached": reached}))
 
-    return (Route("POST", "/say", say, "Tell the peers a word", "write", body=Say),)
+    return (Route("POST", "/say", say, "Send a word to all peers", "write", body=Say),)
 
 
 def main(argv: Sequence[str]) -> int:
@@ -115,16 +117,16 @@ def main(argv: Sequence[str]) -> int:
 
 
 def run(argv: Sequence[str]) -> int:
-    config = settings.load(Config, argv, os.environ, "SMALL_NODE", "One of some small nodes.")
+    config = settings.load(Config, argv, os.environ, "SMALL_NODE", "Run a small example node.")
     logs.configure(config.node_id, config.log_format, config.log_level)
     config.require_cluster_secret("--addr", config.addr)
     tls = TlsContexts(config.tls) if config.tls else None
-    # Socket first, directory last: a taken port or a foreign directory leaves no trace.
+    # Bind the port before opening the directory, so that a port conflict creates no files.
     with process.bind(config.addr, "--addr") as listening:
         data_dir = DataDir.open(
             config.data_dir,
             Identity,
-            lambda stored: None if stored.node_id == config.node_id else "is another node's",
+            lambda stored: None if stored.node_id == config.node_id else "belongs to another node",
         )
         try:
             data_dir.claim(Identity(config.node_id))
@@ -137,7 +139,7 @@ def run(argv: Sequence[str]) -> int:
 async def serve(config: Config, listening: socket.socket, tls: TlsContexts | None) -> int:
     stop, hub = process.stop_requested(), EventHub()
     front = HttpServer(NAME, process.raise_descriptor_limit())
-    await front.listen(listening, tls.server if tls else None)  # tells why it does not serve …
+    await front.listen(listening, tls.server if tls else None)  # Responds with 503 for now.
     front.serve_not_ready("reading its log")
     node = Node(config, hub, tls)
     peer = Route("GET", "/peer/link", node.links.accept, "", None, streams=True)
@@ -145,14 +147,14 @@ async def serve(config: Config, listening: socket.socket, tls: TlsContexts | Non
     routes = (*health.with_common_routes(node, hub, pages, own_routes(node), NAME, "1"), peer)
     tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
     origins = Origins(config.scheme, config.addr)
-    front.serve(Api(NAME, routes, node, origins=origins, tokens=tokens))  # … until now
+    front.serve(Api(NAME, routes, node, origins=origins, tokens=tokens))
     node.links.connect({url: url for url in config.peers})
     process.tune_garbage_collector()
     log.info("listening on %s://%s", config.scheme, config.addr)
     await stop.wait()
     log.info("stopping")
     hub.close()
-    await node.links.stop()  # before the front, which waits for its handlers
+    await node.links.stop()  # Stop the links first, because the server waits for their handlers.
     await front.stop(4.0)
     log.info("stopped")
     return 0

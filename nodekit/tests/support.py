@@ -1,4 +1,4 @@
-"""A small node for the tests of the front: quick routes, and one that is aiohttp's."""
+"""A fake node and raw HTTP helpers for the server tests."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Counts:
 
 
 class Node:
-    """`slow` calls wait until a test answers them."""
+    """A node with test routes. A request to `/slow` stays pending until the test responds to it."""
 
     def __init__(self) -> None:
         self.counts = Counts()
@@ -64,7 +64,7 @@ class Node:
                 self.gone.append("waits")
                 raise
             if call.query().get("fail"):
-                raise ApiError(409, "It is not as it was expected")
+                raise ApiError(409, "Conflict")
             if "forget" not in call.query():
                 call.respond(b'"waited"')
 
@@ -111,7 +111,7 @@ async def serving(
 
 
 async def ask(port: int, *pieces: bytes, end: bytes = b"") -> bytes:
-    """Send the pieces in packets of their own; what comes until the node closes, or until `end`."""
+    """Send each packet separately, and read until `end` or until the server closes."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     for piece in pieces:
         writer.write(piece)
@@ -123,13 +123,13 @@ async def ask(port: int, *pieces: bytes, end: bytes = b"") -> bytes:
 
 
 def undated(answer: bytes) -> bytes:
-    """Without what differs between two answers to the same."""
+    """Mask the date and the generated request ID in a response."""
     answer = re.sub(rb"Date: [^\r]*", b"Date: -", answer)
     return re.sub(rb"X-Request-Id: [0-9a-f]{12}-[0-9a-f]+\r", b"X-Request-Id: -\r", answer)
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Wait for what is about to happen."""
+    """Wait until the condition holds, for at most ten seconds."""
     async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110 - what it asks about sets no event
+        while not condition():  # noqa: ASYNC110 - the condition has no event to wait for
             await asyncio.sleep(0.001)

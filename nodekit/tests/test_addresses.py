@@ -1,4 +1,4 @@
-"""Addresses as people give them."""
+"""Tests for parsing addresses and URLs."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_a_list_may_be_separated_as_people_do_and_names_nothing_twice() -> None:
     two = (Address("a", 1), Address("b", 2))
     for given in ("a:1,b:2", "a:1, b:2,", "a:1;b:2", "a:1 b:2"):
         assert parse_addresses(given) == two
-    with pytest.raises(ValueError, match="twice"):
+    with pytest.raises(ValueError, match="duplicate address"):
         parse_addresses("a:1,A:1")
 
 
@@ -87,7 +87,7 @@ def test_others_cannot_dial_a_wildcard() -> None:
     assert everywhere.is_wildcard
     assert not everywhere.is_loopback
     assert parse_advertised_address("node1:1") == outside
-    with pytest.raises(ValueError, match="others cannot dial"):
+    with pytest.raises(ValueError, match="other nodes cannot connect"):
         parse_advertised_address("[::]:1")
 
 

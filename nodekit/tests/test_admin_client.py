@@ -1,4 +1,4 @@
-"""What the commands share: how they ask nodes, and how they read what people give them."""
+"""Tests for the admin client and for the input handling that all commands share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is done around every handler."""
+"""Tests for routing, authorization, the common routes and event streams."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Inspected:
 
 
 async def get(port: int, target: str, *headers: str, method: str = "GET") -> tuple[int, str, str]:
-    """Status, head and body."""
+    """Send a request and return the status, head and body of the response."""
     lines = "".join(f"{header}\r\n" for header in ("Host: a", "Connection: close", *headers))
     answer = await ask(port, f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode())
     head, _, body = answer.decode().partition("\r\n\r\n")
@@ -114,7 +114,7 @@ async def test_metrics_are_text_for_who_prefers_text(accept: str, is_text: bool)
 
 async def test_a_token_allows_what_its_right_holds(tmp_path: Path) -> None:
     async with serving(Node().api(tokens(tmp_path))) as (_, port):
-        for cookie in ((), ("Cookie: a=b",)):  # the second way is aiohttp's
+        for cookie in ((), ("Cookie: a=b",)):  # A cookie forces the aiohttp path.
             for name, right in TOKENS.items():
                 bearer = f"Authorization: Bearer {name}"
                 assert (await get(port, "/read?key=a", bearer, *cookie))[0] == 200
@@ -142,7 +142,7 @@ def test_a_wrong_tokens_file_is_refused(tmp_path: Path) -> None:
 def test_a_token_with_two_rights_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "tokens.json"
     file.write_text(f'[{{"name":"a","right":"read","sha256":"{"0" * 64}","right":"admin"}}]')
-    with pytest.raises(ConfigError, match="'right' stands twice"):
+    with pytest.raises(ConfigError, match="duplicate key 'right'"):
         Tokens.load(file, "node")
 
 
@@ -257,7 +257,7 @@ async def test_events_are_for_who_wants_them() -> None:
         assert "frequent" not in stream
     was_told = told
     await asyncio.sleep(0.01)
-    assert told == was_told  # nobody listens: nothing is done
+    assert told == was_told  # Without subscribers, the data is not computed.
 
 
 async def test_events_reach_who_listens_until_the_node_stops() -> None:

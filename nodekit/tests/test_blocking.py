@@ -1,4 +1,4 @@
-"""Asynchronous clients from blocking code: over threads, forks, and blocks that end early."""
+"""Tests for the blocking client wrappers, including their use with threads and forks."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ _around: ContextVar[tuple[str, ...]] = ContextVar("around", default=())
 
 
 class Lost(Exception):
-    """What a block held is gone."""
+    """The resource that a block held has been lost."""
 
 
 class Client:
-    """An asynchronous client of nothing."""
+    """A fake asynchronous client that records its lifecycle in `log`."""
 
     def __init__(self, name: str, *, port: int = 0) -> None:
         self.name = name
@@ -70,7 +70,7 @@ class Client:
 
     @asynccontextmanager
     async def hold(self, name: str, *, lost: bool = False) -> AsyncIterator[tuple[str, ...]]:
-        """Gives what is held around it, too."""
+        """Yield the names held by this block and all enclosing blocks."""
         _around.set((*_around.get(), name))
         task = asyncio.current_task()
         assert task is not None
@@ -176,7 +176,7 @@ def test_its_own_loop_cannot_wait_for_itself(client: BlockingClient) -> None:
         run(inside())
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="a system without fork")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
 def test_a_forked_process_opens_anew_and_lets_its_parents_connections_go() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         client = BlockingClient("it", port=server.getsockname()[1])
@@ -188,7 +188,7 @@ def test_a_forked_process_opens_anew_and_lets_its_parents_connections_go() -> No
         if not pid:
             try:
                 os.write(write, client.greet("me").encode())
-                os.read(told, 1)  # until the parent has seen the end of its connection
+                os.read(told, 1)  # Stay alive until the parent has checked its connection.
             finally:
                 os._exit(0)
         try:
@@ -196,7 +196,7 @@ def test_a_forked_process_opens_anew_and_lets_its_parents_connections_go() -> No
             childs = server.accept()[0]
             client.hang_up()
             parents.settimeout(10)
-            assert parents.recv(1) == b""  # though the child lives
+            assert parents.recv(1) == b""  # EOF, although the child is still running.
         finally:
             os.write(tell, b".")
             os.waitpid(pid, 0)
@@ -205,7 +205,7 @@ def test_a_forked_process_opens_anew_and_lets_its_parents_connections_go() -> No
         client.close()
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="a system without fork")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
 def test_a_process_that_is_forked_inside_a_block_leaves_it_to_its_parent(
     client: BlockingClient,
 ) -> None:

@@ -1,4 +1,4 @@
-"""Peer links: who is let in, who is told why not, and what travels."""
+"""Tests for peer links: the handshake, batching, reconnection and flow control."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ Between = Link[str, Hello, Said]
 
 
 class Node:
-    """One node of a cluster: all that its links tell it."""
+    """A node that records everything its links report."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class Node:
         self.cluster = cluster
 
     def admit(self, hello: Hello, certificate: bytes | None) -> str | None:
-        return None if hello.cluster == self.cluster else "another list of members"
+        return None if hello.cluster == self.cluster else "the member lists differ"
 
     def on_up(self, link: Between) -> None:
         self.up.append(link)
@@ -97,7 +97,7 @@ class Node:
 
 @asynccontextmanager
 async def pair(one: Node, two: Node) -> AsyncIterator[None]:
-    """`one` dials `two`."""
+    """Serve both nodes and connect `one` to `two`."""
     async with one.serving(), two.serving():
         one.links.connect({"two": two.url})
         yield
@@ -114,7 +114,7 @@ async def test_what_is_said_in_one_turn_travels_together_and_in_order() -> None:
         await until(lambda: len(two.heard) == 100_000 and one.heard)
         assert two.heard == [("one", str(n)) for n in range(100_000)]
         assert one.heard == [("two", "back on the same link")]
-        assert one.links.frames_sent == 2  # of at most 65,535 messages
+        assert one.links.frames_sent == 2  # A frame holds at most 65,535 messages.
         assert one.links.missing == {}
         assert (one.up[0].is_outgoing, two.up[0].is_outgoing) == (True, False)
     assert len(one.down) == len(two.down) == 1
@@ -170,11 +170,11 @@ async def test_a_link_comes_back_when_its_peer_does(caplog: pytest.LogCaptureFix
 @pytest.mark.parametrize(
     ("other", "reason"),
     [
-        ({"secret": b"other"}, "another cluster secret"),
-        ({"secret": None}, "another cluster secret"),
-        ({"cluster": "two"}, "another list of members"),
+        ({"secret": b"other"}, "the cluster secrets differ"),
+        ({"secret": None}, "the cluster secrets differ"),
+        ({"cluster": "two"}, "the member lists differ"),
         ({"versions": (2, 3)}, "upgrade the older node"),
-        ({"service": "queue"}, "have nothing to say"),
+        ({"service": "queue"}, "service mismatch"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, dict) else "",
 )
@@ -188,7 +188,7 @@ async def test_what_keeps_two_nodes_apart_is_logged_on_both(
         assert not one.up
         assert not two.up
     told = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
-    assert len(told) == 2  # once a node, not once an attempt
+    assert len(told) == 2  # Once per node, not once per attempt.
     assert {line.partition(" link ")[0] for line in told} == {"no", "refused a"}
     assert all(reason in line for line in told)
 
@@ -206,7 +206,7 @@ async def test_an_impostor_that_accepts_is_not_believed(monkeypatch: pytest.Monk
 
     two.links._verify_handshake = lenient  # type: ignore[method-assign]
     async with pair(one, two):
-        await until(lambda: "another cluster secret" in one.links.missing["two"])
+        await until(lambda: "the cluster secrets differ" in one.links.missing["two"])
         assert not one.up
 
 
@@ -233,7 +233,7 @@ async def test_neighbouring_releases_speak_the_newest_that_both_know() -> None:
 
 @pytest.fixture
 def nobody() -> Iterator[str]:
-    """Where nobody listens."""
+    """Yield the URL of a port on which nothing listens."""
     reserved = Reservation()
     yield f"http://{reserved.address}"
     reserved.release()
@@ -243,17 +243,20 @@ async def test_a_peer_that_is_away_or_somebody_else_is_named(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, nobody: str
 ) -> None:
     monkeypatch.setattr(module, "STARTUP_GRACE_S", 0.0)
-    for limit in ("CONNECT_S", "GREETING_S"):  # a busy machine is no reason here
+    for limit in ("CONNECT_TIMEOUT_S", "HANDSHAKE_TIMEOUT_S"):  # Rule out timeouts under load.
         monkeypatch.setattr(module, limit, 60.0)
     one, two = Node("one"), Node("two")
     async with pair(one, two):
         one.links.connect(
             {"two": nobody, "three": two.url, "four": two.url.replace("http", "https")}
         )
-        await until(lambda: "not dialled yet" not in one.links.missing.values())
-        assert one.links.missing["two"] == "nobody listens there"
-        assert one.links.missing["three"] == "'two' answers there, not 'three': compare --peers"
-        assert "TLS fails" in one.links.missing["four"]
+        await until(lambda: "not connected yet" not in one.links.missing.values())
+        assert one.links.missing["two"] == "connection refused"
+        assert (
+            one.links.missing["three"]
+            == "expected node 'three' at this address, but found 'two': check --peers"
+        )
+        assert "TLS handshake failed" in one.links.missing["four"]
         assert len([r for r in caplog.records if r.levelno == logging.WARNING]) == 3
 
 
@@ -291,7 +294,7 @@ async def test_who_only_knows_http_is_told(caplog: pytest.LogCaptureFixture) -> 
             end=b"}",
         )
         assert answer.startswith(b"HTTP/1.1 426")
-    assert "the protocol of another release" in caplog.text
+    assert "the protocol of a different release" in caplog.text
 
 
 async def test_a_silent_peer_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -300,10 +303,10 @@ async def test_a_silent_peer_is_given_up(monkeypatch: pytest.MonkeyPatch) -> Non
     async with pair(one, two):
         await until(lambda: one.up and two.up)
         await asyncio.sleep(0.2)
-        assert not one.down  # signs of life went to and fro
+        assert not one.down  # Heartbeats keep the link open.
         transport = two.up[0].stream.transport
         assert transport is not None
-        transport.pause_reading()  # as a stopped process does
+        transport.pause_reading()  # Simulate a stopped process.
         await until(lambda: one.down)
 
 

@@ -1,4 +1,4 @@
-"""A cluster in one terminal: where its nodes listen, and how their lines look."""
+"""Tests for the port selection and log output of the development cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Text as editors and shells save it."""
+"""Tests for decoding text in the formats that editors and shells write."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SAVED = {
     "UTF-16 without a mark": f"{SECRET} ".encode("utf-16-le"),
     "big-endian without a mark": SECRET.encode("utf-16-be"),
     "UTF-32": codecs.BOM_UTF32_LE + SECRET.encode("utf-32-le"),
-    "blanks around it": f"  {SECRET}\t\r\n\r\n".encode(),
+    "surrounding whitespace": f"  {SECRET}\t\r\n\r\n".encode(),
 }
 
 
@@ -46,7 +46,7 @@ def test_an_older_code_page_is_refused_with_its_place(tmp_path: Path) -> None:
 
 
 def test_half_a_utf_16_character_is_refused() -> None:
-    with pytest.raises(text.TextError, match="not whole UTF-16-LE"):
+    with pytest.raises(text.TextError, match="not valid UTF-16-LE"):
         text.decode(codecs.BOM_UTF16_LE + b"a\x00b")
 
 

@@ -1,4 +1,4 @@
-"""What is told of an algorithm at work, and how its messages are slowed down."""
+"""Tests for algorithm explanations and the classroom message delay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files: refused for a moment, synced, private, locked."""
+"""Tests for file retries, syncing, private files and locks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from nodekit.system import files
 
 
 class Held(PermissionError):
-    """What Windows raises while a virus scanner has the file open."""
+    """The error that Windows raises while a virus scanner has the file open."""
 
     winerror = 32
 
@@ -32,7 +32,7 @@ def test_a_file_that_is_held_for_a_moment_is_tried_again(monkeypatch: pytest.Mon
     assert files.retry_while_busy(action) == "done"
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="its refusals have numbers of their own")
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows uses different error codes")
 @pytest.mark.parametrize("name", ["replace", "unlink"])
 def test_a_refusal_that_passes_is_nothing_on_other_systems_either(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -89,7 +89,7 @@ def test_rename_keeps_a_file_that_is_there(tmp_path: Path) -> None:
     assert sorted(p.name for p in tmp_path.iterdir()) == ["old", "other"]
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="links are not used there")
+@pytest.mark.skipif(sys.platform == "win32", reason="rename does not use hard links on Windows")
 def test_rename_works_where_there_are_no_hard_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -100,7 +100,7 @@ def test_rename_works_where_there_are_no_hard_links(
     test_rename_keeps_a_file_that_is_there(tmp_path)
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="F_FULLFSYNC is macOS's")
+@pytest.mark.skipif(sys.platform == "win32", reason="requires fcntl")
 def test_a_sync_reaches_the_medium_on_a_mac_or_falls_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,10 +118,10 @@ def test_a_sync_reaches_the_medium_on_a_mac_or_falls_back(
     with (tmp_path / "file").open("wb") as file:
         files.sync(file.fileno())
         assert calls == ["fcntl 51"]
-        answer = errno.ENOTSUP  # a network drive
+        answer = errno.ENOTSUP  # As on a network drive.
         files.sync(file.fileno())
         assert calls == ["fcntl 51", "fcntl 51", "fdatasync"]
-        answer = errno.EIO  # a lost write must not be synced again, which may succeed
+        answer = errno.EIO  # Falling back after an I/O error could falsely report success.
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
             files.sync(file.fileno())
         assert calls[3:] == ["fcntl 51"]
@@ -147,7 +147,7 @@ def test_a_private_file_is_the_owners_and_never_replaced(tmp_path: Path) -> None
     assert key.read_bytes() == b"secret"
     if sys.platform == "win32":
         listed = subprocess.run(["icacls", str(key)], capture_output=True, text=True, check=True)
-        assert "(I)" not in listed.stdout  # nothing inherited
+        assert "(I)" not in listed.stdout  # No inherited permissions.
     else:
         assert folder.stat().st_mode & 0o777 == 0o700
         assert key.stat().st_mode & 0o777 == 0o600

@@ -1,4 +1,4 @@
-"""JSON as it comes in."""
+"""Tests for decoding JSON request bodies and for the resulting error messages."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ def test_a_charset_is_believed() -> None:
         (b'{"key":"a"', "the body was truncated"),
         (b"{key: a}", "names need double quotes"),
         (rb"{\"key\": \"a\"}", "names need double quotes"),
-        ("{“key”: “a”}".encode(), "quotes must be straight ones"),
-        (b'{"key":"a","value":1,5}', "(byte 21); a number takes a decimal point"),
+        ("{“key”: “a”}".encode(), "use straight quotes"),
+        (b'{"key":"a","value":1,5}', "(byte 21); numbers use a decimal point"),
         (rb'{"key":"\ud800"}', "half of a surrogate pair (byte 8)"),
         (rb'{"key":"\\ud800"', "the body was truncated"),
         (b'{"key":"a"} x', "trailing characters (byte 13)"),
-        (b'{"value":1,"key":2,}', "(byte"),  # a bad field first, and no JSON later on
+        (b'{"value":1,"key":2,}', "(byte"),  # An invalid field before the syntax error.
     ],
 )
 def test_what_is_no_json_is_refused_with_place_and_reason(body: bytes, detail: str) -> None:
@@ -73,7 +73,7 @@ def test_what_is_no_json_is_refused_with_place_and_reason(body: bytes, detail: s
     [
         (b"}", "Unknown field"),
         (b"", "the body was truncated"),
-        (b',"value":1,5}', "a number takes a decimal point"),
+        (b',"value":1,5}', "numbers use a decimal point"),
         (rb',"value":"\ud800"}', "half of a surrogate pair"),
     ],
 )
@@ -82,7 +82,8 @@ def test_a_large_body_is_refused_without_building_its_values(end: bytes, said: s
     tracemalloc.start()
     try:
         assert said in str(refusal(body))
-        assert tracemalloc.get_traced_memory()[1] < 5 * len(body)  # its values take 25 times
+        # A full decode needs 25 times the size.
+        assert tracemalloc.get_traced_memory()[1] < 5 * len(body)
     finally:
         tracemalloc.stop()
 

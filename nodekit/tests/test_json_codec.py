@@ -1,4 +1,4 @@
-"""Python values become JSON unchanged, or are refused with their place."""
+"""Tests for lossless JSON encoding."""
 
 import datetime
 import enum
@@ -36,11 +36,11 @@ def test_what_json_has_is_written_as_it_is(value, text):
 @pytest.mark.parametrize(
     ("value", "kind", "told"),
     [
-        ({"a": [0, float("inf")]}, ValueError, "value.a[1]: JSON has no inf"),
-        ([b"x"], TypeError, "value[0]: JSON has no bytes"),
-        ({1: 2}, TypeError, "value: JSON has no key 1, only strings"),
-        (datetime.date(2020, 1, 1), TypeError, "value: JSON has no date"),
-        ([Decimal("1.1"), {1}], TypeError, "value[1]: JSON has no set"),
+        ({"a": [0, float("inf")]}, ValueError, "value.a[1]: JSON cannot represent inf"),
+        ([b"x"], TypeError, "value[0]: JSON cannot represent bytes"),
+        ({1: 2}, TypeError, "value: JSON keys must be strings, got 1"),
+        (datetime.date(2020, 1, 1), TypeError, "value: JSON cannot represent date"),
+        ([Decimal("1.1"), {1}], TypeError, "value[1]: JSON cannot represent set"),
     ],
 )
 def test_what_would_come_back_as_something_else_is_refused(value, kind, told):

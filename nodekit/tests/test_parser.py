@@ -1,4 +1,4 @@
-"""A head that is read by the layout of an earlier one says what the parser would have found."""
+"""Tests that the header cache returns the same results as a full parse with llhttp."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node as a process: its port, descriptors, directory, log and numbers."""
+"""Tests for process setup: the data directory, ports, descriptors, logging and metrics."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_directory_is_one_nodes_and_one_processs(tmp_path: Path) -> None:
     assert again.identity == Identity("n1")
     again.close()
     (path / "identity.json").write_text("{")
-    with pytest.raises(ConfigError, match=r"identity\.json is not readable"):
+    with pytest.raises(ConfigError, match=r"cannot parse .*identity\.json"):
         own(path, "n1")
 
 
@@ -71,7 +71,7 @@ def test_a_mistake_is_one_line_and_exit_code_2(capsys: pytest.CaptureFixture[str
     assert capsys.readouterr().err == "main.py: error: --addr: what\\x0ais this\n"
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="no limit there")
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no descriptor limit")
 @pytest.mark.parametrize(
     ("soft", "hard", "asked", "clients"),
     [
@@ -111,7 +111,7 @@ def test_a_line_is_one_line(log_format: str, capsys: pytest.CaptureFixture[str])
 def test_what_happens_again_and_again_is_said_now_and_then() -> None:
     sparing = logs.RateLimitedLogger(interval_s=60)
     said = [sparing.filter("refused", now_s) for now_s in (0, 1, 2, 61, 62)]
-    assert said == ["refused", None, None, "refused (2 more times since the last line)", None]
+    assert said == ["refused", None, None, "refused (repeated 2 more times)", None]
 
 
 def test_numbers_are_the_same_for_prometheus() -> None:

@@ -1,4 +1,4 @@
-"""A node asks the others on behalf of who asks it, and with their own token."""
+"""Tests for querying and forwarding to other nodes with the client's token."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from testkit.cluster import free_port
 
 
 def other(heard: list[str]) -> Api:
-    """A node that remembers who asked what."""
+    """Return an API that records the token, target and body of each request."""
 
     def tell(status: int) -> Callable[[Request], None]:
         def answer(call: Request) -> None:
@@ -63,11 +63,11 @@ async def test_others_are_asked_for_whoever_asks() -> None:
             assert nodes["nodes"] == [
                 {"id": "a", "url": "http://a", "status": {"id": "a"}},
                 {"id": "b", "url": found["b"], "status": {"id": "b"}},
-                {"id": "c", "url": away, "error": "nobody listens there"},
+                {"id": "c", "url": away, "error": "connection refused"},
             ]
             assert await answer("POST /b/do") == (201, {"id": "b"})
             assert heard == ["Bearer x /status ", "Bearer x /do {}"]
-            assert (await answer("POST /b/elsewhere"))[0] == 503  # it is not followed
+            assert (await answer("POST /b/elsewhere"))[0] == 503  # Redirects are not followed.
             status, refused = await answer("POST /c/do")
-            assert (status, refused["definite"]) == (503, True)  # it cannot have been done
+            assert (status, refused["definite"]) == (503, True)  # The request was never sent.
         await neighbours.close()

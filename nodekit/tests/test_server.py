@@ -1,4 +1,4 @@
-"""The front: the same answers as aiohttp's way, in order, and limits for who is slow or silent."""
+"""Tests for the HTTP server: parity with aiohttp, pipelining, timeouts and limits."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def get(target: bytes, *headers: bytes) -> bytes:
 
 
 class Transport(asyncio.Transport):
-    """Keeps what is written."""
+    """A transport that records all written data."""
 
     written = b""
 
@@ -65,21 +65,23 @@ CORPUS = {
     "escaped": get(b"/read?key=caf%C3%A9+x"),
     "not UTF-8": get(b"/read?key=caf%E9"),
     "twice": get(b"/read?key=a&key=b"),
-    "twice, though nobody reads it": get(b"/locks/a?x=1&x=2"),
+    "duplicate unused parameter": get(b"/locks/a?x=1&x=2"),
     "missing": get(b"/read"),
     "a name": get(b"/locks/caf%C3%A9"),
-    "a name that is not UTF-8": get(b"/locks/caf%E9"),
+    "path parameter not UTF-8": get(b"/locks/caf%E9"),
     "post": post(b'{"a":1}', b"Content-Type: application/json", b"X-Request-Id: mine"),
     "named": post(b"{}", b"idempotency-key: k"),
-    "named in another way": post(b"{}", b"Idempotency-Key: \xc3\xa9"),
+    "non-ASCII idempotency key": post(b"{}", b"Idempotency-Key: \xc3\xa9"),
     "signed": post(b"{}", *SDK, b"X-Amz-Date: 20261219T1Z ", b"Authorization: AWS4-HMAC-SHA256 x"),
-    "signed twice": post(b"{}", *SDK, b"X-Amz-Date: 1", b"x-amz-date: 2"),
-    "signed twice, once in capitals": post(b"{}", *SDK, b"X-Amz-Date: 1", b"X-AMZ-DATE: 2"),
-    "signed by somebody else": post(b"{}", *SDK, b"X-Amz-Date: \xc3\xa9"),
+    "duplicate signed header": post(b"{}", *SDK, b"X-Amz-Date: 1", b"x-amz-date: 2"),
+    "duplicate signed header in uppercase": post(b"{}", *SDK, b"X-Amz-Date: 1", b"X-AMZ-DATE: 2"),
+    "non-ASCII signed header": post(b"{}", *SDK, b"X-Amz-Date: \xc3\xa9"),
     "empty post": post(b""),
     "ids": get(b"/read?key=a", b"X-Request-Id: a", b"X-Request-Id: b"),
-    "an id that is none": get(b"/read?key=a", b"X-Request-Id: a b"),
-    "ids in capitals": get(b"/read?key=a", b"X-REQUEST-ID: a", b"X-REQUEST-ID: b"),
+    "invalid request ID": get(b"/read?key=a", b"X-Request-Id: a b"),
+    "duplicate request ID in uppercase": get(
+        b"/read?key=a", b"X-REQUEST-ID: a", b"X-REQUEST-ID: b"
+    ),
     "charset": post(b'"\xe9"', b"Content-Type: text/plain; charset=latin-1"),
     "chunked": b"POST /echo HTTP/1.1\r\n" + HOST + b"Transfer-Encoding: chunked\r\n\r\n"
     b"3\r\nabc\r\n0\r\n\r\n",
@@ -87,18 +89,18 @@ CORPUS = {
     "head": b"HEAD /read?key=a HTTP/1.1\r\n" + HOST + b"\r\n",
     "aiohttp's": get(b"/aiohttp"),
     "nothing": get(b"/nothing"),
-    "head of what changes something": b"HEAD /nothing HTTP/1.1\r\n" + HOST + b"\r\n",
+    "HEAD of unsafe route": b"HEAD /nothing HTTP/1.1\r\n" + HOST + b"\r\n",
     "waits": get(b"/waits?for=it"),
-    "waits, and fails": get(b"/waits?fail=1"),
-    "forgets to answer": get(b"/waits?forget=1"),
+    "coroutine fails": get(b"/waits?fail=1"),
+    "coroutine does not respond": get(b"/waits?forget=1"),
     "nowhere": get(b"/nowhere"),
-    "asked as a proxy": get(b"http://elsewhere/read?key=caf%C3%A9"),
-    "wrong verb": b"POST /read HTTP/1.1\r\n" + HOST + b"\r\n",
+    "absolute URL": get(b"http://elsewhere/read?key=caf%C3%A9"),
+    "wrong method": b"POST /read HTTP/1.1\r\n" + HOST + b"\r\n",
     "fails": get(b"/broken"),
     "expects": post(b"abc", b"Expect: foo"),
     "list": get(b"/read?key=a").replace(b"GET", b"LIST"),
-    "list, and more": get(b"/read", b"Colour: red").replace(b"GET", b"LIST"),
-    "after an empty line": b"\r\n" + get(b"/read?key=a"),
+    "LIST with unknown header": get(b"/read", b"Colour: red").replace(b"GET", b"LIST"),
+    "leading empty line": b"\r\n" + get(b"/read?key=a"),
     "two and one": post(b"a") + get(b"/read?key=b"),
 }
 
@@ -115,7 +117,8 @@ async def test_both_ways_give_the_same_bytes_wherever_the_request_is_cut(
             *(ask(port, asked[:at], asked[at:]) for at in range(1, len(request_)))
         )
         assert {undated(answer) for answer in cut} == {whole}
-        monkeypatch.setattr("nodekit.http.server.parse_head", lambda *_: None)  # all is aiohttp's
+        # Disable the fast path.
+        monkeypatch.setattr("nodekit.http.server.parse_head", lambda *_: None)
         assert undated(await ask(port, asked)) == whole
 
 
@@ -158,7 +161,7 @@ async def test_answers_keep_the_order_of_their_requests() -> None:
         answer = asyncio.create_task(ask(port, asked))
         for number in (b"1", b"2"):
             await until(lambda: node.slow)
-            assert len(node.slow) == 1  # the next one is not begun before this one is answered
+            assert len(node.slow) == 1  # The next request starts only after this response.
             node.slow.pop().respond(number)
         order = [
             part.partition(b"\r\n\r\n")[2] for part in (await answer).split(b"HTTP/1.1 200 OK")
@@ -181,7 +184,7 @@ async def test_a_large_answer_is_whole_before_the_next_begins() -> None:
 async def test_who_hangs_up_is_not_waited_for() -> None:
     node = Node()
     async with serving(node.api()) as (_, port):
-        for headers in ((), (b"Cookie: a=b",)):  # the second one's connection is aiohttp's
+        for headers in ((), (b"Cookie: a=b",)):  # A cookie forces the aiohttp path.
             _, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(get(b"/slow", *headers))
             await until(lambda: node.slow)
@@ -240,7 +243,7 @@ async def test_until_it_serves_a_node_says_why_not() -> None:
         assert b"503" in answer
         assert b"Retry-After: 1" in answer
         front.serve(Node().api())
-        writer.write(get(b"/read?key=a"))  # on the same connection, which is aiohttp's meanwhile
+        writer.write(get(b"/read?key=a"))  # aiohttp has taken over this connection by now.
         assert b"200 OK" in await reader.readuntil(b'"a"')
         writer.close()
 
@@ -263,12 +266,12 @@ async def test_until_it_serves_a_node_says_why_not() -> None:
         (b"GET / HTTP/1.1\r\nHost : a\r\n\r\n", b"400"),
     ],
     ids=[
-        "open url",
+        "unterminated url",
         "url",
-        "open head",
+        "unterminated head",
         "head",
         "length",
-        "length, expecting",
+        "length with expect",
         "gzip",
         "nonsense",
         "blank",
@@ -349,7 +352,7 @@ async def test_nor_does_a_crowd_that_aiohttp_has_answered() -> None:
 
 
 @settings(max_examples=60, deadline=None)
-@example(["post", "read"], [CORPUS["post"].index(b"\r\n\r\n") + 4])  # a body in its own packet
+@example(["post", "read"], [CORPUS["post"].index(b"\r\n\r\n") + 4])  # The body has its own packet.
 @given(
     st.lists(st.sampled_from(("read", "escaped", "a name", "post", "empty post")), min_size=1),
     st.lists(st.integers(0, 1 << 16), max_size=8),
@@ -415,6 +418,6 @@ async def test_a_handler_may_ask_to_hear_that_its_answer_reached_nobody(
         await ask(port, request, end=b"{}")
         lost[0]()
         assert len(undo) == undone
-        await ask(port, request, LAST)  # it is heard again, so it was told
+        await ask(port, request, LAST)  # A further request confirms the delivery.
         lost[1]()
         assert len(undo) == undone

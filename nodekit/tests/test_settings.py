@@ -1,4 +1,4 @@
-"""Settings: flags, variables, --help and the manual from one table."""
+"""Tests for loading settings from flags and variables, and for the generated help."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from nodekit.config.settings import ConfigError, HelpRequested, setting
 
 @dataclass(frozen=True, kw_only=True)
 class Config(settings.NodeConfig):
-    addr: Address = setting(parse_address, "host:port for clients and peers")
-    capacity: int = setting(settings.positive_int, "lines in the cache", default=1024)
-    dial: tuple[str, ...] = setting(str, "may be repeated", many=True)
+    addr: Address = setting(parse_address, "Address (host:port) for clients and peers.")
+    capacity: int = setting(settings.positive_int, "Maximum number of lines.", default=1024)
+    dial: tuple[str, ...] = setting(str, "May be repeated.", many=True)
 
 
 def load(*argv: str, **environ: str) -> Config:
@@ -66,7 +66,7 @@ def test_a_switch_needs_no_value() -> None:
         (["word"], "unrecognized arguments: word"),
         (["--capacity"], "--capacity: expected a value"),
         (["--capacity", "--insecure"], "--capacity: expected a value"),
-        (["--capacity=0"], "--capacity: expected a positive whole number, got '0'"),
+        (["--capacity=0"], "--capacity: expected a positive integer, got '0'"),
         (["--log_format=xml"], r"--log_format: invalid choice: 'xml' \(choose from 'text', 'json'"),
         (["--addr=http://a:1"], "--addr: expected host:port without a scheme"),
         (["--id=.."], "--id: expected 1-256 letters"),
@@ -111,7 +111,7 @@ def test_beyond_loopback_a_node_wants_secrets_or_to_be_told(tmp_path: Path) -> N
     everywhere = Address("0.0.0.0", 1)
     load().require_cluster_secret("--addr", Address("127.0.0.1", 1))
     load("--insecure").require_cluster_secret("--addr", everywhere)
-    with pytest.raises(ConfigError, match="beyond loopback: set CLUSTER_SECRET or"):
+    with pytest.raises(ConfigError, match="non-loopback address: set CLUSTER_SECRET or"):
         load().require_cluster_secret("--addr", everywhere)
     load(CLUSTER_SECRET="s").require_cluster_secret("--addr", everywhere)
 
@@ -122,7 +122,7 @@ def test_beyond_loopback_a_new_node_wants_tokens_or_to_be_told(tmp_path: Path) -
     load(here).check_tokens("--addr", Address("127.0.0.1", 1))
     load(here, "--insecure").check_tokens("--addr", everywhere)
     load(here, f"--tokens_file={tmp_path / 'tokens'}").check_tokens("--addr", everywhere)
-    with pytest.raises(ConfigError, match="beyond loopback: give --tokens_file"):
+    with pytest.raises(ConfigError, match="non-loopback address: set --tokens_file"):
         load(here, CLUSTER_SECRET="s").check_tokens("--addr", everywhere)
     (tmp_path / "identity.json").write_text("{}")
     load(here, CLUSTER_SECRET="s").check_tokens("--addr", everywhere)
@@ -135,7 +135,7 @@ def test_certificate_and_key_go_together(tmp_path: Path) -> None:
     assert both.scheme == "https"
     assert both.tls == settings.TlsFiles(pem, pem, None)
     for alone in ("cert", "key", "ca"):
-        with pytest.raises(ConfigError, match="go together"):
+        with pytest.raises(ConfigError, match="must be given together"):
             load(f"--tls_{alone}={pem}")
 
 
@@ -147,5 +147,5 @@ def test_help_and_manual_name_every_flag() -> None:
     for flag in ("id", "data_dir", "cluster_secret_file", "capacity", "addr", "insecure"):
         assert f"  --{flag}\n" in told
         assert f"| `--{flag}` |" in manual
-    assert "| `--capacity` | 1024 | lines in the cache |" in manual
+    assert "| `--capacity` | 1024 | Maximum number of lines. |" in manual
     assert "| `--data_dir` | data/<id> |" in manual

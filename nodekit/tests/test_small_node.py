@@ -1,4 +1,4 @@
-"""A node made of these parts, as users start it."""
+"""An end-to-end test of the example node, run as real processes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def start(folder: Path, port: int, *flags: str) -> subprocess.Popen[str]:
 def ask(
     port: int, path: str, body: object = None, *, expected: tuple[str, object] | None = None
 ) -> dict[str, object]:
-    """A JSON call, tried again until the node answers it with 200 (and with this field)."""
+    """Repeat a request until it succeeds and its response has the `expected` field and value."""
     data = None if body is None else json.dumps(body).encode()
     found: dict[str, object] = {}
     until_s = time.monotonic() + 20
@@ -50,7 +50,7 @@ def ask(
         time.sleep(0.02)
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="no SIGTERM there")
+@pytest.mark.skipif(sys.platform == "win32", reason="requires SIGTERM")
 def test_two_nodes_find_each_other_and_stop_when_asked(tmp_path: Path) -> None:
     ports = [free_port(), free_port()]
     urls = [f"http://127.0.0.1:{port}" for port in ports]

@@ -1,4 +1,4 @@
-"""Commands that a command runs: exit codes, signals, and an end that leaves nothing behind."""
+"""Tests for running user commands: exit codes, signals and termination of descendants."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ import pytest
 
 from nodekit.cli import subprocesses
 
-posix = pytest.mark.skipif(sys.platform == "win32", reason="it needs sh and signals")
-# Starts a process that ignores SIGTERM and stays connected to the port in argv[1] while it lives.
+posix = pytest.mark.skipif(sys.platform == "win32", reason="requires sh and POSIX signals")
+# Starts a child that ignores SIGTERM and stays connected to the port in argv[1] until it dies.
 FAMILY = """
 import subprocess, sys
 stays = '''
@@ -28,9 +28,9 @@ subprocess.run([sys.executable, "-c", stays, sys.argv[1]])
 
 
 async def _wrote(path: Path) -> str:
-    """Its line, when it is there."""
+    """Wait until the file contains a complete line, and return that line."""
     async with asyncio.timeout(30):
-        while not (line := _line(path)):  # noqa: ASYNC110 - a file tells nobody
+        while not (line := _line(path)):  # noqa: ASYNC110 - polling a file
             await asyncio.sleep(0.01)
     return line
 
@@ -105,7 +105,7 @@ def test_a_cancelled_command_leaves_no_process_behind(
         server.close()
         running.cancel()
         await asyncio.wait((running,))
-        with closing(writer), suppress(ConnectionResetError):  # which is how Windows says it
+        with closing(writer), suppress(ConnectionResetError):  # Windows reports a reset, not EOF.
             await asyncio.wait_for(reader.read(), 30)
         return running.cancelled()
 
@@ -123,17 +123,18 @@ def test_ctrl_c_on_a_terminal_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> 
     assert subprocesses.run(main) == 128 + signal.SIGINT
 
 
-@pytest.mark.skipif(sys.platform != "win32", reason="only there names have hidden endings")
+@pytest.mark.skipif(sys.platform != "win32", reason="only Windows has implicit file extensions")
 def test_a_batch_file_is_found_by_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "nightly.cmd").write_text("@exit 7\n")
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     assert subprocesses.run(lambda commands: commands.run(["nightly"], {}, b"")) == 7
 
 
-@pytest.mark.skipif(not subprocesses.parent_death_prefix(), reason="a system that cannot do it")
+@pytest.mark.skipif(not subprocesses.parent_death_prefix(), reason="requires setpriv --pdeathsig")
 def test_a_command_ends_when_this_process_is_killed(tmp_path: Path) -> None:
     program = (
-        "import sys; from nodekit import children; children.run(lambda c: c.run(sys.argv[1:], {}))"
+        "import sys; from nodekit.cli import subprocesses; subprocesses.run(lambda runner: "
+        "runner.run(sys.argv[1:], {}))"
     )
     script = f"trap 'echo ended > {tmp_path}/end; exit' TERM; echo $$ > {tmp_path}/pid; "
     loop = "for i in $(seq 500); do sleep 0.01; done"

@@ -1,4 +1,4 @@
-"""What commands print, on a terminal and into a pipe."""
+"""Tests for command output to terminals and pipes."""
 
 from __future__ import annotations
 

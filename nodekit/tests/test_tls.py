@@ -1,4 +1,4 @@
-"""TLS: the certificates that people make are trusted on every Python."""
+"""Tests for TLS trust and for loading PEM files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Made = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
 
 
 def make(name: str, issuer: Made | None = None) -> Made:
-    """As `openssl req -x509` does: an authority without key usage, a leaf with names only."""
+    """Create a certificate without a key usage extension, as `openssl req -x509` does."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     now = datetime.datetime.now(datetime.UTC)
@@ -62,7 +62,7 @@ def test_an_encrypted_key_is_refused_instead_of_asked_about(tmp_path: Path) -> N
     locked = serialization.BestAvailableEncryption(b"secret")
     pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
     key.write_bytes(made[1].private_bytes(pem, pkcs8, locked))
-    with pytest.raises(ConfigError, match="--tls_key: it is encrypted"):
+    with pytest.raises(ConfigError, match="--tls_key: the key is encrypted"):
         TlsContexts(TlsFiles(save(tmp_path, "node", made), key, None))
 
 
@@ -74,7 +74,7 @@ async def is_trusted(tls: TlsContexts) -> bool:
             )
         except ConnectionError:
             return False
-        for cookie in (b"", b"Cookie: a=b\r\n"):  # the second one goes aiohttp's way
+        for cookie in (b"", b"Cookie: a=b\r\n"):  # A cookie forces the aiohttp path.
             writer.write(b"GET /read?key=a HTTP/1.1\r\nHost: a\r\n" + cookie + b"\r\n")
             assert b"200 OK" in await reader.readuntil(b'"a"')
         writer.close()

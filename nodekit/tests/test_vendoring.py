@@ -1,5 +1,4 @@
-"""The package stands anywhere: copies are exact, imports relative, and dependencies' private names
-left alone."""
+"""Tests that nodekit can be vendored: exact copies, relative imports and no private APIs."""
 
 from __future__ import annotations
 
@@ -30,7 +29,7 @@ def test_imports_within_the_package_are_relative(module: Path) -> None:
 
 @pytest.mark.parametrize("module", MODULES, ids=lambda path: path.stem)
 def test_no_private_name_of_a_dependency_is_used(module: Path) -> None:
-    """A name with one leading underscore may stand in a module only if it is defined there."""
+    """A module may use a name with a leading underscore only if it also defines that name."""
     tree = ast.parse(module.read_text("utf-8"))
     assert sorted(_private(used(tree)) - _private(defined(tree))) == []
 
@@ -41,7 +40,7 @@ def _private(names: set[str]) -> set[str]:
 
 
 def used(tree: ast.AST) -> set[str]:
-    """Attributes, keywords, imported names, and texts that `getattr` could be given."""
+    """Return attributes, keywords, imported names, and strings that might be passed to `getattr`."""
     names: set[str] = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute):
@@ -58,7 +57,7 @@ def used(tree: ast.AST) -> set[str]:
 
 
 def defined(tree: ast.AST) -> set[str]:
-    """Functions, classes, variables, and what is set on `self`."""
+    """Return the names of functions, classes, variables and attributes of `self`."""
     names: set[str] = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
