@@ -1,13 +1,15 @@
-"""Exercises: a service with one mistake in it, for those who want to find it.
+"""Debugging exercises. Each one is a copy of a service that contains a single bug.
 
-`python -m testkit.exercise 7` copies a service to `.run/exercise-7` and plants a bug there, without
-its name; `7 --check` runs the tests that must pass again; `7 --solution` tells; `--sheet` prints
-all of them for a lecturer. `make exercise 7`, `7 check`, `7 solution` and `sheet` do the same,
-and so do scripts/exercise.sh and .ps1. (make keeps words with dashes for itself, unless `--` comes
-first: `make exercise 7 -- --solution`.)
+`python -m testkit.exercise 7` copies a service to `.run/exercise-7` and applies a mutation without
+revealing which one. `7 check` runs the tests that must pass again, `7 solution` shows the bug, and
+`7 again` starts over. `sheet` prints the answers to all exercises.
 
-The mistakes are planted bugs of the services (see mutations.py); `exercises.toml` has what a student is
-told and what an examiner may ask.
+`make exercise`, scripts/exercise.sh and scripts/exercise.ps1 take the same arguments. Each action
+can also be written as a flag, such as `--check`. With make, a flag must follow `--`, as in
+`make exercise 7 -- --solution`.
+
+The bugs come from the services' mutation tables (see mutations.py). exercises.toml holds the bug
+reports, questions and answers.
 """
 
 from __future__ import annotations
@@ -38,11 +40,17 @@ WORDS: Final = ("check", "solution", "sheet", "again")
 
 @dataclass(frozen=True, slots=True)
 class Exercise:
-    """One of `exercises.toml`, in its order.
+    """One entry of exercises.toml.
 
-    bug: the id of a planted bug of `service`. wrong: what stands in its place, if that would show
-    at a glance. story: what goes wrong, as a user tells it.
-    where: the tests to begin with. question, answer: for whoever examines.
+    Attributes:
+        service: Short name of the service.
+        bug: ID of a mutation in that service's mutations.toml.
+        level: "easy", "medium" or "hard".
+        story: The bug report, written from a user's point of view.
+        where: The tests to start with, relative to the service's tests directory.
+        question: A follow-up question for an examiner to ask.
+        answer: The expected answer.
+        wrong: Code to use instead of the mutation's `new` text, if that would be too obvious.
     """
 
     service: str
@@ -56,84 +64,85 @@ class Exercise:
 
     @property
     def folder(self) -> str:
+        """The name of the service's directory."""
         return FOLDERS[self.service]
 
     def planted(self) -> mutations.Bug:
-        """The bug behind it."""
+        """Return the mutation that this exercise applies."""
         bugs = mutations.load(mutations.ROOT / self.folder)
         bug = next(each for each in bugs if each.id == self.bug)
         return replace(bug, new=self.wrong) if self.wrong else bug
 
 
 def load() -> list[Exercise]:
-    """All exercises; number 1 is the first."""
+    """Return all exercises in order. Exercise 1 is at index 0."""
     return [
         Exercise(**each) for each in tomllib.loads(TABLE.read_text(encoding="utf-8"))["exercise"]
     ]
 
 
 def _say(text: str) -> None:
-    """Also into `| head`, and into a file in Windows' code page, which may lack a character."""
+    """Print text, tolerating a closed pipe and characters that the output encoding lacks."""
     encoding = sys.stdout.encoding or "utf-8"
     try:
         print(text.encode(encoding, "backslashreplace").decode(encoding), flush=True)
-    except OSError:  # EPIPE; EINVAL on Windows. Python would complain once more when it ends.
+    except OSError:  # EPIPE, or EINVAL on Windows. Avoid a second error when Python exits.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def copy_of(number: int) -> Path:
-    """Where a student works on it."""
+    """Return the directory in which a student works on an exercise."""
     return mutations.ROOT / ".run" / f"exercise-{number}"
 
 
 def plant(number: int, exercise: Exercise, called: str = MAKE) -> None:
-    """A fresh copy with the mistake in it, and nothing that names it."""
+    """Create a copy of the service with the bug, remove the answers, and print instructions."""
     place = copy_of(number)
     if place.exists():
-        raise SystemExit(f"{place} is there already: go on in it, or: {called} {number} again")
+        raise SystemExit(f"{place} already exists. Continue there, or run: {called} {number} again")
     folder = mutations.copy_service(mutations.ROOT / exercise.folder, place)
-    for table in folder.glob("tests/teeth*.toml"):
+    for table in folder.glob("tests/mutations*.toml"):
         table.unlink()
     (place / "testkit" / TABLE.name).unlink()
     bug = exercise.planted()
-    right = (folder / bug.file).read_text(encoding="utf-8")  # not Windows' code page
+    right = (folder / bug.file).read_text(encoding="utf-8")  # Windows has another default.
     if right.count(bug.old) != 1:
         shutil.rmtree(place)
         raise SystemExit(
-            f"exercise {number} does not fit: the code in {exercise.folder} was changed"
+            f"cannot create exercise {number}: the code in {exercise.folder} has changed"
         )
     (folder / bug.file).write_text(right.replace(bug.old, bug.new), encoding="utf-8")
     python = sys.executable if sys.prefix != sys.base_prefix else "python"
-    if Path(python).anchor == place.anchor:  # no relative path leads to another drive
+    if Path(python).anchor == place.anchor:  # There is no relative path to another drive.
         python = os.path.relpath(python, place)
-    # Spelled out: PowerShell on Windows expands no pattern.
+    # Expand the pattern here, because PowerShell on Windows does not.
     found = sorted((folder / "tests").glob(exercise.where))
     tests = " ".join(each.relative_to(place).as_posix() for each in found)
     _say(
         f"Exercise {number} ({exercise.level}), {exercise.folder}\n\n{exercise.story.strip()}\n\n"
-        f"There is one mistake in the copy of the service in {place}.\n"
-        "Find a test that fails, say which rule is broken, and mend the code:\n\n"
+        f"There is one bug in the copy of the service in {place}.\n"
+        "Find a failing test, identify the rule that is violated, and fix the code:\n\n"
         f'  cd "{place}"\n  {python} -m pytest -q -x {tests}\n\n'
-        f"Then, from {mutations.ROOT}: {called} {number} check"
+        f"Then run this in {mutations.ROOT}: {called} {number} check"
     )
 
 
 def check(number: int, exercise: Exercise, called: str = MAKE) -> int:
-    """Whether the tests that catch the bug pass in the student's copy."""
+    """Run the tests that catch the bug in the student's copy, and return the exit code."""
     folder = copy_of(number) / exercise.folder
     if not folder.is_dir():
-        raise SystemExit(f"begin with: {called} {number}")
+        raise SystemExit(f"exercise {number} has not been started. Run: {called} {number}")
     bug = exercise.planted()
     code, output = mutations.run_tests(folder, bug.catch, bug.env, TIMEOUT_S)
-    _say(output if code else f"Mended. An examiner may ask: {exercise.question.strip()}")
+    _say(output if code else f"Fixed. Follow-up question: {exercise.question.strip()}")
     return 1 if code else 0
 
 
 def solution(exercise: Exercise) -> str:
-    """The mistake, what it breaks, and the answer."""
+    """Return the bug as a diff, followed by its explanation, the question and the answer."""
     bug = exercise.planted()
     change = difflib.unified_diff(
-        bug.old.splitlines(), bug.new.splitlines(), "right", "wrong", n=9, lineterm=""
+        bug.old.splitlines(), bug.new.splitlines(), "correct", "buggy", n=9, lineterm=""
     )
     return "\n".join(
         [
@@ -150,8 +159,8 @@ def solution(exercise: Exercise) -> str:
 
 
 def sheet() -> str:
-    """All exercises for a lecturer, as Markdown."""
-    lines = ["| | level | service | mistake | file | asks | expected |", "|" + " --- |" * 7]
+    """Return the instructor's answer sheet as a Markdown table."""
+    lines = ["| | Level | Service | Bug | File | Question | Answer |", "|" + " --- |" * 7]
     for number, each in enumerate(load(), 1):
         bug = each.planted()
         cells = (
@@ -170,15 +179,18 @@ def sheet() -> str:
 
 
 def main(argv: list[str] | None = None) -> int:
+    """Run the command and return its exit code."""
     parser = argparse.ArgumentParser(prog=MAKE, description=__doc__)
-    parser.add_argument("words", nargs="*", help="a number, then nothing, `check` or `solution`")
-    parser.add_argument("--called", default=MAKE, help=argparse.SUPPRESS)  # for the hints
+    parser.add_argument("arguments", nargs="*", help="an exercise number and an optional action")
+    parser.add_argument("--called", default=MAKE, help=argparse.SUPPRESS)  # Shown in hints.
     for word in WORDS:
         parser.add_argument(f"--{word}", action="store_true")
     given = parser.parse_intermixed_args(argv)
     for word in given.words:
         if word not in WORDS and not word.isdecimal():
-            raise SystemExit(f"{word!r} is none of: a number, {', '.join(WORDS)}")
+            raise SystemExit(
+                f"unknown argument {word!r}: expected a number or one of {', '.join(WORDS)}"
+            )
     words = {*given.words, *(name for name, chosen in vars(given).items() if chosen is True)}
     exercises = load()
     if "sheet" in words:
@@ -186,7 +198,9 @@ def main(argv: list[str] | None = None) -> int:
         return 0
     numbers = [int(word) for word in words if word.isdecimal()]
     if len(numbers) != 1 or not 1 <= numbers[0] <= len(exercises):
-        raise SystemExit(f"{given.called} N: N is 1 to {len(exercises)}, from easy to hard")
+        raise SystemExit(
+            f"usage: {given.called} N, where N is 1 to {len(exercises)} (easy to hard)"
+        )
     (number,) = numbers
     exercise = exercises[number - 1]
     if "solution" in words:

@@ -1,9 +1,12 @@
-"""The order of test files when several processes share them: `pytest -p testkit.ordering`.
+"""A pytest plugin that orders test files for better CPU use under pytest-xdist.
 
-Tests of real processes mostly wait, the others mostly compute. By default pytest-xdist hands out
-the files with the most tests first: those that compute all at once, those that wait after them, and
-one worker ends long after the others. Here the two kinds take turns, so that one computes while
-others wait, and short files are left for the end. Only the order changes, never what runs.
+Cluster tests spend most of their time waiting, while other tests are CPU-bound. By default,
+pytest-xdist schedules the files with the most tests first. The CPU-bound files then all run at
+once, the cluster files run afterward, and one worker finishes long after the others.
+
+This plugin alternates between the two kinds, so that one worker computes while others wait, and
+leaves the short files for the end. It never changes which tests run. Enable it with
+`pytest -p testkit.ordering`.
 """
 
 from __future__ import annotations
@@ -15,19 +18,25 @@ import pytest
 
 
 class Collected(Protocol):
-    """What this needs of a pytest.Item."""
+    """The part of `pytest.Item` that this module uses."""
 
     @property
-    def nodeid(self) -> str: ...
+    def nodeid(self) -> str:
+        """The pytest ID of the test."""
 
-    def get_closest_marker(self, name: str) -> object | None: ...
+    def get_closest_marker(self, name: str) -> object | None:
+        """Return the marker with this name, or None."""
 
 
 T = TypeVar("T", bound=Collected)
 
 
 def taking_turns(tests: list[T]) -> list[T]:
-    """The same tests, those of a file together and in their order."""
+    """Reorder tests so that cluster files and CPU-bound files alternate.
+
+    The tests of one file stay together and keep their order. Simulations come first among the
+    CPU-bound files.
+    """
     files: dict[str, list[T]] = {}
     for test in tests:
         files.setdefault(test.nodeid.partition("::")[0], []).append(test)
@@ -43,4 +52,5 @@ def _marked(file: list[T], name: str) -> bool:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Reorder the collected tests in place."""
     items[:] = taking_turns(items)

@@ -1,8 +1,8 @@
-"""Pictures of the pages for README and manuals: python -m testkit.pictures [SERVICE…]
+"""Take the dashboard screenshots for the manuals: `python -m testkit.pictures [SERVICE...]`.
 
-Plays the demo, lets people work on the clusters for a minute (`scripts/demo.sh --stay`), and takes
-each service's page in light and in dark: docs/pictures/SERVICE.webp and SERVICE-dark.webp. Whatever
-was not running before is stopped again.
+This command runs the demo with background load (`scripts/demo.sh --stay`) for one minute. It then
+saves each dashboard in light and dark mode, as docs/pictures/SERVICE.webp and SERVICE-dark.webp.
+Clusters that were not already running are stopped afterward.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from testkit.browser import Visitor, chromium
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 FOLDER: Final = ROOT / "docs" / "pictures"
-TOKEN: Final = "token-admin-123"  # public, and taken on loopback only
+TOKEN: Final = "token-admin-123"  # A public demo token that is accepted only on loopback.
 SIZE: Final = (1280, 800)
-QUALITY: Final = 55  # some 50 kB a picture, and letters stay sharp
-SETTLED_MS: Final = 500  # colours change softly
-HISTORY_S: Final = 60.0  # so that the charts have something to show
+QUALITY: Final = 55  # About 50 kB per image, with text that is still sharp.
+SETTLED_MS: Final = 500  # Time for the color transition to finish.
+HISTORY_S: Final = 60.0  # Time for the charts to collect data.
 
 
 async def _enter(page: Page) -> None:
@@ -51,7 +51,7 @@ SCHEMES: Final[tuple[Literal["light", "dark"], ...]] = ("light", "dark")
 
 
 async def take(urls: dict[str, str]) -> dict[str, bytes]:
-    """Of each service's page two pictures (WebP), by their names."""
+    """Return a light and a dark WebP screenshot of each dashboard, keyed by file stem."""
     taken = {}
     async with chromium() as browser:
         visitor = Visitor(browser)
@@ -72,14 +72,14 @@ async def take(urls: dict[str, str]) -> dict[str, bytes]:
 
 
 async def _picture(page: Page) -> bytes:
-    # (Playwright's own screenshots are PNG or JPEG: twice as large.)
+    # Playwright's screenshot API supports only PNG and JPEG, which are twice as large.
     session = await page.context.new_cdp_session(page)
     answer = await session.send("Page.captureScreenshot", {"format": "webp", "quality": QUALITY})
     return base64.b64decode(answer["data"])
 
 
 def _addresses(lines: IO[str]) -> dict[str, str]:
-    """What users.py says when its people are at work: each service's first page."""
+    """Read the demo's output until the load has started, and return each dashboard's URL."""
     found = {}
     for line in lines:
         words = line.split()
@@ -87,10 +87,11 @@ def _addresses(lines: IO[str]) -> dict[str, str]:
             found[words[0]] = words[1]
         if line.startswith("Ctrl-C"):
             return found
-    raise SystemExit("error: the demo has ended early (./scripts/demo.sh says why)")
+    raise SystemExit("error: the demo exited early; run ./scripts/demo.sh to see why")
 
 
 def main(services: Sequence[str]) -> int:
+    """Take the screenshots of `services`, or of all services, and return the exit code."""
     wanted = services or ["all"]
     FOLDER.mkdir(parents=True, exist_ok=True)
     for service in wanted:

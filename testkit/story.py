@@ -1,7 +1,8 @@
-"""Named stories, step by step: `python -m testkit.story [NAME] [--html FILE]`, or `make story`.
+"""Play a story step by step. This command also implements `make story`.
 
-Without a name it lists them; `all` is every one. They are the scenarios with captions in each
-service's tests/scenarios/stories.json, played by the real cores.
+A story is a scenario with captions, defined in a service's tests/scenarios/stories.json and run on
+the real protocol code. Without a name, the command lists the stories. The name `all` selects every
+story.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Judges of histories; each is itself tested with histories that must fail."""
+"""Consistency checkers for histories. Each is tested with histories that it must reject."""
 
 from testkit.checkers import linearizable, locks, sets, total_queue
 from testkit.checkers.verdict import Verdict

@@ -1,9 +1,12 @@
-"""Is there an order, within real time, in which a sequential object shows this history?
+"""A linearizability checker.
 
-Wing & Gong's search (1993) with Lowe's memoisation (2017): remember each (set of linearised
-operations, state) and never enter it twice. Keys are judged apart (locality: Herlihy & Wing 1990).
-An operation of unknown outcome may take effect at any time after its invocation, or never; one that
-failed never did and is left out.
+A history is linearizable if its operations can be put in an order that respects real time and that
+a sequential model allows. The checker uses the search of Wing & Gong (1993) with the memoization of
+Lowe (2017): it never visits the same pair of linearized operations and model state twice. Keys are
+checked independently, because linearizability is a local property (Herlihy & Wing, 1990).
+
+An operation with an unknown outcome may take effect at any time after its invocation, or never. A
+failed operation had no effect and is ignored.
 """
 
 from __future__ import annotations
@@ -29,10 +32,12 @@ def check(
     key_of: Callable[[Operation], str] = lambda operation: operation.key,
     max_configurations: int = MAX_CONFIGURATIONS,
 ) -> Verdict:
-    """Judge every key; the first invalid one is told with its smallest window.
+    """Check that the operations on every key are linearizable.
 
-    `max_configurations` bounds the whole search; beyond it the verdict is "gave up" (valid None),
-    unless another key is invalid.
+    For the first key that is not, the verdict contains a minimized counterexample.
+
+    `max_configurations` limits the size of the whole search. If the limit is reached and no other
+    key is invalid, the verdict is inconclusive and its `valid` attribute is None.
     """
     keys: dict[str, list[Operation]] = {}
     for operation in history:
@@ -53,7 +58,10 @@ def check(
     counts = {"keys": len(keys), "configurations": max_configurations - max(left, 0)}
     if gave_up is not None:
         return Verdict(
-            None, f"key {gave_up!r}: over {max_configurations} configurations", (), counts
+            None,
+            f"key {gave_up!r}: searched more than {max_configurations} configurations",
+            (),
+            counts,
         )
     return Verdict(True, "", (), counts)
 
@@ -65,19 +73,21 @@ class _Outcome:
 
 
 def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Outcome:
-    """Depth-first over linearisations, on a doubly linked list of calls and returns in time order.
+    """Search depth-first for a valid linearization, visiting at most `budget` configurations.
 
-    Lifting an operation out of the list linearises it. The head's first return bounds the choice:
-    whatever is called after that return cannot come before it.
+    Calls and returns are kept in a doubly linked list in time order. Linearizing an operation
+    removes its entries from the list, and backtracking restores them. Only calls that precede the
+    first remaining return are candidates, because an operation that was invoked after that return
+    cannot be ordered before it.
     """
-    entries: list[tuple[int, int, int]] = []  # time, 0 call / 1 return, operation number
+    entries: list[tuple[int, int, int]] = []  # (time, 0 for call or 1 for return, operation)
     for number, operation in enumerate(operations):
         entries.append((operation.invoked_us, 0, number))
         if operation.status == "ok" and operation.completed_us is not None:
             entries.append((operation.completed_us, 1, number))
     entries.sort()
     size = len(entries)
-    head, tail = size, size + 1  # sentinels
+    head, tail = size, size + 1  # Sentinel nodes.
     following = [*range(1, size), tail, 0 if size else tail, tail]
     previous = [head, *range(size - 1), head, size - 1 if size else head]
     if size == 0:
@@ -90,7 +100,7 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Outc
     state: Any = model.initial()
     lifted = 0
     seen = {(0, state)}
-    stack: list[tuple[int, Any]] = []  # the call's place, the state before it
+    stack: list[tuple[int, Any]] = []  # (position of the call, state before it)
     at = following[head]
     while remaining:
         if at != tail and entries[at][1] == 0:
@@ -112,7 +122,8 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Outc
                     continue
             at = following[at]
             continue
-        # A return whose call was not linearised yet (or the end): the last choice was wrong.
+        # This is the end of the list or the return of an operation that has not been linearized, so
+        # the last choice was wrong. Backtrack.
         if not stack:
             return _Outcome(False, len(seen))
         at, state = stack.pop()
@@ -131,10 +142,10 @@ def _completion(operation: Operation) -> int:
 
 
 def _smallest(operations: Sequence[Operation], model: Model, budget: int) -> list[Operation]:
-    """The shortest invalid prefix, less the reads that it does not need.
+    """Return the shortest invalid prefix of a history, without the reads that it does not need.
 
-    Linearizability is prefix-closed, so the prefix can be searched by halving. Leaving out a read
-    of an invalid history may make it valid, never a valid one invalid: what stays is a proof.
+    Linearizability is prefix-closed, so a binary search finds the prefix. Removing a read can make
+    an invalid history valid, but never the reverse, so the result still proves the violation.
     """
     ends = sorted(o.completed_us for o in operations if o.completed_us is not None)
     low, high = 0, len(ends) - 1
@@ -153,7 +164,7 @@ def _smallest(operations: Sequence[Operation], model: Model, budget: int) -> lis
 
 
 def _until(operations: Sequence[Operation], end_us: int) -> list[Operation]:
-    """What was known at `end_us`: later invocations left out, later completions unknown."""
+    """Return the history as of `end_us`. Operations still in flight then become unknown."""
     known = []
     for operation in operations:
         if operation.invoked_us > end_us:

@@ -1,14 +1,19 @@
-"""Mutual exclusion and fencing judged by time: who certainly held what, when.
+"""A checker for mutual exclusion and fencing tokens, based on when each lock was certainly held.
 
-Kinds: `acquire` (key: the lock; argument {"type", "permits", "limit", "ttl_ms"}, all optional;
-result: the fencing token; several locks granted by one token are one operation each, with the same
-"together" in their arguments), `release`, `release_all`, `keepalive` (argument {"ttl_ms"},
-optional), `force_release` (by anybody) and `downgrade`. The client is the process.
+The client is the operation's `process`, and the lock is its `key`. These kinds are recognized:
 
-A hold is certain from the completion of its acquire to the invocation of its release, or to the end
-of its lease counted from the *invocation* of the acquire (that is how a careful client counts), or
-to an invocation of anything else by which the client gave it up. Two certain holds that exclude
-each other and overlap are a violation whatever the clocks and delays were. Linear in the history.
+* `acquire`: the argument may contain "type", "permits", "limit" and "ttl_ms". The result is the
+  fencing token. If one request grants several locks, record one operation per lock and give them
+  the same "together" value in their arguments.
+* `keepalive`: the argument may contain "ttl_ms".
+* `release`, `release_all` and `downgrade`.
+* `force_release`, which any process may perform.
+
+A client certainly holds a lock from the completion of its acquire until it invokes an operation
+that gives up the lock, or until its lease expires. The lease is counted from the *invocation* of
+the acquire, as a careful client would count it. If two such holds conflict and overlap, that is a
+violation regardless of clocks and network delays. The running time is linear in the length of the
+history.
 """
 
 from __future__ import annotations
@@ -26,7 +31,7 @@ GIVING_UP: Final = ("release", "release_all", "force_release", "downgrade")
 
 @dataclass(slots=True)
 class Hold:
-    """One certain hold: [start_us, end_us) of `lock` by `client`."""
+    """An interval [start_us, end_us) during which `client` certainly held `lock`."""
 
     lock: str
     client: str
@@ -37,13 +42,14 @@ class Hold:
     start_us: int
     end_us: int
     acquire: Operation
-    since_us: int  # granted no earlier: an acquire or a release of unknown fate may have left it
+    since_us: int  # Precedes `acquire` if an operation had an unknown outcome.
 
 
 def check(history: History | Iterable[Operation], *, slack_ms: float = 0) -> Verdict:
-    """No two excluding holds overlap; tokens are unique and grow with real time, cluster-wide.
+    """Check that no conflicting holds overlap and that fencing tokens are unique and increasing.
 
-    `slack_ms` shortens leases on both sides' behalf (clock drift of real machines).
+    Tokens must increase with real time across all locks. `slack_ms` shortens every lease, to allow
+    for clock drift on real machines.
     """
     operations = sorted(history, key=lambda operation: operation.invoked_us)
     holds = _holds(operations, slack_ms)
@@ -75,7 +81,8 @@ def _holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
         if operation.status == "unknown":
             unknown_since.setdefault(key, operation.invoked_us)
         if operation.status == "unknown" and held is not None:
-            # A conversion that may or may not have happened: the old hold is no longer certain.
+            # The lock may have been converted to another type, so the old hold is no longer
+            # certain.
             held.end_us = min(held.end_us, operation.invoked_us)
             del current[key]
         if operation.status != "ok" or operation.completed_us is None:
@@ -83,7 +90,7 @@ def _holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
         hold = _hold(operation, slack_ms)
         hold.since_us = unknown_since.pop(key, hold.since_us)
         if held is not None and (held.kind, held.token) == (hold.kind, hold.token):
-            held.end_us = max(held.end_us, hold.end_us)  # acquired again: one hold, a later lease
+            held.end_us = max(held.end_us, hold.end_us)  # A repeated acquire extends the same hold.
             continue
         if held is not None:
             held.end_us = min(held.end_us, operation.invoked_us)
@@ -94,13 +101,13 @@ def _holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
 
 def _concerns(operation: Operation, hold_key: tuple[str, str]) -> bool:
     lock, client = hold_key
-    if operation.kind == "force_release":  # by an operator, of everybody's hold
+    if operation.kind == "force_release":  # An operator releases the holds of all clients.
         return lock == operation.key
     return client == operation.process and operation.key in ("", lock)
 
 
 def _renewed(operation: Operation, held: list[Hold], slack_ms: float) -> None:
-    """A keepalive that was answered renews what the client certainly still held when it asked."""
+    """Extend the holds that the client certainly still had when it sent a successful keepalive."""
     ttl_ms = (operation.argument or {}).get("ttl_ms")
     for hold in held:
         if hold.end_us == FOREVER or hold.end_us <= operation.invoked_us:
@@ -130,13 +137,16 @@ def _hold(operation: Operation, slack_ms: float) -> Hold:
 
 
 def _tokens(holds: list[Hold]) -> Verdict | None:
-    """A grant that began after another was answered has the greater token."""
+    """Check that tokens are unique and that a later grant has a greater token.
+
+    A grant counts as later if it started after the other grant completed.
+    """
     owners: dict[int, Hold] = {}
     for hold in holds:
         other = owners.setdefault(hold.token, hold)
         if other is not hold and not _one_grant(other, hold):
             return Verdict(
-                False, f"fencing token {hold.token} given twice", (other.acquire, hold.acquire)
+                False, f"fencing token {hold.token} was issued twice", (other.acquire, hold.acquire)
             )
     answered = sorted(holds, key=lambda hold: hold.start_us)
     greatest: Hold | None = None
@@ -149,7 +159,7 @@ def _tokens(holds: list[Hold]) -> Verdict | None:
         if greatest is not None and hold.token < greatest.token:
             return Verdict(
                 False,
-                f"fencing token {hold.token} after {greatest.token} was answered",
+                f"fencing token {hold.token} was issued after token {greatest.token}",
                 (greatest.acquire, hold.acquire),
             )
     return None

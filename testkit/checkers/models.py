@@ -1,8 +1,9 @@
-"""Sequential specifications for the linearizability checker: one small state machine per key.
+"""Sequential specifications for the linearizability checker.
 
-A model answers: from this state, may this operation happen (with the result it showed), and what
-state follows? A completed operation is compared with what it returned; one of unknown outcome is
-only applied. States are hashable; argument and result are plain JSON values.
+A model is a small state machine for one key. Given a state and an operation, it returns the next
+state, or `ILLEGAL` if the operation could not have returned its result in that state. An operation
+with an unknown outcome has no result, so it is applied without that comparison. States must be
+hashable. Arguments and results are plain JSON values.
 """
 
 from __future__ import annotations
@@ -23,20 +24,20 @@ ILLEGAL: Final = _Illegal()
 
 
 class Model(Protocol):
-    """A sequential object."""
+    """The sequential specification of an object."""
 
     def initial(self) -> Hashable:
-        """The state of a key that nobody touched."""
+        """Return the state of a key that has never been written."""
 
     def step(self, state: Any, operation: Operation) -> Hashable | _Illegal:
-        """The state after `operation`, or ILLEGAL if it cannot have shown what it did."""
+        """Return the state after `operation`, or ILLEGAL if its result is impossible."""
 
     def is_read(self, operation: Operation) -> bool:
-        """True if the operation never changes the state."""
+        """Return whether the operation leaves the state unchanged."""
 
 
 def freeze(value: Any) -> Hashable:
-    """A hashable stand-in for a JSON value, equal exactly when the values are (1 is not True)."""
+    """Convert a JSON value to a hashable one that preserves equality. 1 and True stay distinct."""
     match value:
         case bool():
             return ("bool", value)
@@ -45,28 +46,38 @@ def freeze(value: Any) -> Hashable:
         case list() | tuple():
             return ("list", *(freeze(item) for item in value))
         case _:
-            return value  # type: ignore[no-any-return]  # str, int, float, None are hashable
+            return value  # type: ignore[no-any-return]  # The other JSON types are hashable.
 
 
 @dataclass(frozen=True, slots=True)
 class Register:
-    """read -> value (None: absent), write v, delete, cas (expected, new) -> bool, incr by -> value.
+    """A register that holds one value.
 
-    A `read`, `cas` or `incr` that completed must carry its result. A stored null counts as absent;
-    use VersionedRegister where the difference matters.
+    It supports these operations:
+
+    * `read` returns the value, or None if the key is absent.
+    * `write` stores its argument, and `delete` removes the value.
+    * `cas` takes `(expected, new)` and returns whether it swapped.
+    * `incr` adds its argument and returns the new value.
+
+    A completed `read`, `cas` or `incr` must have its result recorded. A stored null is treated as
+    absent. Use `VersionedRegister` where that difference matters.
     """
 
     default: Any = None
 
     def initial(self) -> Hashable:
+        """Return the default value."""
         return freeze(self.default)
 
     def is_read(self, operation: Operation) -> bool:
+        """Return whether the operation is a read or a compare-and-swap that did not swap."""
         return operation.kind == "read" or (
             operation.kind == "cas" and operation.status == "ok" and operation.result is False
         )
 
     def step(self, state: Any, operation: Operation) -> Hashable | _Illegal:
+        """Return the value after `operation`, or ILLEGAL if its result is impossible."""
         known = operation.status == "ok"
         match operation.kind:
             case "read":
@@ -85,35 +96,44 @@ class Register:
                 total = (state or 0) + operation.argument
                 return ILLEGAL if known and operation.result != total else total
             case kind:
-                raise ValueError(f"a register knows no {kind!r}")
+                raise ValueError(f"Register does not support the operation {kind!r}")
 
 
 @dataclass(frozen=True, slots=True)
 class VersionedRegister:
-    """A register whose every change gets a version, greater than all before it.
+    """A register that gives every change a version greater than all earlier ones.
 
-    read -> {"value", "version"} or None (absent); write v -> version; delete -> anything;
-    cas {"expected_version", "value"} -> version, or False if it did not match (0 = absent);
-    incr by -> {"value", "version"}. A result of None from write, cas or incr is compared loosely.
-    The version that an unknown write got is learnt from whoever sees it first.
+    It supports these operations:
+
+    * `read` returns {"value", "version"}, or None if the key is absent.
+    * `write` stores its argument and returns the version. The result of `delete` is ignored.
+    * `cas` takes {"expected_version", "value"}, where version 0 means absent. It returns the new
+      version, or False on a mismatch.
+    * `incr` adds its argument and returns {"value", "version"}.
+
+    If the result of a `write`, `cas` or `incr` is None or its outcome is unknown, the new version
+    is inferred from the first operation that observes it.
     """
 
     def initial(self) -> Hashable:
-        return (None, 0, 0)  # value, its version (0: absent, -1: not learnt), greatest version
+        """Return the state (value, version, highest version seen) of an absent key."""
+        return (None, 0, 0)  # Version 0 means absent, and -1 means not observed yet.
 
     def is_read(self, operation: Operation) -> bool:
+        """Return whether the operation is a read or a compare-and-swap that did not swap."""
         return operation.kind == "read" or (
             operation.kind == "cas" and operation.status == "ok" and operation.result is False
         )
 
     def step(self, state: Any, operation: Operation) -> Hashable | _Illegal:
+        """Return the state after `operation`, or ILLEGAL if its result is impossible."""
         value, version, greatest = state
         known = operation.status == "ok"
         result = operation.result
         match operation.kind:
             case "read":
                 if not known:
-                    return state  # type: ignore[no-any-return]  # a tuple, by construction
+                    return state  # type: ignore[no-any-return]  # The state is always a tuple.
                 if result is None:
                     return state if version == 0 else ILLEGAL
                 if freeze(result["value"]) != value or version == 0:
@@ -128,7 +148,7 @@ class VersionedRegister:
                 new = freeze(operation.argument["value"])
                 if known and result is False:
                     return ILLEGAL if version == wanted else state
-                # An unlearnt version may be the wanted one, if that is above all known ones.
+                # An unobserved version can equal any version above the highest one seen.
                 matches = version == wanted or (version == -1 and wanted > greatest)
                 if matches:
                     return _changed(new, max(greatest, wanted), result if known else None)
@@ -139,7 +159,7 @@ class VersionedRegister:
                     return ILLEGAL
                 return _changed(total, greatest, result["version"] if known and result else None)
             case kind:
-                raise ValueError(f"a versioned register knows no {kind!r}")
+                raise ValueError(f"VersionedRegister does not support the operation {kind!r}")
 
 
 def _learn(state: tuple[Any, int, int], seen: int) -> Hashable | _Illegal:
@@ -159,23 +179,31 @@ def _changed(value: Hashable, greatest: int, seen: int | None) -> Hashable | _Il
 
 @dataclass(frozen=True, slots=True)
 class Lock:
-    """A lock with fencing tokens: exclusive, shared and semaphore holds of one name.
+    """A single lock with fencing tokens, which can be exclusive, shared or a semaphore.
 
-    acquire {"type": exclusive|shared|semaphore, "permits": n, "limit": m} -> token; release
-    {"token"?} -> True, or False (not held); both by `operation.process`. read -> {holder: token}.
-    Tokens of a lock grow with every grant; acquiring again what one holds keeps its token. For
-    leases, waiting and tokens across locks use `checkers.locks`, which judges by time.
+    The client is the operation's `process`. The lock supports these operations:
+
+    * `acquire` takes {"type", "permits", "limit"} and returns the fencing token.
+    * `release` returns True, or False if the client did not hold the lock.
+    * `read` returns a mapping from each holder to its token.
+
+    Every grant increases the token. A client that acquires a lock that it already holds keeps its
+    token. This model does not cover leases, waiting or the order of tokens across locks. Use
+    `checkers.locks` for those.
     """
 
     def initial(self) -> Hashable:
-        return ((), 0)  # holds (client, type, permits, limit, token), greatest token
+        """Return the state (holds, highest token seen) of a free lock."""
+        return ((), 0)  # A hold is (client, type, permits, limit, token). Token -1 is unobserved.
 
     def is_read(self, operation: Operation) -> bool:
+        """Return whether the operation is a read or the release of a lock that was not held."""
         return operation.kind == "read" or (
             operation.kind == "release" and operation.status == "ok" and operation.result is False
         )
 
     def step(self, state: Any, operation: Operation) -> Hashable | _Illegal:
+        """Return the state after `operation`, or ILLEGAL if its result is impossible."""
         holds, greatest = state
         client = operation.process
         mine = [hold for hold in holds if hold[0] == client]
@@ -192,10 +220,10 @@ class Lock:
                 token = operation.result if known else None
                 if mine and mine[0][1:4] == wanted:
                     if token is None or token == mine[0][4]:
-                        return state  # type: ignore[no-any-return]  # a tuple, by construction
+                        return state  # type: ignore[no-any-return]  # Always a tuple.
                     if mine[0][4] != -1:
                         return ILLEGAL
-                    held = tuple(sorted([*others, (client, *wanted, token)]))  # learnt only now
+                    held = tuple(sorted([*others, (client, *wanted, token)]))
                     return (held, max(token, greatest))
                 if not _compatible(wanted, others):
                     return ILLEGAL if known else state
@@ -212,11 +240,11 @@ class Lock:
             case "read":
                 return _seen(state, operation.result) if known else state
             case kind:
-                raise ValueError(f"a lock knows no {kind!r}")
+                raise ValueError(f"Lock does not support the operation {kind!r}")
 
 
 def _seen(state: Any, holders: dict[str, int]) -> Hashable | _Illegal:
-    """The state after somebody saw exactly these holders; a token may be learnt only now."""
+    """Return the state after a read that returned `holders`, filling in unobserved tokens."""
     holds, greatest = state
     if {hold[0] for hold in holds} != holders.keys():
         return ILLEGAL

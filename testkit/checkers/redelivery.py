@@ -1,18 +1,20 @@
-"""Why a message was delivered again: the causes that an at-least-once queue may have.
+"""Classify why an at-least-once queue delivered a message more than once.
 
-```
- lease ran out   the second delivery can have come a whole visibility timeout after the first began
- given back      a nack that was not refused came between them
- owner changed   their receipts name different owners' epochs: leases are forgotten with an owner
- stored twice    the produce was sent again without a dedupe id after an unknown outcome (other ids)
-```
+A duplicate has four legitimate causes:
 
-An ack of unknown outcome is no cause of its own: until its lease runs out or the owner changes, the
-message is either acked or leased. What fits none of these is a defect of the queue.
+* `LEASE`: a full visibility timeout may have passed between the two deliveries.
+* `NACK`: a nack that did not definitely fail occurred between them.
+* `OWNER`: the receipts have different epochs. Leases are lost when a queue's owner changes.
+* `TWICE`: the producer retried after an unknown outcome without a dedupe ID, so the message was
+  stored twice under different IDs.
 
-Receipts are "EPOCH.ATTEMPT" (``receipt`` in a delivery; histories without them are judged by time
-alone). They also say what cannot be: two deliveries under one receipt, attempts that go back, and
-an owner that delivers after its successor has.
+Any other duplicate is a bug in the queue. In particular, an ack with an unknown outcome is not a
+cause: until the lease expires or the owner changes, the message is either acknowledged or still
+leased.
+
+A receipt has the form "EPOCH.ATTEMPT". Histories without receipts are checked by time alone.
+Receipts also reveal three impossible situations: two deliveries with the same receipt, a decreasing
+attempt number, and a delivery by an owner after its successor has delivered.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ from typing import Final
 from testkit.history import Operation
 
 DEFAULT_VISIBILITY_MS: Final = 30_000
-LEASE: Final = "lease ran out"
-NACK: Final = "given back"
+LEASE: Final = "lease expired"
+NACK: Final = "negatively acknowledged"
 OWNER: Final = "owner changed"
 TWICE: Final = "stored twice"
 UNEXPLAINED: Final = "unexplained"
@@ -35,7 +37,7 @@ CAUSES: Final = frozenset({LEASE, NACK, OWNER, TWICE})
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """One message in the answer of one consume."""
+    """One message in the response to a consume request."""
 
     operation: Operation
     id: str
@@ -43,34 +45,41 @@ class Delivery:
 
     @property
     def place(self) -> tuple[int, int] | None:
-        """(the owner's epoch, attempt)."""
+        """The owner's epoch and the attempt number, or None if there is no valid receipt."""
         epoch, _, attempt = (self.receipt or "").partition(".")
         return (int(epoch), int(attempt)) if epoch.isdigit() and attempt.isdigit() else None
 
 
 def in_order(deliveries: Sequence[Delivery]) -> list[Delivery]:
-    """As the queue made them, if receipts tell; else as clients saw them."""
+    """Sort deliveries by receipt if all have one, and otherwise by completion time."""
     if all(delivery.place is not None for delivery in deliveries):
         return sorted(deliveries, key=lambda delivery: delivery.place or (0, 0))
     return sorted(deliveries, key=lambda delivery: delivery.operation.completed_us or 0)
 
 
 def impossible(deliveries: Sequence[Delivery]) -> tuple[str, Delivery, Delivery] | None:
-    """Two deliveries of one message (one id) that no queue with one owner at a time can make."""
+    """Find two deliveries of one message that a queue with a single owner cannot produce.
+
+    Returns:
+        A description and the two deliveries, or None if there is no contradiction.
+    """
     for first, second in pairwise(in_order(deliveries)):
         if first.place is None or second.place is None:
             continue
         if first.place == second.place:
-            return f"delivered twice under receipt {first.receipt}", first, second
+            return f"delivered twice with receipt {first.receipt}", first, second
         if (second.operation.completed_us or 0) < first.operation.invoked_us:
-            return f"receipt {first.receipt} was given after {second.receipt}", first, second
+            return f"receipt {first.receipt} was issued after {second.receipt}", first, second
     return None
 
 
 def cause(
     first: Delivery, second: Delivery, nacks: Sequence[Operation], slack_ms: float = 0.0
 ) -> str:
-    """Why the second came. ``slack_ms``: how far the queue's own clock may jump ahead."""
+    """Return the cause of the second delivery, or `UNEXPLAINED`.
+
+    `slack_ms` is how far the queue's clock may jump ahead.
+    """
     one, other = first.operation, second.operation
     for nack in nacks:
         if (
@@ -87,8 +96,11 @@ def cause(
 
 
 def may_precede(one: Operation, other: Operation, slack_ms: float = 0.0) -> bool:
-    """Could ``other`` have been delivered after the lease of ``one`` ran out? A lease begins no
-    sooner than its consume was invoked; a delivery happens no later than its consume completed."""
+    """Return whether `later` could have been delivered after the lease of `earlier` expired.
+
+    A lease starts no earlier than the invocation of its consume request, and a delivery happens no
+    later than the completion of its request.
+    """
     argument = one.argument if isinstance(one.argument, dict) else {}
     visibility_ms: float = argument.get("visibility_ms", DEFAULT_VISIBILITY_MS)
     return (other.completed_us or 0) >= one.invoked_us + (visibility_ms - slack_ms) * 1000

@@ -1,6 +1,6 @@
-"""A grow-only set read at the end: what was added and acknowledged is there, nothing else is.
+"""A checker for a grow-only set that is read once, at the end of a run.
 
-`add` (argument: the element); the final contents are given to `check`.
+The history consists of `add` operations whose argument is the element.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from testkit.history import History, Operation
 
 
 def check(history: History | Iterable[Operation], final: Iterable[Any]) -> Verdict:
-    """Judge `final` against the adds of the history."""
+    """Check that `final` contains every acknowledged element and none that was never added."""
     present = {freeze(element) for element in final}
     attempted = {}
     for operation in history:
@@ -22,11 +22,13 @@ def check(history: History | Iterable[Operation], final: Iterable[Any]) -> Verdi
             continue
         element = freeze(operation.argument)
         if operation.status == "ok" and element not in present:
-            return Verdict(False, f"{operation.argument!r} was added and is lost", (operation,))
+            return Verdict(False, f"{operation.argument!r} was added but is missing", (operation,))
         if operation.status != "fail":
             attempted[element] = operation
     unexpected = [element for element in present if element not in attempted]
     if unexpected:
-        return Verdict(False, f"{len(unexpected)} elements from nowhere, e.g. {unexpected[0]!r}")
+        return Verdict(
+            False, f"{len(unexpected)} elements were never added, such as {unexpected[0]!r}"
+        )
     recovered = sum(attempted[element].status == "unknown" for element in present)
     return Verdict(True, "", (), {"present": len(present), "recovered": recovered})

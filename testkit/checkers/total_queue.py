@@ -1,19 +1,26 @@
-"""At-least-once queues: everything acknowledged is delivered, nothing comes from nowhere.
+"""A checker for at-least-once queues.
 
-Kinds (key: the queue):
-  produce  argument: the body, or a list of bodies with `batch` True in info; result: the id (ids)
-  consume  result: a list of {"id", "body"} (more fields are welcome); argument {"visibility_ms"}
-  ack      argument: the message id, or a list of them
-  nack     argument: the message id (or list)
-Bodies must be unique per produce call, so that a message can be followed whatever its id is. Only
-what was left in doubt may be sent again under the same body, with info {"retry": True}; if it bore
-a dedupe id all the way (info {"dedupe": True} in each), it must be one message all the same.
+The operation's `key` is the queue. These kinds are recognized:
 
-Checked: no acknowledged produce is lost (it is acked, or among `leftovers`); nothing unexpected is
-delivered; no delivery was asked for after a successful ack completed; no body under two ids; no two
-deliveries that contradict each other (`redelivery.impossible`); with `exclusive`, no second
-delivery while a lease certainly ran. Duplicates are counted by cause; with `causes`, one that has
-none of these is a failure.
+* `produce`: the argument is the body and the result is the message ID. For a batch, both are lists
+  and `info` contains {"batch": True}.
+* `consume`: the argument may contain "visibility_ms". The result is a list of objects that have at
+  least "id" and "body".
+* `ack` and `nack`: the argument is a message ID or a list of IDs.
+
+Bodies must be unique, so that the checker can follow a message regardless of its ID. The exception
+is a retry after an unknown outcome, which must have {"retry": True} in its `info`. If every attempt
+also has {"dedupe": True}, the attempts must result in a single message.
+
+The checker verifies that:
+
+* every successfully produced message is eventually acknowledged or is still stored;
+* only messages that were produced are delivered;
+* no message is delivered to a consume request that started after its ack completed;
+* no body is stored under two IDs;
+* no two receipts contradict each other.
+
+It also counts duplicate deliveries by cause. The options of `check()` make it stricter.
 """
 
 from __future__ import annotations
@@ -46,7 +53,7 @@ __all__ = ["CAUSES", "LEASE", "NACK", "OWNER", "TWICE", "UNEXPLAINED", "check", 
 
 @dataclass(slots=True)
 class _Message:
-    """All that happened to one body."""
+    """All operations that involve one message body."""
 
     produces: list[Operation]
     ids: set[str] = field(default_factory=set)
@@ -56,7 +63,7 @@ class _Message:
 
     @property
     def produce(self) -> Operation:
-        """The produce that stored it, or the first that may have."""
+        """The produce that stored the message, or else the first one that may have stored it."""
         for status in ("ok", "unknown"):
             for produce in self.produces:
                 if produce.status == status:
@@ -65,12 +72,12 @@ class _Message:
 
     @property
     def may_be_twice(self) -> bool:
-        """Two produces without a common dedupe id may each have stored it."""
+        """Whether several produce attempts without a dedupe ID may each have stored a copy."""
         possible = [produce for produce in self.produces if produce.status != "fail"]
         return len(possible) > 1 and not all(_says(produce, "dedupe") for produce in possible)
 
     def seen(self) -> list[Operation]:
-        """The consumes that delivered it."""
+        """Return the consume operations that delivered the message."""
         return [delivery.operation for delivery in self.deliveries]
 
 
@@ -83,13 +90,19 @@ def check(
     causes: Set[str] | None = None,
     slack_ms: float = 0.0,
 ) -> Verdict:
-    """Judge a history. `leftovers`: ids that are still stored at the end (ready, in flight,
-    delayed, dead); None if nobody looked, then losses are not judged.
+    """Check the history of an at-least-once queue.
 
-    `exclusive`: leases must hold (no failover and no pause longer than a lease happened).
-    `one_id` False allows a body under several ids (dead-lettering gives new ones).
-    `causes`: what may explain a second delivery (CAUSES: anything that the guarantees allow); None
-    counts without judging. `slack_ms`: how far the queue's own clock may have jumped ahead.
+    Args:
+        history: The operations to check.
+        leftovers: IDs of the messages that are still stored at the end, whether ready, in flight,
+            delayed or dead. None disables the check for lost messages.
+        exclusive: Fail if a message is delivered while an earlier lease is certainly active. Use
+            this only for runs without a failover or a pause longer than a lease.
+        one_id: Fail if a body appears under several IDs. Disable this for dead-lettering, which
+            assigns new IDs.
+        causes: The acceptable causes of a duplicate delivery. `CAUSES` contains all that the
+            guarantees allow. None counts duplicates without failing.
+        slack_ms: How far the queue's clock may have jumped ahead.
     """
     operations = sorted(history, key=lambda operation: operation.invoked_us)
     messages = _produced(operations)
@@ -150,11 +163,13 @@ def _produced(operations: list[Operation]) -> dict[Any, _Message]:
             elif _says(operation, "retry"):
                 messages[key].produces.append(operation)
             else:
-                raise ValueError(f"body {body!r} was produced twice: the history cannot be judged")
+                raise ValueError(f"cannot check the history: body {body!r} was produced twice")
         if operation.status == "ok" and operation.result is not None:
             ids = operation.result if _is_batch(operation) else [operation.result]
             if len(ids) != len(bodies):
-                raise ValueError(f"{len(bodies)} bodies, {len(ids)} ids: {operation}")
+                raise ValueError(
+                    f"produced {len(bodies)} bodies but received {len(ids)} IDs: {operation}"
+                )
             for body, message_id in zip(bodies, ids, strict=True):
                 messages[operation.key, freeze(body)].ids.add(message_id)
     return messages
@@ -172,7 +187,9 @@ def _delivered(
             )
         if message.produce.status == "fail":
             window = (message.produce, operation)
-            return Verdict(False, f"{delivery['id']} was refused and yet delivered", window)
+            return Verdict(
+                False, f"{delivery['id']} was delivered although its produce failed", window
+            )
         if operation.completed_us is not None and (
             message.produces[0].invoked_us > operation.completed_us
         ):
@@ -183,7 +200,7 @@ def _delivered(
         owner = by_id.setdefault(delivery["id"], message)
         if owner is not message:
             window = (owner.produce, message.produce, operation)
-            return Verdict(False, f"id {delivery['id']} names two messages", window)
+            return Verdict(False, f"ID {delivery['id']} belongs to two messages", window)
     return None
 
 
@@ -194,11 +211,13 @@ def _judge(
     window: tuple[Operation, ...]
     if one_id and len(message.ids) > 1 and not message.may_be_twice:
         window = (*message.produces, *message.seen())
-        return Verdict(False, f"one message under several ids {sorted(message.ids)}", window)
+        return Verdict(False, f"one message has several IDs: {sorted(message.ids)}", window)
     acked = any(ack.status != "fail" for ack in message.acks)
     if produce.status == "ok" and not acked and stored is not None and not message.ids & stored:
         window = (produce, *message.seen())
-        return Verdict(False, f"stored, never acked, and lost: {sorted(message.ids)}", window)
+        return Verdict(
+            False, f"message was stored and never acked, but is lost: {sorted(message.ids)}", window
+        )
     done = [ack for ack in message.acks if ack.status == "ok" and ack.completed_us is not None]
     for named in message.ids:
         acks = [ack for ack in done if named in _many(ack.argument)]
@@ -225,7 +244,7 @@ def _judge(
 def _explain(
     message: _Message, causes: Set[str] | None, slack_ms: float, explained: Counter[str]
 ) -> Verdict | None:
-    """Adds the causes of its second, third … deliveries to `explained`."""
+    """Count the causes of a message's duplicates, and fail on one that is not acceptable."""
     ids = sorted(message.ids)
     for named in ids:
         deliveries = [delivery for delivery in message.deliveries if delivery.id == named]
@@ -246,7 +265,7 @@ def _explain(
         why = TWICE if message.may_be_twice else UNEXPLAINED
         explained[why] += delivered - 1
         if causes is not None and why not in causes:
-            reason = f"delivered under {delivered} ids ({why}): {ids}"
+            reason = f"message was delivered under {delivered} IDs ({why}): {ids}"
             return Verdict(False, reason, (*message.produces, *message.seen()))
     return None
 
@@ -256,7 +275,7 @@ def _of(settling: list[Operation], named: str) -> list[Operation]:
 
 
 def _overlapping(message: _Message) -> Verdict | None:
-    """Two deliveries, neither of which can have come after the other's lease: two consumers."""
+    """Fail if two deliveries of a message have leases that certainly overlapped."""
     deliveries = sorted(message.seen(), key=lambda operation: operation.completed_us or 0)
     for first, second in pairwise(deliveries):
         returned = any(
@@ -270,10 +289,11 @@ def _overlapping(message: _Message) -> Verdict | None:
 
 
 def fifo(history: History | Iterable[Operation]) -> Verdict:
-    """One producer's messages first reach one consumer in the order they were produced.
+    """Check that each producer's messages are first delivered in the order they were produced.
 
-    Only for histories without faults and redeliveries, with a single consumer per queue. A produce
-    that completed before the next was invoked is ordered before it; a batch is ordered inside.
+    This applies only to histories with one consumer per queue and without faults or redeliveries. A
+    produce is ordered before another if it completed before the other was invoked. Messages within
+    a batch are ordered by position.
     """
     operations = sorted(history, key=lambda operation: operation.invoked_us)
     order: dict[tuple[str, str], list[Any]] = {}
@@ -301,7 +321,7 @@ def fifo(history: History | Iterable[Operation]) -> Verdict:
             producer, number, produce = place[key]
             last, earlier = reached.get(producer, (-1, produce))
             if number < last:
-                reason = f"{delivery['id']} of {producer[1]} came after a later message"
+                reason = f"{delivery['id']} from {producer[1]} was delivered after a later message"
                 return Verdict(False, reason, (produce, earlier, operation))
             reached[producer] = (number, operation)
     return Verdict(True, "", (), {"ordered": len(met)})

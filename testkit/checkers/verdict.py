@@ -1,4 +1,4 @@
-"""What a checker says: valid, invalid with the operations that show it, or gave up."""
+"""The result type that all checkers return."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ from testkit.history import Operation
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """`valid` is None if the search was bounded before it found out.
+    """The result of checking a history.
 
-    `window`: the operations that show the violation, in order of invocation.
-    `counts`: what a checker counted on its way (duplicates, configurations …).
+    Attributes:
+        valid: Whether the history is valid, or None if the checker reached its search limit.
+        reason: A description of the violation.
+        window: The operations that demonstrate the violation, in order of invocation.
+        counts: Statistics, such as the number of duplicates or of searched configurations.
     """
 
     valid: bool | None
@@ -22,7 +25,7 @@ class Verdict:
     counts: Mapping[str, int] = field(default_factory=dict)
 
     def require(self) -> Verdict:
-        """Itself if valid; AssertionError with the evidence otherwise (also after giving up)."""
+        """Return this verdict if it is valid, and otherwise raise AssertionError with details."""
         if self.valid is not True:
             raise AssertionError(str(self))
         return self

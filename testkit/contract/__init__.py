@@ -1,8 +1,10 @@
-"""The common contract of the four services, checked from outside on their real main.py.
+"""Black-box checks of the behavior that all four services share.
 
-In a service's tests/test_contract.py:
+The checks run against real processes, started from the service's main.py. Each service runs them in
+its tests/test_contract.py.
 
-    SERVICE = contract.Service(name="cache", folder=FOLDER, flags=flags, post=("/write", {...}), …)
+Example:
+    SERVICE = contract.Service(name="cache", directory=SERVICE_DIR, flags=flags, ...)
 
     @pytest.fixture(scope="module")
     def target(tmp_path_factory):
@@ -10,10 +12,12 @@ In a service's tests/test_contract.py:
             yield target
 
     @pytest.mark.parametrize("check", contract.CHECKS, ids=contract.name)
-    async def test_the_common_contract(check, target): await check(target)
+    async def test_contract(check, target):
+        await check(target)
 
     @pytest.mark.parametrize("check", contract.STARTUP, ids=contract.name)
-    async def test_start_and_stop(check, tmp_path): await check(SERVICE, tmp_path)
+    async def test_startup_and_shutdown(check, tmp_path):
+        await check(SERVICE, tmp_path)
 """
 
 from collections.abc import Callable
@@ -27,7 +31,7 @@ STARTUP: Final = (*startup.CHECKS, *peers.STARTUP)
 
 
 def name(check: Callable[..., Any]) -> str:
-    """A test id: the check's name."""
+    """Return the name of a check, for use as its pytest ID."""
     return check.__name__
 
 

@@ -1,7 +1,7 @@
-"""Requests drawn from the service's own /openapi.json, then spoilt: never a 5xx, always JSON.
+"""A contract check that sends random requests generated from the service's OpenAPI document.
 
-`FUZZ` (requests, default 150) and `FUZZ_SEED` (default 0) choose size and luck; a failure prints
-the request that did it.
+`FUZZ` sets the number of requests (default: 150), and `FUZZ_SEED` sets the seed (default: 0). A
+failure shows the request that caused it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ _STREAMS: Final = re.compile("event|watch|stream|peer|link")
 
 
 class _Drawer:
-    """Random values after a schema; `spoil` is the chance that a value is something else."""
+    """A generator of random values for a JSON schema.
+
+    With probability `invalid_rate`, a value is replaced by an edge case that ignores the schema.
+    """
 
     def __init__(self, rng: Random, document: dict[str, Any], spoil: float) -> None:
         self._rng = rng
@@ -78,6 +81,10 @@ class _Drawer:
 
 
 async def fuzzed_requests_never_break_a_node(target: Target) -> None:
+    """Check that random requests crash no node and that every error has a JSON body.
+
+    The only acceptable 5xx statuses are 503 and 507.
+    """
     reply = await target.request("GET", "/openapi.json")
     document = reply.json
     rng = Random(os.environ.get("FUZZ_SEED", "0"))
@@ -95,7 +102,7 @@ async def fuzzed_requests_never_break_a_node(target: Target) -> None:
         where, body = _request(rng, drawer, path, operation)
         await _send(target, verb, where, body)
     for node in target.cluster.nodes:
-        assert node.running, f"{node.name} died"
+        assert node.running, f"{node.name} crashed"
     await target.find_writer()
 
 
@@ -105,7 +112,7 @@ def _request(
     query = []
     for parameter in operation.get("parameters", ()):
         value = drawer.draw(parameter.get("schema") or {})
-        # Long waits would only slow the fuzzing down.
+        # Long waits would only slow down the fuzzer.
         value = 0 if parameter["name"] == "wait_ms" else value
         text = value if isinstance(value, str) else json.dumps(value)
         text = quote(text.encode("utf-8", "surrogatepass"), safe="")

@@ -1,4 +1,4 @@
-"""The links between nodes: garbage does no harm, strangers stay out."""
+"""Contract checks for the connections between nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def _link_url(target: Target, index: int) -> str:
 
 
 async def _drain(socket: ClientWebSocketResponse) -> None:
-    """Read until the node closes or falls silent."""
+    """Read messages until the node closes the connection or stops sending."""
     try:
         while True:
             message = await socket.receive(timeout=0.3)
@@ -32,10 +32,11 @@ async def _drain(socket: ClientWebSocketResponse) -> None:
 
 
 async def garbage_on_the_peer_link_does_no_harm(target: Target) -> None:
+    """Check that malformed frames on a peer connection neither crash nor block a node."""
     if target.service.link_path is None:
         return
     rng = Random(1)
-    nested = b"\x91" * 100_000  # msgpack: an array in an array in an array …
+    nested = b"\x91" * 100_000  # Deeply nested MessagePack arrays.
     frames: tuple[bytes | str, ...] = (
         *("", "hello", "{}", b"", b"\xc1", nested, b"\x81" * 100_000, b"\xdd\xff\xff\xff\xff"),
         *(rng.randbytes(size) for size in (1, 100, 100_000)),
@@ -49,7 +50,7 @@ async def garbage_on_the_peer_link_does_no_harm(target: Target) -> None:
                 try:
                     socket = await session.ws_connect(url, ssl=tls)
                 except ClientError:
-                    continue  # refused outright, which is as good
+                    continue  # Rejecting the connection is acceptable too.
                 async with socket:
                     if isinstance(frame, str):
                         await socket.send_str(frame)
@@ -57,14 +58,17 @@ async def garbage_on_the_peer_link_does_no_harm(target: Target) -> None:
                         await socket.send_bytes(frame)
                     await _drain(socket)
             node = target.cluster.nodes[index]
-            assert node.running, f"{node.name} died of garbage\n{node.output()[-2000:]}"
+            assert node.running, (
+                f"{node.name} crashed on a malformed frame\n{node.output()[-2000:]}"
+            )
     await target.find_writer()
 
 
 async def strangers_stay_out_of_a_guarded_cluster(service: Service, root: Path) -> None:
-    """With CLUSTER_SECRET the cluster works, a stranger's link is refused, no log shows it.
+    """Check that a cluster with CLUSTER_SECRET rejects unauthenticated peers.
 
-    A service whose peers show certificates instead refuses a link without one just the same.
+    The cluster must work normally, and the secret must not appear in any log. A service that
+    authenticates peers by certificate must likewise reject a connection without one.
     """
     if service.link_path is None:
         return

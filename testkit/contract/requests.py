@@ -1,4 +1,4 @@
-"""What a client may send, and must be told about it: 4xx with the reason, never 500."""
+"""Contract checks for unusual and invalid requests, which must never cause a 500 response."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ DEEP: Final = 100_000
 
 
 def _error(reply: Reply, status: int) -> dict[str, Any]:
-    """The JSON error body; every error has one, with a sentence in `error`."""
+    """Assert that `reply` is a JSON error response with `status`, and return its body."""
     assert reply.status == status, f"expected {status}: {reply}"
     assert reply.headers.get("content-type") == "application/json; charset=utf-8", reply
     body = reply.json
@@ -29,12 +29,14 @@ def _valid(target: Target, **changes: Any) -> dict[str, Any]:
 
 
 async def invalid_json_is_400(target: Target) -> None:
+    """Check that a body that is not valid JSON is rejected with "Invalid JSON"."""
     valid = json.dumps(_valid(target)).encode()
     first = target.service.strings[0].encode()
     for text in (
         *(b"", b"{", b"not json", b"\xff\xfe\x00", b"{'a':1}", b'{"a":1,}'),
         *(valid + b"}", valid[:-1], valid + valid),
-        # Wrong in two ways: that it is no JSON comes first, as one who debugs it needs to know.
+        # These bodies are also invalid against the schema, but the syntax error must be reported
+        # first.
         *(b'{"%s":1' % ODD_NAME.encode(), b'{"%s":5,' % first),
     ):
         body = _error(await target.post(text), 400)
@@ -42,35 +44,40 @@ async def invalid_json_is_400(target: Target) -> None:
 
 
 async def a_body_that_is_no_object_is_400(target: Target) -> None:
+    """Check that a JSON body that is not an object is rejected."""
     for text in (b"[]", b'"text"', b"1", b"null", b"true"):
         _error(await target.post(text), 400)
 
 
 async def a_missing_field_is_400_and_named(target: Target) -> None:
+    """Check that the error for a missing field names the field."""
     for name in target.service.required:
         body = _valid(target)
         del body[name]
         reply = await target.post(json.dumps(body).encode())
         _error(reply, 400)
-        assert name in reply.text, f"the answer does not name {name!r}: {reply}"
+        assert name in reply.text, f"the response does not mention {name!r}: {reply}"
 
 
 async def an_unknown_field_is_400_and_named(target: Target) -> None:
+    """Check that the error for an unknown field names the field."""
     reply = await target.post(json.dumps(_valid(target, **{ODD_NAME: 1})).encode())
     _error(reply, 400)
     assert ODD_NAME in reply.text, reply
 
 
 async def an_ill_typed_field_is_400_and_named(target: Target) -> None:
+    """Check that the error for a value of the wrong type names the field."""
     wrong: tuple[Any, ...] = (12345, None, True, [], {}, ["x"])
     for name in target.service.strings:
         for value in wrong:
             reply = await target.post(json.dumps(_valid(target, **{name: value})).encode())
             _error(reply, 400)
-            assert name in reply.text, f"the answer does not name {name!r}: {reply}"
+            assert name in reply.text, f"the response does not mention {name!r}: {reply}"
 
 
 async def a_name_over_256_bytes_is_400(target: Target) -> None:
+    """Check that the length limit for names counts bytes, not characters."""
     for name in target.service.strings[:1]:
         for value in ("x" * 257, "é" * 129):
             reply = await target.post(json.dumps(_valid(target, **{name: value})).encode())
@@ -79,6 +86,7 @@ async def a_name_over_256_bytes_is_400(target: Target) -> None:
 
 
 async def json_is_read_whatever_the_content_type(target: Target) -> None:
+    """Check that the body is parsed as JSON regardless of its Content-Type."""
     body = json.dumps(_valid(target)).encode()
     for kind in ("application/x-www-form-urlencoded", "text/plain", "application/xml", ""):
         reply = await target.post(body, {"Content-Type": kind})
@@ -86,6 +94,7 @@ async def json_is_read_whatever_the_content_type(target: Target) -> None:
 
 
 async def deep_nesting_nan_and_huge_numbers_are_400(target: Target) -> None:
+    """Check that deeply nested values and invalid or oversized numbers are rejected."""
     field = target.service.required[-1].encode()
     for text in (
         b"[" * DEEP,
@@ -102,6 +111,7 @@ async def deep_nesting_nan_and_huge_numbers_are_400(target: Target) -> None:
 
 
 async def odd_text_is_never_a_500(target: Target) -> None:
+    """Check that unusual characters in a field or a path cause no server error."""
     field = target.service.strings[0]
     for value in ("\ud800", "\x00", "a\r\nb", "../..", "\u202e", "", " ", "💥" * 10):
         reply = await target.post(json.dumps(_valid(target, **{field: value})).encode())
@@ -112,11 +122,13 @@ async def odd_text_is_never_a_500(target: Target) -> None:
 
 
 async def duplicate_query_keys_are_400(target: Target) -> None:
+    """Check that a repeated query parameter is rejected."""
     for path in ("/status?a=1&a=2", "/metrics?format=json&format=prometheus"):
         _error(await target.request("GET", path), 400)
 
 
 async def a_body_over_the_limit_is_413(target: Target) -> None:
+    """Check that the body size limit applies with Content-Length and with chunked encoding."""
     body = json.dumps(_valid(target)).encode()[:-1]
     body += b" " * (target.service.max_body_bytes + 1 - len(body)) + b"}"
     _error(await target.post(body), 413)
@@ -132,6 +144,7 @@ async def a_body_over_the_limit_is_413(target: Target) -> None:
 
 
 async def a_packed_body_is_bounded_by_what_it_unpacks_to(target: Target) -> None:
+    """Check that a gzip bomb and an invalid gzip body are rejected."""
     bomb = gzip.compress(b" " * (16 * target.service.max_body_bytes))
     reply = await target.post(bomb, {"Content-Encoding": "gzip"})
     assert reply.status in (400, 413, 415), reply
@@ -140,7 +153,7 @@ async def a_packed_body_is_bounded_by_what_it_unpacks_to(target: Target) -> None
 
 
 async def old_and_hasty_clients_are_served(target: Target) -> None:
-    """HTTP/1.0 without keep-alive, two requests in one packet, Expect: 100-continue."""
+    """Check HTTP/1.0 without keep-alive, pipelined requests and an unknown Expect header."""
     own = {"Host": "127.0.0.1", **target.service.headers}
     head = "".join(f"{name}: {value}\r\n" for name, value in own.items())
     async with target.client() as client:
@@ -156,11 +169,13 @@ async def old_and_hasty_clients_are_served(target: Target) -> None:
 
 
 async def an_unknown_path_is_404(target: Target) -> None:
+    """Check that an unknown path returns a JSON 404 for every method."""
     for method in ("GET", "POST", "DELETE"):
         _error(await target.request(method, "/no/such/path", body=b"{}"), 404)
 
 
 async def a_wrong_verb_is_405_with_allow(target: Target) -> None:
+    """Check that an unsupported method returns 405 with an Allow header."""
     reply = await target.request("DELETE", target.service.post[0])
     _error(reply, 405)
     assert "POST" in reply.headers.get("allow", ""), reply
@@ -170,6 +185,7 @@ async def a_wrong_verb_is_405_with_allow(target: Target) -> None:
 
 
 async def a_foreign_origin_may_not_change_anything(target: Target) -> None:
+    """Check that a write is accepted only from the node's own origin."""
     body = json.dumps(_valid(target)).encode()
     port = target.origin.rpartition(":")[2]
     for origin in (
@@ -179,7 +195,7 @@ async def a_foreign_origin_may_not_change_anything(target: Target) -> None:
         "http://127.0.0.1:1",
     ):
         _error(await target.post(body, {"Origin": origin}), 403)
-        # The Host header is no evidence: DNS rebinding makes it whatever the attacker likes.
+        # A matching Host header proves nothing, because DNS rebinding lets an attacker choose it.
         host = origin.removeprefix("http://")
         reply = await target.post(body, {"Origin": origin, "Host": host, "X-Forwarded-Host": host})
         _error(reply, 403)
@@ -187,11 +203,12 @@ async def a_foreign_origin_may_not_change_anything(target: Target) -> None:
         writer = target.writer
         own = await target.post(body, {"Origin": target.origin})
         if target.writer == writer:
-            break  # else it was asked elsewhere, where the former writer's origin is a foreign one
+            break  # Retry if the writer changed, because the new one has a different origin.
     assert 200 <= own.status < 300, own
 
 
 async def what_needs_authorization_says_401_without(target: Target) -> None:
+    """Check that all but the public paths require a token, if the service uses tokens."""
     if not target.service.headers:
         return
     path, body = target.service.post
@@ -234,6 +251,7 @@ RAW: Final = (
 
 
 async def malformed_http_does_not_kill_the_node(target: Target) -> None:
+    """Check that malformed HTTP gets a JSON error or no response, and the node survives."""
     for data in RAW:
         async with target.client() as client:
             outcome = await client.raw(data, timeout_s=0.5)
@@ -241,8 +259,8 @@ async def malformed_http_does_not_kill_the_node(target: Target) -> None:
             assert outcome.status < 500 or outcome.status in (501, 505), (data[:60], outcome)
             if outcome.status >= 400 and outcome.body:
                 kind = outcome.headers.get("content-type", "")
-                assert "json" in kind, f"an error that is no JSON for {data[:60]!r}: {outcome}"
-        assert target.cluster.nodes[target.writer].running, f"the node died of {data[:60]!r}"
+                assert "json" in kind, f"the error for {data[:60]!r} is not JSON: {outcome}"
+        assert target.cluster.nodes[target.writer].running, f"the node crashed on {data[:60]!r}"
     alive = await target.request("GET", "/healthz")
     assert alive.status == 200, alive
 

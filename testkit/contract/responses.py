@@ -1,4 +1,4 @@
-"""What every node answers: health, metrics, the API's description, events, the page, headers."""
+"""Contract checks for the standard endpoints and response headers of every node."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ async def _json(target: Target, path: str) -> Any:
 
 
 async def every_node_is_alive_and_ready(target: Target) -> None:
+    """Check that /healthz and /readyz return a JSON object on every node."""
     for index in range(target.service.size):
         for path in ("/healthz", "/readyz"):
             async with target.cluster.client(index) as client:
@@ -34,6 +35,7 @@ async def every_node_is_alive_and_ready(target: Target) -> None:
 
 
 async def every_node_has_a_status(target: Target) -> None:
+    """Check that /status returns a non-empty JSON object on every node."""
     for index in range(target.service.size):
         async with target.cluster.client(index) as client:
             reply = await client.get("/status")
@@ -44,6 +46,7 @@ async def every_node_has_a_status(target: Target) -> None:
 
 
 async def metrics_are_json_by_default(target: Target) -> None:
+    """Check that /metrics returns JSON unless another format is requested."""
     body = await _json(target, "/metrics")
     assert isinstance(body, dict)
     assert any(isinstance(value, int | float) for value in body.values()), body
@@ -51,6 +54,7 @@ async def metrics_are_json_by_default(target: Target) -> None:
 
 
 async def metrics_are_prometheus_text_when_asked(target: Target) -> None:
+    """Check that a query parameter or an Accept header selects the Prometheus text format."""
     ways: tuple[tuple[str, dict[str, str]], ...] = (
         ("/metrics?format=prometheus", {}),
         ("/metrics", {"Accept": "text/plain"}),
@@ -64,24 +68,27 @@ async def metrics_are_prometheus_text_when_asked(target: Target) -> None:
         lines = [line for line in reply.text.splitlines() if line]
         assert any(line.startswith("# TYPE ") for line in lines), reply
         for line in lines:
-            assert line.startswith("#") or _SAMPLE.match(line), f"no sample: {line!r}"
+            assert line.startswith("#") or _SAMPLE.match(line), f"not a valid sample: {line!r}"
 
 
 async def the_page_is_html_and_needs_nobody_else(target: Target) -> None:
+    """Check that the dashboard is an HTML page that loads no external resources."""
     reply = await target.request("GET", "/")
     assert reply.status == 200, reply
     assert "text/html" in reply.headers.get("content-type", ""), reply
-    assert "<html" in reply.text.lower(), "no page"
-    assert not _EXTERNAL.search(reply.text), "the page loads something from elsewhere"
+    assert "<html" in reply.text.lower(), "the response is not an HTML page"
+    assert not _EXTERNAL.search(reply.text), "the dashboard loads an external resource"
 
 
 async def events_are_a_server_sent_stream(target: Target) -> None:
+    """Check that /events is a server-sent event stream."""
     async with target.stream("/events") as (status, headers):
         assert status == 200
         assert "text/event-stream" in headers.get("content-type", ""), headers
 
 
 async def every_documented_path_is_there(target: Target) -> None:
+    """Check that the OpenAPI document covers the standard paths and that its paths exist."""
     document = await _json(target, "/openapi.json")
     assert str(document.get("openapi", "")).startswith("3."), document
     assert document["info"]["title"]
@@ -90,11 +97,11 @@ async def every_documented_path_is_there(target: Target) -> None:
     own = target.service.post[0], target.service.get.partition("?")[0]
     for path in (*own, "/status", "/healthz", "/readyz", "/metrics", "/events"):
         assert path in paths or any(_matches(known, path) for known in paths), (
-            f"{path} undocumented"
+            f"{path} is missing from the OpenAPI document"
         )
     for path, verbs in paths.items():
         for verb, operation in verbs.items():
-            assert operation.get("responses"), f"{verb} {path} documents no answer"
+            assert operation.get("responses"), f"{verb} {path} has no documented response"
             if path not in target.service.skip and not path.startswith("/admin"):
                 await _is_routed(target, verb.upper(), path)
 
@@ -107,22 +114,23 @@ async def _is_routed(target: Target, verb: str, path: str) -> None:
     where = re.sub(r"\{\w+\}", "contract-probe", path.replace("{file}", "page.css"))
     if verb == "GET" and ("event" in where or "watch" in where or "stream" in where):
         async with target.stream(where) as (status, _):
-            assert status not in (404, 405), f"{verb} {path} is documented and answers {status}"
+            assert status not in (404, 405), f"{verb} {path} is documented but returns {status}"
         return
-    # A body that no schema allows, so that nothing changes.
+    # Send a body that no schema allows, so that the request changes nothing.
     body = None if verb in ("GET", "HEAD") else b'{"no_such_field_x":1}'
     reply = await target.request(verb, where, body=body)
     routed = reply.status not in (404, 405) or _is_about_a_thing(reply)
-    assert routed, f"{verb} {path} is documented and answers {reply}"
+    assert routed, f"{verb} {path} is documented but returns {reply}"
     assert reply.status < 500 or reply.status == 503, f"{verb} {path}: {reply}"
 
 
 def _is_about_a_thing(reply: Reply) -> bool:
-    """404 for a key or queue that does not exist is another sentence than for a path."""
+    """Return whether a 404 refers to a missing key or queue rather than an unknown path."""
     return reply.status == 404 and reply.json.get("error") != "Not found"
 
 
 async def errors_are_problem_json_when_asked(target: Target) -> None:
+    """Check that errors use application/problem+json if the client accepts it."""
     headers = {"Accept": "application/problem+json"}
     for reply, status in (
         (await target.post(b"{", headers), 400),
@@ -138,6 +146,7 @@ async def errors_are_problem_json_when_asked(target: Target) -> None:
 
 
 async def a_request_id_is_echoed_or_made(target: Target) -> None:
+    """Check that responses echo the client's X-Request-Id or carry a unique generated one."""
     body = json.dumps(dict(target.service.post[1])).encode()
     for method, path, data in (
         ("GET", "/status", None),
@@ -154,10 +163,11 @@ async def a_request_id_is_echoed_or_made(target: Target) -> None:
         assert all(made), f"{method} {path}: no X-Request-Id"
         assert made[0] != made[1], f"{method} {path}: {made}"
     hostile = await target.request("GET", "/status", headers={"X-Request-Id": "x" * 5000})
-    assert len(hostile.headers.get("x-request-id", "")) < 1000, "an id of any length is kept"
+    assert len(hostile.headers.get("x-request-id", "")) < 1000, "an oversized ID was echoed"
 
 
 async def answers_keep_the_connection_and_hide_the_version(target: Target) -> None:
+    """Check that connections stay open and that the Server header reveals no software."""
     async with target.client() as client:
         for _ in range(3):
             reply = await client.get("/status")
@@ -169,6 +179,7 @@ async def answers_keep_the_connection_and_hide_the_version(target: Target) -> No
 
 
 async def the_post_and_the_get_work(target: Target) -> None:
+    """Check that the service's example POST and GET requests succeed."""
     await target.find_writer()
     reply = await target.request("GET", target.service.get)
     assert 200 <= reply.status < 300, reply

@@ -1,4 +1,4 @@
-"""What the contract's checks must know about a service, and a ready cluster of it to check."""
+"""The description of a service for the contract checks, and a running cluster to check."""
 
 from __future__ import annotations
 
@@ -15,24 +15,35 @@ from urllib.parse import urlsplit
 from testkit.cluster import Cluster, HttpClient, NodeView, Outcome, Reply
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
-ELSEWHERE: Final = (307, 421, 503)  # not here, not now: ask another node
+ELSEWHERE: Final = (307, 421, 503)  # Another node, or a later attempt, may succeed.
 DEADLINE_S: Final = 20.0 * TIMEOUT_SCALE
 
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """One service, as the checks see it.
+    """What the contract checks need to know about a service.
 
-    folder, main: the service's folder and its main.py inside (`src/main.py` for the lock manager).
-    flags: a node's command line after `main.py`; must use `view.data_dir`.
-    post: path and body of a POST that succeeds (2xx) again and again on the right node.
-    required: fields of that body that must be there; strings: those that must be strings.
-    get: a GET path that succeeds after that POST.
-    headers: sent with every request (authorization); public: paths that need none.
-    skip: documented paths that must not be called at random (they reconfigure the cluster).
-    peers_flag: the flag whose list must name the node itself (None where it names the others).
-    file_flag: a flag that takes the path of a file which must be readable.
-    link_path: where peers dial their WebSocket, on the last channel (None: not of that kind).
+    Attributes:
+        name: Short name of the service.
+        directory: Root directory of the service.
+        flags: Returns the arguments that follow main.py. They must use `view.data_dir`.
+        post: Path and body of a POST request that succeeds repeatedly on the right node.
+        required: The required fields of that body.
+        strings: The fields of that body that must be strings.
+        get: Path of a GET request that succeeds after the POST.
+        main: Path of main.py, relative to `directory`.
+        size: Number of nodes.
+        channels: Names of the ports that each node listens on.
+        scheme: "http" or "https".
+        env: Extra environment variables for the nodes.
+        headers: Authorization headers to send with every request.
+        public: Paths that need no authorization.
+        skip: Documented paths that checks must not call, because they reconfigure the cluster.
+        max_body_bytes: The limit on the size of a request body.
+        peers_flag: The flag with a peer list that must include the node itself, or None if the list
+            contains only the other nodes.
+        file_flag: A flag that takes the path of a readable file.
+        link_path: Path of the peer WebSocket on the last channel, or None if there is none.
     """
 
     name: str
@@ -56,11 +67,11 @@ class Service:
     link_path: str | None = "/peer/link"
 
     def command(self, view: NodeView) -> list[str]:
-        """The whole command line of a node."""
+        """Return the full command line of a node."""
         return [sys.executable, str(self.folder / self.main), *self.flags(view)]
 
     def cluster(self, root: Path) -> Cluster:
-        """A cluster in `root`, which is also the nodes' working directory."""
+        """Create a cluster in `root`, which is also the nodes' working directory."""
         return Cluster(
             self.command,
             self.size,
@@ -74,7 +85,7 @@ class Service:
 
 
 class Target:
-    """A ready cluster, and the node of it that takes the service's POST."""
+    """A running cluster under test. `writer` is the index of the node that accepts writes."""
 
     def __init__(self, service: Service, cluster: Cluster) -> None:
         self.service = service
@@ -82,7 +93,7 @@ class Target:
         self.writer = 0
 
     async def find_writer(self) -> Reply:
-        """Try the valid POST on every node until one takes it; its answer."""
+        """Send the example POST to each node until one accepts it, and return the response."""
         path, body = self.service.post
         deadline = time.monotonic() + DEADLINE_S
         last: Outcome | None = None
@@ -94,7 +105,7 @@ class Target:
                     self.writer = index
                     return last
             await asyncio.sleep(0.05)
-        raise AssertionError(f"no node takes POST {path} {body}: last {last}")
+        raise AssertionError(f"no node accepted POST {path} {body}; last outcome: {last}")
 
     async def request(
         self,
@@ -105,7 +116,7 @@ class Target:
         headers: Mapping[str, str] | None = None,
         authorized: bool = True,
     ) -> Reply:
-        """One request to the writer; asks again elsewhere when leadership moved meanwhile."""
+        """Send a request to the writer, and retry on the new writer if leadership has moved."""
         deadline = time.monotonic() + DEADLINE_S
         while True:
             async with self.client(authorized=authorized) as client:
@@ -116,23 +127,23 @@ class Target:
             await self.find_writer()
 
     async def post(self, body: bytes, headers: Mapping[str, str] | None = None) -> Reply:
-        """The service's POST with another body."""
+        """Send `body` to the path of the service's example POST."""
         return await self.request("POST", self.service.post[0], body=body, headers=headers)
 
     def client(self, *, authorized: bool = True) -> HttpClient:
-        """A client of the writer."""
+        """Return a new client for the writer."""
         if authorized:
             return self.cluster.client(self.writer)
         return HttpClient.from_url(self.cluster.url(self.writer), tls=self.cluster.tls)
 
     @property
     def origin(self) -> str:
-        """The writer's own origin, as a browser would send it."""
+        """The writer's origin, as a browser would send it."""
         return self.cluster.url(self.writer)
 
     @asynccontextmanager
     async def stream(self, path: str) -> AsyncIterator[tuple[int, dict[str, str]]]:
-        """GET a stream that never ends: its status and headers; closed on leaving."""
+        """Open an endless GET stream, yield its status and headers, and close it on exit."""
         parts = urlsplit(self.cluster.url(self.writer))
         reader, writer = await asyncio.open_connection(
             parts.hostname, parts.port, ssl=self.cluster.tls
@@ -154,7 +165,7 @@ class Target:
 
 @contextmanager
 def running(service: Service, root: Path) -> Iterator[Target]:
-    """A ready cluster for a module-scoped fixture (no event loop is kept open)."""
+    """Run a cluster for a module-scoped fixture, without keeping an event loop open."""
     cluster = service.cluster(root)
     cluster.prepare()
     target = Target(service, cluster)

@@ -1,4 +1,8 @@
-"""Start and stop: mistakes are one line and exit code 2, a stop is clean and quick."""
+"""Contract checks for startup and shutdown.
+
+A configuration error must produce one line on stderr and exit code 2. A shutdown must be clean and
+fast.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ from testkit.cluster.waiting import TIMEOUT_SCALE
 from testkit.contract.service import Service, Target
 
 STOP_S: Final = 5.0
-SLACK_S: Final = 1.0 * TIMEOUT_SCALE  # for the process's own end, on a busy machine
+SLACK_S: Final = 1.0 * TIMEOUT_SCALE  # Time for the process itself to exit on a busy machine.
 REFUSAL_S: Final = 30.0
 
 
@@ -35,15 +39,15 @@ class _Ended:
 
 
 async def _run(service: Service, arguments: Sequence[str], root: Path, *, fork: bool) -> _Ended:
-    """Start a node that should refuse; what it said."""
+    """Start a node that is expected to exit immediately, and return its result."""
     command = [sys.executable, str(service.folder / service.main), *arguments]
     environment = {**os.environ, "CLUSTER_SECRET": "", **service.env}
-    # In a thread: the transport of an asyncio process may outlive the test's loop, and is then
-    # complained of in some later test.
+    # Use a thread instead of an asyncio subprocess, whose transport could outlive this test's event
+    # loop and cause a warning in a later test.
     try:
         return await asyncio.to_thread(_ended, command, root, environment, fork)
     except subprocess.TimeoutExpired:
-        raise AssertionError(f"it did not refuse: {' '.join(command)}") from None
+        raise AssertionError(f"the node did not exit: {' '.join(command)}") from None
 
 
 def _ended(command: list[str], root: Path, environment: Mapping[str, str], fork: bool) -> _Ended:
@@ -62,7 +66,7 @@ def _ended(command: list[str], root: Path, environment: Mapping[str, str], fork:
 
 
 def _tree(root: Path) -> dict[str, str]:
-    """Every file under `root` and a digest of it."""
+    """Return a digest for every path under `root`."""
     return {
         str(path.relative_to(root)): hashlib.sha256(path.read_bytes()).hexdigest()
         if path.is_file()
@@ -74,20 +78,23 @@ def _tree(root: Path) -> dict[str, str]:
 async def _refuses(
     service: Service, arguments: Sequence[str], root: Path, *about: str, fork: bool = True
 ) -> None:
-    """Exit code 2, one line on stderr that names what is wrong, nothing written."""
+    """Assert that the node exits with code 2, prints one error line and writes no files.
+
+    The error line must contain each string in `expected`.
+    """
     before = _tree(root)
     ended = await _run(service, arguments, root, fork=fork)
     shown = f"{' '.join(arguments)}\n{ended}"
     assert ended.code == 2, shown
-    assert len(ended.err.strip().splitlines()) == 1, f"not one line on stderr: {shown}"
+    assert len(ended.err.strip().splitlines()) == 1, f"expected exactly one line on stderr: {shown}"
     assert ended.out == "", shown
     for words in about:
-        assert words in ended.err, f"the line does not name {words!r}: {shown}"
-    assert _tree(root) == before, f"something was written: {shown}"
+        assert words in ended.err, f"the error does not mention {words!r}: {shown}"
+    assert _tree(root) == before, f"the node modified files: {shown}"
 
 
 def _prepared(service: Service, root: Path) -> tuple[Cluster, list[str]]:
-    """A cluster that is not started, in a folder of its own, and the flags of its node 0."""
+    """Prepare a cluster in `root` without starting it. Return it and the flags of node 0."""
     root.mkdir(parents=True, exist_ok=True)
     cluster = service.cluster(root)
     cluster.prepare()
@@ -95,7 +102,7 @@ def _prepared(service: Service, root: Path) -> tuple[Cluster, list[str]]:
 
 
 def _with(flags: Sequence[str], flag: str, value: str) -> list[str]:
-    """`flags` with another value of `flag` (`--flag value` or `--flag=value`), or with it added."""
+    """Return `flags` with `flag` set to `value`, replacing its value in either syntax."""
     changed = list(flags)
     for at, text in enumerate(changed):
         if text == flag:
@@ -108,6 +115,7 @@ def _with(flags: Sequence[str], flag: str, value: str) -> list[str]:
 
 
 async def bad_flags_are_refused(service: Service, root: Path) -> None:
+    """Check that unknown flags, missing flags and invalid values stop the node from starting."""
     cluster, flags = _prepared(service, root)
     try:
         bind = cluster.views[0].bind(service.channels[0])
@@ -129,16 +137,18 @@ async def bad_flags_are_refused(service: Service, root: Path) -> None:
 
 
 async def help_explains_every_flag(service: Service, root: Path) -> None:
+    """Check that --help mentions the common flags and every flag that the tests use."""
     ended = await _run(service, ["--help"], root, fork=False)
     assert ended.code == 0, ended
     cluster, flags = _prepared(service, root)
     cluster.close()
     used = {text.partition("=")[0] for text in flags if text.startswith("--")}
     for flag in (*sorted(used), "--log_format", "--log_level", "--max_body_bytes"):
-        assert flag in ended.out, f"--help does not explain {flag}"
+        assert flag in ended.out, f"--help does not mention {flag}"
 
 
 async def a_peer_list_without_the_node_itself_is_refused(service: Service, root: Path) -> None:
+    """Check that the peer list must include the node itself, where the service requires it."""
     if service.peers_flag is None:
         return
     cluster, flags = _prepared(service, root)
@@ -154,12 +164,14 @@ async def a_peer_list_without_the_node_itself_is_refused(service: Service, root:
 
 
 async def a_taken_port_is_refused(service: Service, root: Path) -> None:
+    """Check that the node reports a port that another process is using."""
     cluster, flags = _prepared(service, root)
     try:
         for channel in service.channels:
             host, _, port = cluster.views[0].bind(channel).rpartition(":")
             with socket.socket() as holder:
-                if sys.platform != "win32":  # there it would let the node in as well
+                # On Windows, this would let the node bind the port too.
+                if sys.platform != "win32":
                     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 holder.bind((host, int(port)))
                 holder.listen()
@@ -169,6 +181,7 @@ async def a_taken_port_is_refused(service: Service, root: Path) -> None:
 
 
 async def a_foreign_data_directory_is_refused(service: Service, root: Path) -> None:
+    """Check that a node does not start on a data directory written under another node ID."""
     cluster, flags = _prepared(service, root)
     try:
         node = cluster.nodes[0]
@@ -181,13 +194,14 @@ async def a_foreign_data_directory_is_refused(service: Service, root: Path) -> N
 
 
 async def beyond_loopback_needs_a_secret(service: Service, root: Path) -> None:
+    """Check that a node on a non-loopback address requires a cluster secret and tokens."""
     cluster, flags = _prepared(service, root)
     try:
         for channel in service.channels:
             own = cluster.views[0].bind(channel)
             wide = "0.0.0.0:" + own.rpartition(":")[2]
             await _refuses(service, [text.replace(own, wide) for text in flags], root)
-        if service.scheme == "http":  # the secure store has other secrets
+        if service.scheme == "http":  # The secure store authenticates differently.
             (root / "secret").write_text("x" * 32, "ascii")
             own = cluster.views[0].bind("http")
             flags = [text.replace(own, "0.0.0.0:" + own.rpartition(":")[2]) for text in flags]
@@ -198,19 +212,20 @@ async def beyond_loopback_needs_a_secret(service: Service, root: Path) -> None:
 
 
 async def a_stop_is_clean_and_quick_and_restarts(service: Service, root: Path) -> None:
+    """Check that SIGTERM and SIGINT stop a node quickly and cleanly, and that it restarts."""
     async with service.cluster(root) as cluster:
         target = Target(service, cluster)
         await target.find_writer()
-        async with target.stream("/events") as (status, _):  # an open stream must not hold it up
+        async with target.stream("/events") as (status, _):  # This must not delay the shutdown.
             assert status == 200
             began = time.monotonic()
             codes = await asyncio.gather(*(_stop(node) for node in cluster.nodes))
             took_s = time.monotonic() - began
         assert codes == [0] * service.size, f"exit codes {codes}\n{_logs(cluster)}"
-        assert took_s < STOP_S + SLACK_S, f"the stop took {took_s:.1f} s\n{_logs(cluster)}"
+        assert took_s < STOP_S + SLACK_S, f"shutdown took {took_s:.1f} s\n{_logs(cluster)}"
         await cluster.start_all()
         await target.find_writer()
-        if hasattr(signal, "SIGSTOP"):  # POSIX: Ctrl-C, with its peers gone
+        if hasattr(signal, "SIGSTOP"):  # On POSIX, also test Ctrl-C while the peers are down.
             for node in cluster.nodes[1:]:
                 node.kill()
             os.kill(cluster.nodes[0].pid, signal.SIGINT)
@@ -232,6 +247,7 @@ def _logs(cluster: Cluster) -> str:
 
 
 async def the_folder_runs_alone_from_a_path_with_spaces(service: Service, root: Path) -> None:
+    """Check that a copy of the service directory runs by itself, from a path with spaces."""
     alone = root / "a copy elsewhere" / service.folder.name
     ignored = shutil.ignore_patterns("tests", "bench", "__pycache__", "data", ".*", "*.log")
     shutil.copytree(service.folder, alone, ignore=ignored)
