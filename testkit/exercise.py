@@ -186,12 +186,12 @@ def main(argv: list[str] | None = None) -> int:
     for word in WORDS:
         parser.add_argument(f"--{word}", action="store_true")
     given = parser.parse_intermixed_args(argv)
-    for word in given.words:
+    for word in given.arguments:
         if word not in WORDS and not word.isdecimal():
             raise SystemExit(
                 f"unknown argument {word!r}: expected a number or one of {', '.join(WORDS)}"
             )
-    words = {*given.words, *(name for name, chosen in vars(given).items() if chosen is True)}
+    words = {*given.arguments, *(name for name, chosen in vars(given).items() if chosen is True)}
     exercises = load()
     if "sheet" in words:
         _say(sheet())

@@ -85,7 +85,7 @@ def _addresses(lines: IO[str]) -> dict[str, str]:
         words = line.split()
         if len(words) == 2 and words[0] in BEFORE and words[1].startswith("http"):
             found[words[0]] = words[1]
-        if line.startswith("Ctrl-C"):
+        if line.startswith(("Ctrl-C", "Press Ctrl-C")):
             return found
     raise SystemExit("error: the demo exited early; run ./scripts/demo.sh to see why")
 

@@ -15,7 +15,7 @@ from testkit.sim.loading import ROOT, SERVICES
 from testkit.visualize import options, scenarios
 
 
-def stories() -> dict[str, tuple[Path, scenarios.Scenario]]:
+def load_stories() -> dict[str, tuple[Path, scenarios.Scenario]]:
     """By name: the folder of its runner, and the scenario."""
     files = [ROOT / each / "tests" / "scenarios" / "stories.json" for each in SERVICES.values()]
     return {
@@ -27,7 +27,7 @@ def stories() -> dict[str, tuple[Path, scenarios.Scenario]]:
 
 
 def main(argv: list[str] | None = None) -> int:
-    known = stories()
+    known = load_stories()
     parser = argparse.ArgumentParser(prog="python -m testkit.story", description=__doc__)
     parser.add_argument("name", nargs="?", choices=[*known, "all"], metavar="NAME")
     options.add_arguments(parser)
