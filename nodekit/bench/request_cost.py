@@ -22,8 +22,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-TOP = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(TOP))
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT))
 
 import msgspec  # noqa: E402
 import uvloop  # noqa: E402
@@ -36,7 +36,7 @@ POST = (
     b"POST /write HTTP/1.1\r\nHost: a:1\r\nUser-Agent: bench\r\nAccept: */*\r\n"
     b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%s" % (len(BODY), BODY)
 )
-SPLIT = POST.partition(BODY)
+SPLIT_POST = POST.partition(BODY)
 
 
 class Write(msgspec.Struct):
@@ -47,81 +47,83 @@ class Write(msgspec.Struct):
 _write, _encode = msgspec.json.Decoder(Write), msgspec.json.Encoder().encode
 
 
-async def serve_front(listening: socket.socket) -> None:
+async def serve_nodekit(listener: socket.socket) -> None:
     from nodekit.http.application import Api
     from nodekit.http.json_body import decode
     from nodekit.http.request import Request
     from nodekit.http.routes import Route
     from nodekit.http.server import HttpServer
 
-    def read(call: Request) -> None:
-        call.respond(_encode({"key": call.query()["key"], "value": "Bandung", "hit": True}))
+    def read(request: Request) -> None:
+        request.respond(_encode({"key": request.query()["key"], "value": "Bandung", "hit": True}))
 
-    def write(call: Request) -> None:
-        asked = decode(call.body, _write)
-        call.respond(_encode({"status": "ok", "key": asked.key, "value": asked.value}))
+    def write(request: Request) -> None:
+        body = decode(request.body, _write)
+        request.respond(_encode({"status": "ok", "key": body.key, "value": body.value}))
 
-    counts: Any = SimpleNamespace(requests=0, errors=0)
-    front = HttpServer("bench")
-    await front.listen(listening, None)
-    front.serve(
-        Api("bench", (Route("GET", "/read", read, ""), Route("POST", "/write", write, "")), counts)
+    counters: Any = SimpleNamespace(requests=0, errors=0)
+    server = HttpServer("bench")
+    await server.listen(listener, None)
+    server.serve(
+        Api(
+            "bench", (Route("GET", "/read", read, ""), Route("POST", "/write", write, "")), counters
+        )
     )
 
 
 def application() -> web.Application:
     async def read(request: web.Request) -> web.Response:
-        answer = {"key": request.query["key"], "value": "Bandung", "hit": True}
-        return web.Response(body=_encode(answer), content_type="application/json")
+        payload = {"key": request.query["key"], "value": "Bandung", "hit": True}
+        return web.Response(body=_encode(payload), content_type="application/json")
 
     async def write(request: web.Request) -> web.Response:
-        asked = _write.decode(await request.read())
-        answer = {"status": "ok", "key": asked.key, "value": asked.value}
-        return web.Response(body=_encode(answer), content_type="application/json")
+        body = _write.decode(await request.read())
+        payload = {"status": "ok", "key": body.key, "value": body.value}
+        return web.Response(body=_encode(payload), content_type="application/json")
 
     @web.middleware
-    async def around(request: web.Request, handler: Any) -> web.StreamResponse:
+    async def add_request_id(request: web.Request, handler: Any) -> web.StreamResponse:
         response: web.StreamResponse = await handler(request)
         response.headers["X-Request-Id"] = "1"
         return response
 
-    app = web.Application(middlewares=[around])
+    app = web.Application(middlewares=[add_request_id])
     app.add_routes([web.get("/read", read), web.post("/write", write)])
     return app
 
 
-async def serve_aiohttp(listening: socket.socket) -> None:
+async def serve_aiohttp(listener: socket.socket) -> None:
     runner = web.AppRunner(application(), access_log=None)
     await runner.setup()
-    await web.SockSite(runner, listening).start()
+    await web.SockSite(runner, listener).start()
 
 
-async def serve_constant(listening: socket.socket) -> None:
+async def serve_constant(listener: socket.socket) -> None:
     """Reply with a constant response without parsing. This is the lower bound for any server."""
     body = _encode({"key": "kota", "value": "Bandung", "hit": True})
-    answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
+    response = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
 
     class Constant(asyncio.Protocol):
         def connection_made(self, transport: Any) -> None:
             self.transport = transport
 
         def data_received(self, data: bytes) -> None:
-            if data != SPLIT[0]:
-                self.transport.write(answer)
+            if data != SPLIT_POST[0]:
+                self.transport.write(response)
 
-    await asyncio.get_running_loop().create_server(Constant, sock=listening)
+    await asyncio.get_running_loop().create_server(Constant, sock=listener)
 
 
 SERVERS: dict[str, Callable[[socket.socket], Awaitable[None]]] = {
-    "nodekit": serve_front,
+    "nodekit": serve_nodekit,
     "aiohttp application": serve_aiohttp,
     "constant response": serve_constant,
 }
 
 
-def run_server(name: str, listening: socket.socket) -> None:
+def run_server(name: str, listener: socket.socket) -> None:
     async def forever() -> None:
-        await SERVERS[name](listening)
+        await SERVERS[name](listener)
         await asyncio.Event().wait()
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -135,31 +137,31 @@ def cpu_s(pid: int) -> float:
 
 async def load(port: int, kind: str, seconds: float) -> int:
     """Send requests for `seconds` and return how many completed."""
-    until = time.monotonic() + seconds
-    answered = 0
+    deadline_s = time.monotonic() + seconds
+    completed = 0
 
     async def client(number: int) -> None:
-        nonlocal answered
+        nonlocal completed
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        while time.monotonic() < until:
+        while time.monotonic() < deadline_s:
             if kind == "GET":
-                writer.write(GET % (answered % 10_000))
+                writer.write(GET % (completed % 10_000))
             elif kind == "POST":
                 writer.write(POST)
             else:
-                writer.write(SPLIT[0])
+                writer.write(SPLIT_POST[0])
                 await asyncio.sleep(0)
-                writer.write(SPLIT[1])
+                writer.write(SPLIT_POST[1])
             head = await reader.readuntil(b"\r\n\r\n")
             if not head.startswith(b"HTTP/1.1 200"):
                 raise SystemExit(head.decode() + (await reader.read(1000)).decode())
             length = head.lower().partition(b"content-length: ")[2].partition(b"\r")[0]
             await reader.readexactly(int(length))
-            answered += 1
+            completed += 1
         writer.close()
 
     await asyncio.gather(*(client(n) for n in range(CONNECTIONS)))
-    return answered
+    return completed
 
 
 def main() -> None:
@@ -168,27 +170,27 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     kinds = ("GET", "POST", "POST, split body")
-    took: dict[tuple[str, str], list[float]] = {}
+    samples: dict[tuple[str, str], list[float]] = {}
     context = get_context("fork")
     for _ in range(options.rounds):
         for name in SERVERS:
-            listening = socket.create_server(("127.0.0.1", 0), backlog=1024)
-            listening.setblocking(False)
-            server = context.Process(target=run_server, args=(name, listening), daemon=True)
+            listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
+            listener.setblocking(False)
+            server = context.Process(target=run_server, args=(name, listener), daemon=True)
             server.start()
-            port = listening.getsockname()[1]
+            port = listener.getsockname()[1]
             for kind in kinds:
                 uvloop.run(load(port, kind, 0.2))
                 before_s = cpu_s(server.pid or 0)
-                answered = uvloop.run(load(port, kind, options.seconds))
-                us = (cpu_s(server.pid or 0) - before_s) / answered * 1e6
-                took.setdefault((name, kind), []).append(us)
+                completed = uvloop.run(load(port, kind, options.seconds))
+                us = (cpu_s(server.pid or 0) - before_s) / completed * 1e6
+                samples.setdefault((name, kind), []).append(us)
             server.terminate()
             server.join()
-            listening.close()
+            listener.close()
     print(f"{'Server CPU time per request (µs)':34}" + "".join(f"{kind:>18}" for kind in kinds))
     for name in SERVERS:
-        cells = [f"{statistics.median(took[name, kind]):.1f}" for kind in kinds]
+        cells = [f"{statistics.median(samples[name, kind]):.1f}" for kind in kinds]
         print(f"{name:34}" + "".join(f"{cell:>18}" for cell in cells))
 
 

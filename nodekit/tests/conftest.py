@@ -13,15 +13,15 @@ import pytest
 
 from nodekit.system.process import loop_factory
 
-ON_BOTH = ("test_tls", "test_connections")
+MODULES_ON_BOTH_LOOPS = ("test_tls", "test_connections")
 
 
 def pytest_asyncio_loop_factories(
     item: pytest.Item,
 ) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    quick = loop_factory()
-    if quick is None:
+    uvloop_factory = loop_factory()
+    if uvloop_factory is None:
         return {"asyncio": asyncio.new_event_loop}
-    if item.path.stem in ON_BOTH:
-        return {"uvloop": quick, "asyncio": asyncio.new_event_loop}
-    return {"uvloop": quick}
+    if item.path.stem in MODULES_ON_BOTH_LOOPS:
+        return {"uvloop": uvloop_factory, "asyncio": asyncio.new_event_loop}
+    return {"uvloop": uvloop_factory}

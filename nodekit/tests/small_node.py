@@ -57,14 +57,14 @@ class Said(msgspec.Struct, frozen=True, tag=True, array_like=True):
     word: str
 
 
-class Say(msgspec.Struct, forbid_unknown_fields=True):
+class SayRequest(msgspec.Struct, forbid_unknown_fields=True):
     word: str
 
 
-_say = msgspec.json.Decoder(Say)
+_say_decoder = msgspec.json.Decoder(SayRequest)
 
 
-class Node:
+class SmallNode:
     def __init__(self, config: Config, hub: EventHub, tls: TlsContexts | None) -> None:
         self.requests = self.errors = 0
         self.heard: list[str] = []
@@ -75,13 +75,13 @@ class Node:
             Hello(f"{config.scheme}://{config.addr}"),
             message_type=Said,
             key_of=lambda hello: hello.url,
-            admit=self.refuse,
+            admit=self.admit,
             on_batch=self.on_batch,
             secret=config.cluster_secret,
             client_ssl=tls.client if tls else None,
         )
 
-    def refuse(self, hello: Hello, _: bytes | None) -> str | None:
+    def admit(self, hello: Hello, _: bytes | None) -> str | None:
         return None if hello.url in self.config.peers else f"{hello.url} is not listed in --peers"
 
     def on_batch(self, link: Link[str, Hello, Said], messages: Sequence[Said]) -> None:
@@ -93,7 +93,7 @@ class Node:
         return {"id": self.config.node_id, "heard": self.heard, "missing": self.links.missing}
 
     def not_ready_reason(self) -> str | None:
-        missing = [f"{url} ({why})" for url, why in self.links.missing.items()]
+        missing = [f"{url} ({reason})" for url, reason in self.links.missing.items()]
         return f"Missing: {', '.join(missing)}" if missing else None
 
     def metrics_json(self) -> dict[str, object]:
@@ -103,13 +103,13 @@ class Node:
         return format_prometheus("small", self.metrics_json(), labels={})
 
 
-def own_routes(node: Node) -> Sequence[Route]:
-    def say(call: Request) -> None:
-        word = json_body.decode(call.body, _say).word
+def service_routes(node: SmallNode) -> Sequence[Route]:
+    def say(request: Request) -> None:
+        word = json_body.decode(request.body, _say_decoder).word
         reached = sum(node.links.send(url, Said(word)) for url in node.config.peers)
-        call.respond(msgspec.json.encode({"reached": reached}))
+        request.respond(msgspec.json.encode({"reached": reached}))
 
-    return (Route("POST", "/say", say, "Send a word to all peers", "write", body=Say),)
+    return (Route("POST", "/say", say, "Send a word to all peers", "write", body=SayRequest),)
 
 
 def main(argv: Sequence[str]) -> int:
@@ -122,7 +122,7 @@ def run(argv: Sequence[str]) -> int:
     config.require_cluster_secret("--addr", config.addr)
     tls = TlsContexts(config.tls) if config.tls else None
     # Bind the port before opening the directory, so that a port conflict creates no files.
-    with process.bind(config.addr, "--addr") as listening:
+    with process.bind(config.addr, "--addr") as listener:
         data_dir = DataDir.open(
             config.data_dir,
             Identity,
@@ -131,23 +131,26 @@ def run(argv: Sequence[str]) -> int:
         try:
             data_dir.claim(Identity(config.node_id))
             with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
-                return runner.run(serve(config, listening, tls))
+                return runner.run(serve(config, listener, tls))
         finally:
             data_dir.close()
 
 
-async def serve(config: Config, listening: socket.socket, tls: TlsContexts | None) -> int:
+async def serve(config: Config, listener: socket.socket, tls: TlsContexts | None) -> int:
     stop, hub = process.stop_requested(), EventHub()
-    front = HttpServer(NAME, process.raise_descriptor_limit())
-    await front.listen(listening, tls.server if tls else None)  # Responds with 503 for now.
-    front.serve_not_ready("reading its log")
-    node = Node(config, hub, tls)
+    server = HttpServer(NAME, process.raise_descriptor_limit())
+    await server.listen(listener, tls.server if tls else None)  # Responds with 503 for now.
+    server.serve_not_ready("reading its log")
+    node = SmallNode(config, hub, tls)
     peer = Route("GET", "/peer/link", node.links.accept, "", None, streams=True)
-    pages = StaticFiles("nodekit.tests.page")
-    routes = (*health.with_common_routes(node, hub, pages, own_routes(node), NAME, "1"), peer)
+    static_files = StaticFiles("nodekit.tests.page")
+    routes = (
+        *health.with_common_routes(node, hub, static_files, service_routes(node), NAME, "1"),
+        peer,
+    )
     tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
     origins = Origins(config.scheme, config.addr)
-    front.serve(Api(NAME, routes, node, origins=origins, tokens=tokens))
+    server.serve(Api(NAME, routes, node, origins=origins, tokens=tokens))
     node.links.connect({url: url for url in config.peers})
     process.tune_garbage_collector()
     log.info("listening on %s://%s", config.scheme, config.addr)
@@ -155,7 +158,7 @@ async def serve(config: Config, listening: socket.socket, tls: TlsContexts | Non
     log.info("stopping")
     hub.close()
     await node.links.stop()  # Stop the links first, because the server waits for their handlers.
-    await front.stop(4.0)
+    await server.stop(4.0)
     log.info("stopped")
     return 0
 

@@ -21,57 +21,57 @@ from nodekit.http.server import HttpServer
 
 
 @dataclass
-class Counts:
+class Counters:
     requests: int = 0
     errors: int = 0
 
 
-class Node:
+class FakeNode:
     """A node with test routes. A request to `/slow` stays pending until the test responds to it."""
 
     def __init__(self) -> None:
-        self.counts = Counts()
-        self.slow: list[Request] = []
-        self.gone: list[str] = []
+        self.counters = Counters()
+        self.pending: list[Request] = []
+        self.disconnected: list[str] = []
 
     def api(self, tokens: Tokens | None = None) -> Api:
-        def echo(call: Request) -> None:
-            day = call.headers.get("X-Amz-Date", "1")
-            own = (("X-Own", call.headers.get("Idempotency-Key", day)),)
-            call.respond(b'{"got":"%s"}' % call.body.hex().encode(), headers=own)
+        def echo(request: Request) -> None:
+            date = request.headers.get("X-Amz-Date", "1")
+            extra_headers = (("X-Own", request.headers.get("Idempotency-Key", date)),)
+            request.respond(b'{"got":"%s"}' % request.body.hex().encode(), headers=extra_headers)
 
-        def read(call: Request) -> None:
-            key = call.query().get("key")
+        def read(request: Request) -> None:
+            key = request.query().get("key")
             if key is None:
                 raise ApiError(400, "Missing field", field="key")
-            call.respond(b'"%s"' % key.encode())
+            request.respond(b'"%s"' % key.encode())
 
-        def lock(call: Request) -> None:
-            call.respond(b'"%s"' % call.path_params["name"].encode())
+        def lock(request: Request) -> None:
+            request.respond(b'"%s"' % request.path_params["name"].encode())
 
-        def slow(call: Request) -> None:
-            call.on_disconnect = lambda: self.gone.append(call.target)
-            self.slow.append(call)
+        def slow(request: Request) -> None:
+            request.on_disconnect = lambda: self.disconnected.append(request.target)
+            self.pending.append(request)
 
-        def broken(call: Request) -> None:
-            raise KeyError(call.target)
+        def broken(request: Request) -> None:
+            raise KeyError(request.target)
 
-        async def waits(call: Request) -> None:
-            self.slow.append(call)
+        async def waits(request: Request) -> None:
+            self.pending.append(request)
             try:
-                await asyncio.sleep(0 if call.query() else 3600)
+                await asyncio.sleep(0 if request.query() else 3600)
             except asyncio.CancelledError:
-                self.gone.append("waits")
+                self.disconnected.append("waits")
                 raise
-            if call.query().get("fail"):
+            if request.query().get("fail"):
                 raise ApiError(409, "Conflict")
-            if "forget" not in call.query():
-                call.respond(b'"waited"')
+            if "forget" not in request.query():
+                request.respond(b'"waited"')
 
-        def nothing(call: Request) -> None:
-            call.respond(b"", 204)
+        def nothing(request: Request) -> None:
+            request.respond(b"", 204)
 
-        async def aiohttps(request: web.BaseRequest) -> web.StreamResponse:
+        async def streaming(request: web.BaseRequest) -> web.StreamResponse:
             return make_response(b'"aiohttp"')
 
         async def websocket(request: web.BaseRequest) -> web.StreamResponse:
@@ -90,9 +90,9 @@ class Node:
             Route("GET", "/broken", broken, ""),
             Route("GET", "/nothing", nothing, "", is_safe=False),
             Route("GET", "/waits", waits, "", None),
-            Route("GET", "/aiohttp", aiohttps, "", streams=True),
+            Route("GET", "/aiohttp", streaming, "", streams=True),
         )
-        return Api("node", routes, self.counts, tokens=tokens, max_body_bytes=100_000)
+        return Api("node", routes, self.counters, tokens=tokens, max_body_bytes=100_000)
 
 
 @asynccontextmanager
@@ -100,21 +100,21 @@ async def serving(
     api: Api, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[tuple[HttpServer, int]]:
     """A front that serves, and its port."""
-    listening = socket.create_server(("127.0.0.1", 0))
-    front = HttpServer("node")
-    await front.listen(listening, tls)
-    front.serve(api)
+    listener = socket.create_server(("127.0.0.1", 0))
+    server = HttpServer("node")
+    await server.listen(listener, tls)
+    server.serve(api)
     try:
-        yield front, listening.getsockname()[1]
+        yield server, listener.getsockname()[1]
     finally:
-        await front.stop(1)
+        await server.stop(1)
 
 
-async def ask(port: int, *pieces: bytes, end: bytes = b"") -> bytes:
+async def send_raw(port: int, *packets: bytes, end: bytes = b"") -> bytes:
     """Send each packet separately, and read until `end` or until the server closes."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    for piece in pieces:
-        writer.write(piece)
+    for packet in packets:
+        writer.write(packet)
         await asyncio.sleep(0)
     try:
         return await (reader.readuntil(end) if end else reader.read())
@@ -122,10 +122,10 @@ async def ask(port: int, *pieces: bytes, end: bytes = b"") -> bytes:
         writer.close()
 
 
-def undated(answer: bytes) -> bytes:
+def normalize(raw_response: bytes) -> bytes:
     """Mask the date and the generated request ID in a response."""
-    answer = re.sub(rb"Date: [^\r]*", b"Date: -", answer)
-    return re.sub(rb"X-Request-Id: [0-9a-f]{12}-[0-9a-f]+\r", b"X-Request-Id: -\r", answer)
+    raw_response = re.sub(rb"Date: [^\r]*", b"Date: -", raw_response)
+    return re.sub(rb"X-Request-Id: [0-9a-f]{12}-[0-9a-f]+\r", b"X-Request-Id: -\r", raw_response)
 
 
 async def until(condition: Callable[[], object]) -> None:

@@ -15,7 +15,7 @@ from nodekit.config.addresses import (
 
 
 @pytest.mark.parametrize(
-    ("given", "address"),
+    ("text", "address"),
     [
         ("127.0.0.1:8000", "127.0.0.1:8000"),
         (" LOCALHOST:8000 ", "localhost:8000"),
@@ -24,12 +24,12 @@ from nodekit.config.addresses import (
         ("node_1.rack-2.example.org.:1", "node_1.rack-2.example.org.:1"),
     ],
 )
-def test_an_address_is_read_and_written_in_one_way(given: str, address: str) -> None:
-    assert str(parse_address(given)) == address
+def test_address_is_normalized(text: str, address: str) -> None:
+    assert str(parse_address(text)) == address
 
 
 @pytest.mark.parametrize(
-    "given",
+    "text",
     [
         "",
         "8000",
@@ -53,20 +53,20 @@ def test_an_address_is_read_and_written_in_one_way(given: str, address: str) -> 
         "-a:1",
     ],
 )
-def test_what_is_no_address_is_refused(given: str) -> None:
+def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="expected"):
-        parse_address(given)
+        parse_address(text)
 
 
-def test_a_list_may_be_separated_as_people_do_and_names_nothing_twice() -> None:
-    two = (Address("a", 1), Address("b", 2))
-    for given in ("a:1,b:2", "a:1, b:2,", "a:1;b:2", "a:1 b:2"):
-        assert parse_addresses(given) == two
+def test_address_list_accepts_any_separator_and_rejects_duplicates() -> None:
+    expected = (Address("a", 1), Address("b", 2))
+    for text in ("a:1,b:2", "a:1, b:2,", "a:1;b:2", "a:1 b:2"):
+        assert parse_addresses(text) == expected
     with pytest.raises(ValueError, match="duplicate address"):
         parse_addresses("a:1,A:1")
 
 
-def test_a_copied_link_means_its_target() -> None:
+def test_markdown_link_is_parsed_as_url() -> None:
     link = "[http://127.0.0.1:8001](http://127.0.0.1:8001)"
     assert parse_url(link) == "http://127.0.0.1:8001"
     assert parse_urls(f"{link},[http://[::1]:2](http://[::1]:2/)") == (
@@ -75,26 +75,26 @@ def test_a_copied_link_means_its_target() -> None:
     )
 
 
-def test_a_url_names_a_member_in_one_way() -> None:
+def test_url_is_normalized_and_validated() -> None:
     assert parse_url("HTTP://LocalHost:8000/") == "http://localhost:8000"
-    for given in ("a:1", "http://a", "ftp://a:1", "http://a:1/x", "http://a:1?x", "http://u@a:1"):
+    for text in ("a:1", "http://a", "ftp://a:1", "http://a:1/x", "http://a:1?x", "http://u@a:1"):
         with pytest.raises(ValueError, match="expected http://host:port"):
-            parse_url(given)
+            parse_url(text)
 
 
-def test_others_cannot_dial_a_wildcard() -> None:
-    everywhere, outside = Address("0.0.0.0", 1), Address("node1", 1)
-    assert everywhere.is_wildcard
-    assert not everywhere.is_loopback
-    assert parse_advertised_address("node1:1") == outside
+def test_wildcard_cannot_be_advertised() -> None:
+    wildcard, remote = Address("0.0.0.0", 1), Address("node1", 1)
+    assert wildcard.is_wildcard
+    assert not wildcard.is_loopback
+    assert parse_advertised_address("node1:1") == remote
     with pytest.raises(ValueError, match="other nodes cannot connect"):
         parse_advertised_address("[::]:1")
 
 
-def test_a_link_that_an_editor_made_of_an_address_is_that_address() -> None:
-    copied = "[a:1](http://a:1),[http://b:2](http://b:2/)"
-    assert parse_addresses(copied) == (Address("a", 1), Address("b", 2))
+def test_markdown_link_is_parsed_as_address() -> None:
+    links = "[a:1](http://a:1),[http://b:2](http://b:2/)"
+    assert parse_addresses(links) == (Address("a", 1), Address("b", 2))
 
 
-def test_a_link_copied_from_a_page_with_tls_is_an_address_too() -> None:
+def test_https_markdown_link_is_parsed_as_address() -> None:
     assert parse_address("[https://a:1](https://a:1/)") == Address("a", 1)

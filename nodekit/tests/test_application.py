@@ -21,13 +21,13 @@ from nodekit.http.events import EventHub
 from nodekit.http.request import Request, parse_query
 from nodekit.http.routes import Route, RouteTable, openapi_document
 from nodekit.http.static import StaticFiles
-from nodekit.tests.support import Counts, Node, ask, serving, until
+from nodekit.tests.support import Counters, FakeNode, send_raw, serving, until
 
-PAGES = StaticFiles("nodekit.tests.page")
+STATIC_FILES = StaticFiles("nodekit.tests.page")
 TOKENS = {"reader": "read", "writer": "write", "operator": "admin"}
 
 
-class Inspected:
+class FakeMonitoredNode:
     reason: str | None = "no leader"
 
     def status(self) -> object:
@@ -46,25 +46,25 @@ class Inspected:
 async def get(port: int, target: str, *headers: str, method: str = "GET") -> tuple[int, str, str]:
     """Send a request and return the status, head and body of the response."""
     lines = "".join(f"{header}\r\n" for header in ("Host: a", "Connection: close", *headers))
-    answer = await ask(port, f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode())
-    head, _, body = answer.decode().partition("\r\n\r\n")
+    response = await send_raw(port, f"{method} {target} HTTP/1.1\r\n{lines}\r\n".encode())
+    head, _, body = response.decode().partition("\r\n\r\n")
     return int(head.split()[1]), head, body
 
 
-def tokens(folder: Path) -> Tokens:
-    file = folder / "tokens.json"
+def load_tokens(directory: Path) -> Tokens:
+    file = directory / "tokens.json"
     entries = [
-        {"name": name, "right": right, "sha256": hashlib.sha256(name.encode()).hexdigest()}
-        for name, right in TOKENS.items()
+        {"name": name, "right": permission, "sha256": hashlib.sha256(name.encode()).hexdigest()}
+        for name, permission in TOKENS.items()
     ]
     file.write_bytes(b"\xef\xbb\xbf" + json.dumps(entries).encode())
     return Tokens.load(file, "node")
 
 
-async def test_every_node_can_be_watched() -> None:
-    node, hub = Inspected(), EventHub()
-    routes = health.with_common_routes(node, hub, PAGES, (), "A node", "1.2")
-    async with serving(Api("node", routes, Counts())) as (_, port):
+async def test_common_routes() -> None:
+    node, hub = FakeMonitoredNode(), EventHub()
+    routes = health.with_common_routes(node, hub, STATIC_FILES, (), "A node", "1.2")
+    async with serving(Api("node", routes, Counters())) as (_, port):
         assert (await get(port, "/status"))[::2] == (200, '{"id":"n1"}')
         assert (await get(port, "/healthz"))[2] == '{"status":"alive"}'
         assert (await get(port, "/readyz"))[::2] == (
@@ -76,11 +76,11 @@ async def test_every_node_can_be_watched() -> None:
         _, head, page = await get(port, "/")
         assert "text/html; charset=utf-8" in head
         assert "script-src 'self'" in head
-        for loaded in re.findall(r'(?:src|href)="(page/[^"]+)"', page):
-            assert (await get(port, f"/{loaded}"))[0] == 200
+        for asset in re.findall(r'(?:src|href)="(page/[^"]+)"', page):
+            assert (await get(port, f"/{asset}"))[0] == 200
         assert (await get(port, "/page/preact.LICENSE"))[0] == 404
-        described = json.loads((await get(port, "/openapi.json"))[2])
-        assert set(described["paths"]) == {route.path for route in routes}
+        document = json.loads((await get(port, "/openapi.json"))[2])
+        assert set(document["paths"]) == {route.path for route in routes}
         status, head, body = await get(port, "/healthz", method="HEAD")
         assert (status, body) == (200, "")
         assert "Content-Length: 18" in head
@@ -102,24 +102,26 @@ async def test_every_node_can_be_watched() -> None:
         ("", False),
     ],
 )
-async def test_metrics_are_text_for_who_prefers_text(accept: str, is_text: bool) -> None:
+async def test_metrics_format_follows_accept_header(accept: str, is_text: bool) -> None:
     assert health.prefers_text(accept) == is_text
-    routes = health.with_common_routes(Inspected(), EventHub(), PAGES, (), "A node", "1")
-    async with serving(Api("node", routes, Counts())) as (_, port):
+    routes = health.with_common_routes(
+        FakeMonitoredNode(), EventHub(), STATIC_FILES, (), "A node", "1"
+    )
+    async with serving(Api("node", routes, Counters())) as (_, port):
         for target, expected in (("/metrics", is_text), ("/metrics?format=prometheus", True)):
             body = (await get(port, target, f"Accept: {accept}"))[2]
             assert body == ("hits_total 1\n" if expected else '{"hits":1}')
         assert (await get(port, "/metrics?format=xml"))[0] == 400
 
 
-async def test_a_token_allows_what_its_right_holds(tmp_path: Path) -> None:
-    async with serving(Node().api(tokens(tmp_path))) as (_, port):
+async def test_token_grants_only_its_permission(tmp_path: Path) -> None:
+    async with serving(FakeNode().api(load_tokens(tmp_path))) as (_, port):
         for cookie in ((), ("Cookie: a=b",)):  # A cookie forces the aiohttp path.
-            for name, right in TOKENS.items():
+            for name, permission in TOKENS.items():
                 bearer = f"Authorization: Bearer {name}"
                 assert (await get(port, "/read?key=a", bearer, *cookie))[0] == 200
-                answer = await get(port, "/echo", bearer, *cookie, method="POST")
-                assert answer[0] == (403 if right == "read" else 200)
+                response = await get(port, "/echo", bearer, *cookie, method="POST")
+                assert response[0] == (403 if permission == "read" else 200)
             status, head, body = await get(port, "/read?key=a", *cookie)
             assert (status, body) == (401, '{"error":"Authorization token required or invalid"}')
             assert 'WWW-Authenticate: Bearer realm="node"' in head
@@ -127,7 +129,7 @@ async def test_a_token_allows_what_its_right_holds(tmp_path: Path) -> None:
             assert 'error="invalid_token"' in wrong[1]
 
 
-def test_a_wrong_tokens_file_is_refused(tmp_path: Path) -> None:
+def test_invalid_tokens_file_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "tokens.json"
     for content in (
         "{}",
@@ -139,17 +141,17 @@ def test_a_wrong_tokens_file_is_refused(tmp_path: Path) -> None:
             Tokens.load(file, "node")
 
 
-def test_a_token_with_two_rights_is_refused(tmp_path: Path) -> None:
+def test_tokens_file_with_duplicate_key_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "tokens.json"
     file.write_text(f'[{{"name":"a","right":"read","sha256":"{"0" * 64}","right":"admin"}}]')
     with pytest.raises(ConfigError, match="duplicate key 'right'"):
         Tokens.load(file, "node")
 
 
-def test_only_the_nodes_own_pages_may_change_something() -> None:
+def test_cross_origin_writes_are_rejected() -> None:
     origins = Origins("http", Address("0.0.0.0", 80), Address("node1", 80))
-    for own in ("http://localhost:80", "http://[::1]:80", "http://node1:80"):
-        origins.check("POST", {"Origin": own})
+    for origin in ("http://localhost:80", "http://[::1]:80", "http://node1:80"):
+        origins.check("POST", {"Origin": origin})
     origins.check("GET", {"Origin": "http://evil"})
     origins.check("POST", {})
     for method, headers in (("POST", {}), ("GET", {"Upgrade": "websocket"})):
@@ -158,7 +160,7 @@ def test_only_the_nodes_own_pages_may_change_something() -> None:
                 origins.check(method, {"Origin": foreign, **headers})
 
 
-def test_a_query_is_read_strictly() -> None:
+def test_query_parsing_is_strict() -> None:
     assert parse_query("/a?key=a+b%20c&&empty=&caf%C3%A9=%26") == {
         "key": "a b c",
         "empty": "",
@@ -170,24 +172,24 @@ def test_a_query_is_read_strictly() -> None:
             parse_query(f"/a?{wrong}")
 
 
-def test_a_table_finds_what_it_has_and_says_what_is_allowed() -> None:
-    def quick(call: Request) -> None: ...
-    async def aiohttps(request: web.BaseRequest) -> web.StreamResponse: ...  # type: ignore[empty-body]
+def test_route_lookup() -> None:
+    def handler(request: Request) -> None: ...
+    async def stream_handler(request: web.BaseRequest) -> web.StreamResponse: ...  # type: ignore[empty-body]
 
     table = RouteTable(
         [
-            Route("GET", "/locks", quick, ""),
-            Route("GET", "/locks/{name}", aiohttps, "", streams=True),
-            Route("DELETE", "/locks/{name}", quick, ""),
-            Route("GET", "/openapi.json", quick, ""),
-            Route("GET", "/files/{path*}", quick, ""),
+            Route("GET", "/locks", handler, ""),
+            Route("GET", "/locks/{name}", stream_handler, "", streams=True),
+            Route("DELETE", "/locks/{name}", handler, ""),
+            Route("GET", "/openapi.json", handler, ""),
+            Route("GET", "/files/{path*}", handler, ""),
         ]
     )
     assert table.find("GET", "/files/a/b%20c/")[1] == {"path": "a/b c/"}
-    assert table.find("GET", "/locks")[0].handler is quick
-    assert table.find("GET", "/%6Cocks")[0].handler is quick
-    route, names = table.find("HEAD", "/locks/a%2Fb")
-    assert (route.streams, names) == (True, {"name": "a/b"})
+    assert table.find("GET", "/locks")[0].handler is handler
+    assert table.find("GET", "/%6Cocks")[0].handler is handler
+    route, path_params = table.find("HEAD", "/locks/a%2Fb")
+    assert (route.streams, path_params) == (True, {"name": "a/b"})
     for method, path, status in (
         ("GET", "/lock", 404),
         ("GET", "/locks/a/b", 404),
@@ -203,67 +205,67 @@ def test_a_table_finds_what_it_has_and_says_what_is_allowed() -> None:
     assert caught.value.headers == (("Allow", "DELETE,GET,HEAD"),)
 
 
-async def test_an_empty_answer_has_no_length_and_json_names_its_charset() -> None:
-    def empty(call: Request) -> None:
-        call.respond(b"", 204)
+async def test_content_headers_of_empty_and_json_responses() -> None:
+    def empty(request: Request) -> None:
+        request.respond(b"", 204)
 
-    api = Api("node", [Route("POST", "/", empty, "")], Counts())
+    api = Api("node", [Route("POST", "/", empty, "")], Counters())
     async with serving(api) as (_, port):
-        for unusual in ((), ("Colour: red",)):
-            status, head, body = await get(port, "/", *unusual, method="POST")
+        for extra_headers in ((), ("Colour: red",)):
+            status, head, body = await get(port, "/", *extra_headers, method="POST")
             assert (status, body) == (204, "")
             assert "Content-" not in head.replace("X-Content-", "")
-            status, head, _ = await get(port, "/", *unusual)
+            status, head, _ = await get(port, "/", *extra_headers)
             assert status == 405
             assert "Content-Type: application/json; charset=utf-8\r\n" in head
 
 
-def test_the_document_describes_names_in_paths() -> None:
-    def lock(call: Request) -> None: ...
+def test_openapi_describes_path_parameters() -> None:
+    def lock(request: Request) -> None: ...
 
-    described = openapi_document([Route("GET", "/locks/{name}", lock, "One lock")], "Locks", "1")
-    operation = described["paths"]["/locks/{name}"]["get"]
+    document = openapi_document([Route("GET", "/locks/{name}", lock, "One lock")], "Locks", "1")
+    operation = document["paths"]["/locks/{name}"]["get"]
     assert operation["operationId"] == "lock"
     assert [parameter["name"] for parameter in operation["parameters"]] == ["name"]
 
 
-async def test_events_are_for_who_wants_them() -> None:
-    hub, told = EventHub(history_kinds=("rare",)), 0
+async def test_periodic_and_past_events_require_explicit_subscription() -> None:
+    hub, calls = EventHub(history_kinds=("rare",)), 0
 
-    def figures() -> dict[str, object]:
-        nonlocal told
-        told += 1
-        return {"n": told}
+    def fields() -> dict[str, object]:
+        nonlocal calls
+        calls += 1
+        return {"n": calls}
 
-    hub.publish_periodically(0.001, "regular", figures)
+    hub.publish_periodically(0.001, "regular", fields)
     hub.publish("rare", n=0)
-    routes = health.with_common_routes(Inspected(), hub, PAGES, (), "A node", "1")
-    async with serving(Api("node", routes, Counts())) as (_, port):
-        everything = asyncio.create_task(get(port, "/events"))
+    routes = health.with_common_routes(FakeMonitoredNode(), hub, STATIC_FILES, (), "A node", "1")
+    async with serving(Api("node", routes, Counters())) as (_, port):
+        all_events = asyncio.create_task(get(port, "/events"))
         await until(lambda: hub.has_subscribers)
         assert not hub.wants("regular")
-        some = asyncio.create_task(get(port, "/events?kinds=past,rare,regular"))
-        await until(lambda: told > 2)
+        selected_events = asyncio.create_task(get(port, "/events?kinds=past,rare,regular"))
+        await until(lambda: calls > 2)
         hub.publish("frequent", n=1)
         hub.close()
-        assert [kind in (await everything)[2] for kind in ("frequent", "regular", "past")] == [
+        assert [kind in (await all_events)[2] for kind in ("frequent", "regular", "past")] == [
             True,
             False,
             False,
         ]
-        stream = (await some)[2]
+        stream = (await selected_events)[2]
         assert '"events":[{"kind":"rare","at_ms":' in stream
         assert 'event: regular\ndata: {"n":1}' in stream
         assert "frequent" not in stream
-    was_told = told
+    calls_before = calls
     await asyncio.sleep(0.01)
-    assert told == was_told  # Without subscribers, the data is not computed.
+    assert calls == calls_before  # Without subscribers, the data is not computed.
 
 
-async def test_events_reach_who_listens_until_the_node_stops() -> None:
+async def test_event_stream_runs_until_shutdown() -> None:
     hub = EventHub()
-    routes = health.with_common_routes(Inspected(), hub, PAGES, (), "A node", "1")
-    async with serving(Api("node", routes, Counts())) as (_, port):
+    routes = health.with_common_routes(FakeMonitoredNode(), hub, STATIC_FILES, (), "A node", "1")
+    async with serving(Api("node", routes, Counters())) as (_, port):
         hub.publish("before", n=0)
         stream = asyncio.create_task(get(port, "/events"))
         await until(lambda: hub.has_subscribers)

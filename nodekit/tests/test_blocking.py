@@ -28,10 +28,10 @@ from nodekit.client.blocking import (
     wrap_iterator,
 )
 
-_around: ContextVar[tuple[str, ...]] = ContextVar("around", default=())
+_held_names: ContextVar[tuple[str, ...]] = ContextVar("around", default=())
 
 
-class Lost(Exception):
+class LostError(Exception):
     """The resource that a block held has been lost."""
 
 
@@ -58,7 +58,7 @@ class Client:
             raise ValueError("whom?")
         return f"{self.name} greets {whom}"
 
-    async def hang_up(self) -> None:
+    async def disconnect(self) -> None:
         self.stream[1].close()
 
     async def count(self, to: int) -> AsyncIterator[int]:
@@ -71,15 +71,15 @@ class Client:
     @asynccontextmanager
     async def hold(self, name: str, *, lost: bool = False) -> AsyncIterator[tuple[str, ...]]:
         """Yield the names held by this block and all enclosing blocks."""
-        _around.set((*_around.get(), name))
+        _held_names.set((*_held_names.get(), name))
         task = asyncio.current_task()
         assert task is not None
         if lost:
             asyncio.get_running_loop().call_later(0.001, task.cancel)
         try:
-            yield _around.get()
+            yield _held_names.get()
         except asyncio.CancelledError:
-            raise Lost(name) from None
+            raise LostError(name) from None
         except BaseException as e:
             self.log.append(f"{name} left by {type(e).__name__}")
             raise
@@ -87,11 +87,11 @@ class Client:
 
 class BlockingClient(Blocking[Client]):
     @signature_of(Client)
-    def __init__(self, *arguments: Any, **named: Any) -> None:
-        super().__init__(partial(Client, *arguments, **named))
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(partial(Client, *args, **kwargs))
 
     greet = wrap_coroutine(Client.greet)
-    hang_up = wrap_coroutine(Client.hang_up)
+    disconnect = wrap_coroutine(Client.disconnect)
     count = wrap_iterator(Client.count, identity)
     hold = wrap_context_manager(Client.hold, identity)
 
@@ -102,19 +102,19 @@ def client() -> Iterator[BlockingClient]:
         yield client
 
 
-def test_calls_wait_for_their_result_or_error(client: BlockingClient) -> None:
+def test_method_returns_result_or_raises(client: BlockingClient) -> None:
     assert client.greet("you") == "it greets you"
     with pytest.raises(ValueError, match=r"whom\?"):
         client.greet("")
 
 
-def test_many_threads_share_one_client(client: BlockingClient) -> None:
+def test_threads_share_one_client(client: BlockingClient) -> None:
     with ThreadPoolExecutor(8) as pool:
         assert set(pool.map(client.greet, "abcdefgh")) == {f"it greets {x}" for x in "abcdefgh"}
     assert client.inner().log == ["opened"]
 
 
-def test_a_closed_client_opens_again_when_it_is_used(client: BlockingClient) -> None:
+def test_closed_client_reopens_on_use(client: BlockingClient) -> None:
     first = client.inner()
     client.close()
     assert client.greet("you")
@@ -122,7 +122,7 @@ def test_a_closed_client_opens_again_when_it_is_used(client: BlockingClient) -> 
     assert client.inner() is not first
 
 
-def test_a_shared_client_is_closed_by_the_last_block_that_ends() -> None:
+def test_last_with_block_closes_client() -> None:
     with BlockingClient("shared") as shared:
         first = shared.inner()
         with shared:
@@ -131,7 +131,7 @@ def test_a_shared_client_is_closed_by_the_last_block_that_ends() -> None:
     assert first.log == ["opened", "closed"]
 
 
-def test_an_iterator_that_is_left_ends_its_source(client: BlockingClient) -> None:
+def test_closing_iterator_closes_async_generator(client: BlockingClient) -> None:
     numbers = client.count(10)
     assert [next(numbers), next(numbers)] == [0, 1]
     numbers.close()
@@ -139,12 +139,12 @@ def test_an_iterator_that_is_left_ends_its_source(client: BlockingClient) -> Non
     assert list(client.count(3)) == [0, 1, 2]
 
 
-def test_blocks_within_blocks_know_of_each_other(client: BlockingClient) -> None:
+def test_nested_blocks_share_context_variables(client: BlockingClient) -> None:
     with client.hold("a") as outer, client.hold("b") as inner:
         assert (outer, inner) == (("a",), ("a", "b"))
 
 
-def test_the_error_of_a_block_reaches_its_manager_and_goes_on(client: BlockingClient) -> None:
+def test_exception_reaches_context_manager_and_propagates(client: BlockingClient) -> None:
     for error in (KeyError, KeyboardInterrupt, StopIteration):
         with pytest.raises(error), client.hold("a"):
             raise error
@@ -155,7 +155,7 @@ def test_the_error_of_a_block_reaches_its_manager_and_goes_on(client: BlockingCl
     ]
 
 
-def test_a_block_that_is_cancelled_says_why_at_its_end(client: BlockingClient) -> None:
+def test_canceled_block_raises_on_exit(client: BlockingClient) -> None:
     ran = []
 
     def work() -> None:
@@ -163,12 +163,12 @@ def test_a_block_that_is_cancelled_says_why_at_its_end(client: BlockingClient) -
             run(asyncio.sleep(0.01))
             ran.append("to its end")
 
-    with pytest.raises(Lost):
+    with pytest.raises(LostError):
         work()
     assert ran
 
 
-def test_its_own_loop_cannot_wait_for_itself(client: BlockingClient) -> None:
+def test_call_from_background_loop_is_rejected(client: BlockingClient) -> None:
     async def inside() -> str:
         return client.greet("me")
 
@@ -177,36 +177,36 @@ def test_its_own_loop_cannot_wait_for_itself(client: BlockingClient) -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
-def test_a_forked_process_opens_anew_and_lets_its_parents_connections_go() -> None:
+def test_forked_child_reconnects_and_closes_inherited_sockets() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         client = BlockingClient("it", port=server.getsockname()[1])
         client.greet("you")
-        parents = server.accept()[0]
+        parent_socket = server.accept()[0]
         read, write = os.pipe()
-        told, tell = os.pipe()
+        exit_read, exit_write = os.pipe()
         pid = os.fork()
         if not pid:
             try:
                 os.write(write, client.greet("me").encode())
-                os.read(told, 1)  # Stay alive until the parent has checked its connection.
+                os.read(exit_read, 1)  # Stay alive until the parent has checked its connection.
             finally:
                 os._exit(0)
         try:
             assert os.read(read, 100) == b"it greets me"
-            childs = server.accept()[0]
-            client.hang_up()
-            parents.settimeout(10)
-            assert parents.recv(1) == b""  # EOF, although the child is still running.
+            child_socket = server.accept()[0]
+            client.disconnect()
+            parent_socket.settimeout(10)
+            assert parent_socket.recv(1) == b""  # EOF, although the child is still running.
         finally:
-            os.write(tell, b".")
+            os.write(exit_write, b".")
             os.waitpid(pid, 0)
-        for each in (parents, childs):
-            each.close()
+        for sock in (parent_socket, child_socket):
+            sock.close()
         client.close()
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
-def test_a_process_that_is_forked_inside_a_block_leaves_it_to_its_parent(
+def test_child_forked_inside_block_does_not_exit_context_manager(
     client: BlockingClient,
 ) -> None:
     pid, code = -1, 1
@@ -222,12 +222,12 @@ def test_a_process_that_is_forked_inside_a_block_leaves_it_to_its_parent(
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 7
 
 
-def test_the_loop_runs_in_a_thread_that_keeps_no_process_alive(client: BlockingClient) -> None:
+def test_background_thread_is_daemon(client: BlockingClient) -> None:
     names = {thread.name: thread.daemon for thread in threading.enumerate()}
     assert names["blocking clients"]
 
 
-def test_a_process_that_leaves_a_client_open_ends_without_a_word() -> None:
+def test_exit_with_open_client_prints_nothing() -> None:
     program = """
 import asyncio, contextlib
 from nodekit.client.blocking import Blocking
@@ -241,6 +241,6 @@ client = Blocking(serving)
 client.closes_at_exit = False
 client.inner()
 """
-    top = Path(__file__).parents[2]
-    ended = subprocess.run([sys.executable, "-c", program], cwd=top, capture_output=True)
-    assert (ended.returncode, ended.stderr) == (0, b"")
+    root = Path(__file__).parents[2]
+    result = subprocess.run([sys.executable, "-c", program], cwd=root, capture_output=True)
+    assert (result.returncode, result.stderr) == (0, b"")

@@ -10,7 +10,7 @@ import pytest
 from nodekit.formats import encoding as text
 
 SECRET = "rahasia-klaster-é"
-SAVED = {
+ENCODED_SECRETS = {
     "plain": SECRET.encode(),
     "with a final newline": SECRET.encode() + b"\n",
     "Notepad": codecs.BOM_UTF8 + SECRET.encode() + b"\r\n",
@@ -23,20 +23,20 @@ SAVED = {
 }
 
 
-@pytest.mark.parametrize("saved", SAVED.values(), ids=SAVED.keys())
-def test_a_secret_is_the_same_however_it_was_saved(saved: bytes, tmp_path: Path) -> None:
+@pytest.mark.parametrize("content", ENCODED_SECRETS.values(), ids=ENCODED_SECRETS.keys())
+def test_secret_is_read_from_any_encoding(content: bytes, tmp_path: Path) -> None:
     file = tmp_path / "secret.txt"
-    file.write_bytes(saved)
+    file.write_bytes(content)
     assert text.read_stripped(file) == SECRET
 
 
-def test_lines_end_alike_and_blank_lines_stay(tmp_path: Path) -> None:
+def test_crlf_is_normalized_and_blank_lines_are_kept(tmp_path: Path) -> None:
     file = tmp_path / "lines.txt"
     file.write_bytes(b"one\r\n\r\ntwo\r\n")
     assert text.read(file) == "one\n\ntwo\n"
 
 
-def test_an_older_code_page_is_refused_with_its_place(tmp_path: Path) -> None:
+def test_legacy_code_page_is_rejected_with_position(tmp_path: Path) -> None:
     file = tmp_path / "secret.txt"
     file.write_bytes("one\ncafé".encode("cp1252"))
     with pytest.raises(
@@ -45,21 +45,21 @@ def test_an_older_code_page_is_refused_with_its_place(tmp_path: Path) -> None:
         text.read(file)
 
 
-def test_half_a_utf_16_character_is_refused() -> None:
+def test_truncated_utf_16_is_rejected() -> None:
     with pytest.raises(text.TextError, match="not valid UTF-16-LE"):
         text.decode(codecs.BOM_UTF16_LE + b"a\x00b")
 
 
 @pytest.mark.parametrize("json", ['{"a":"é"}', "1", '"x"', "[]", " {}"])
-def test_json_becomes_utf_8_whatever_it_was(json: str) -> None:
+def test_json_is_converted_to_utf_8(json: str) -> None:
     plain = json.encode()
     assert text.to_utf8(plain) is plain
     assert text.to_utf8(codecs.BOM_UTF8 + plain) == plain
-    for encoding in ("utf-16", "utf-16-le", "utf-16-be", "utf-32"):
-        assert text.to_utf8(json.encode(encoding)) == plain
+    for codec in ("utf-16", "utf-16-le", "utf-16-be", "utf-32"):
+        assert text.to_utf8(json.encode(codec)) == plain
 
 
-def test_nothing_is_text_too(tmp_path: Path) -> None:
+def test_empty_input_is_valid(tmp_path: Path) -> None:
     file = tmp_path / "empty"
     file.write_bytes(codecs.BOM_UTF8)
     assert text.read_stripped(file) == ""

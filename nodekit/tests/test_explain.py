@@ -13,34 +13,36 @@ from nodekit.observability.logs import LECTURE
 log = logging.getLogger("lecture")
 
 
-def test_a_busy_node_tells_what_is_rare_and_that_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_info_level_logs_only_events_and_suppresses_repeats(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.INFO)
-    lecture = Explainer(log, lambda *_, **__: None)
+    explainer = Explainer(log, lambda *_, **__: None)
     for _ in range(3):
-        lecture.event("refused node2: already voted for node3")
-        lecture.step("commit 21: on node1 and node3")
+        explainer.event("refused node2: already voted for node3")
+        explainer.step("commit 21: on node1 and node3")
     assert caplog.messages == ["refused node2: already voted for node3"]
 
 
-def test_in_a_lecture_everything_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_lecture_level_logs_everything(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(LECTURE)
-    told = list[str]()
-    lecture = Explainer(log, lambda _, text: told.append(text))
+    published = list[str]()
+    explainer = Explainer(log, lambda _, text: published.append(text))
     for _ in range(2):
-        lecture.event("refused node2")
-        lecture.step("commit 21")
-    assert caplog.messages == told == ["refused node2", "commit 21"] * 2
+        explainer.event("refused node2")
+        explainer.step("commit 21")
+    assert caplog.messages == published == ["refused node2", "commit 21"] * 2
 
 
-async def test_slow_messages_keep_their_order_until_the_node_stops() -> None:
-    taken = list[int]()
-    slowly = SlowMotion(0.01)
+async def test_slow_motion_keeps_order_and_drops_pending_on_stop() -> None:
+    delivered = list[int]()
+    slow_motion = SlowMotion(0.01)
     for number in range(50):
-        slowly.delay(lambda number=number: taken.append(number))  # type: ignore[misc]
-    assert not taken
+        slow_motion.delay(lambda number=number: delivered.append(number))  # type: ignore[misc]
+    assert not delivered
     await asyncio.sleep(0.05)
-    assert taken == list(range(50))
-    slowly.delay(lambda: taken.clear())
-    slowly.stop()
+    assert delivered == list(range(50))
+    slow_motion.delay(lambda: delivered.clear())
+    slow_motion.stop()
     await asyncio.sleep(0.02)
-    assert taken
+    assert delivered

@@ -14,19 +14,19 @@ import pytest
 from nodekit.system import files
 
 
-class Held(PermissionError):
+class SharingViolationError(PermissionError):
     """The error that Windows raises while a virus scanner has the file open."""
 
     winerror = 32
 
 
-def test_a_file_that_is_held_for_a_moment_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_file_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "sleep", lambda _: None)
-    refusals = [Held(), Held(), Held()]
+    errors = [SharingViolationError(), SharingViolationError(), SharingViolationError()]
 
     def action() -> str:
-        if refusals:
-            raise refusals.pop()
+        if errors:
+            raise errors.pop()
         return "done"
 
     assert files.retry_while_busy(action) == "done"
@@ -34,43 +34,43 @@ def test_a_file_that_is_held_for_a_moment_is_tried_again(monkeypatch: pytest.Mon
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows uses different error codes")
 @pytest.mark.parametrize("name", ["replace", "unlink"])
-def test_a_refusal_that_passes_is_nothing_on_other_systems_either(
+def test_transient_permission_error_is_retried_on_posix(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    done, refused = getattr(os, name), []
+    original, failed_calls = getattr(os, name), []
 
-    def refuses_once(*arguments: object, **options: object) -> None:
-        if arguments not in refused:
-            refused.append(arguments)
+    def fail_once(*args: object, **kwargs: object) -> None:
+        if args not in failed_calls:
+            failed_calls.append(args)
             raise PermissionError(errno.EACCES, "Permission denied")
-        done(*arguments, **options)
+        original(*args, **kwargs)
 
-    monkeypatch.setattr(os, name, refuses_once)
+    monkeypatch.setattr(os, name, fail_once)
     files.write_durably(tmp_path / "a", b"1")
     files.replace(tmp_path / "a", tmp_path / "b")
     files.unlink(tmp_path / "b")
-    assert refused
+    assert failed_calls
     assert not list(tmp_path.iterdir())
 
 
-def test_a_file_that_stays_held_is_an_error_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_gives_up_after_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
 
     def sleep(seconds: float) -> None:
         nonlocal now_s
         now_s += seconds
 
-    def refuse() -> None:
-        raise Held
+    def always_fail() -> None:
+        raise SharingViolationError
 
     monkeypatch.setattr(time, "sleep", sleep)
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
-    with pytest.raises(Held):
-        files.retry_while_busy(refuse)
+    with pytest.raises(SharingViolationError):
+        files.retry_while_busy(always_fail)
     assert files.RETRY_TIMEOUT_S < now_s < files.RETRY_TIMEOUT_S + 0.2
 
 
-def test_other_errors_are_told_at_once(tmp_path: Path) -> None:
+def test_other_errors_are_not_retried(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         files.replace(tmp_path / "none", tmp_path / "some")
     with pytest.raises(FileNotFoundError):
@@ -78,7 +78,7 @@ def test_other_errors_are_told_at_once(tmp_path: Path) -> None:
     files.unlink(tmp_path / "none", missing_ok=True)
 
 
-def test_rename_keeps_a_file_that_is_there(tmp_path: Path) -> None:
+def test_rename_does_not_overwrite(tmp_path: Path) -> None:
     new, old = tmp_path / "new", tmp_path / "old"
     new.write_text("new")
     old.write_text("old")
@@ -90,27 +90,25 @@ def test_rename_keeps_a_file_that_is_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="rename does not use hard links on Windows")
-def test_rename_works_where_there_are_no_hard_links(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rename_works_without_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def link(*_: object) -> None:
         raise OSError(errno.EPERM, "Operation not permitted")
 
     monkeypatch.setattr(os, "link", link)
-    test_rename_keeps_a_file_that_is_there(tmp_path)
+    test_rename_does_not_overwrite(tmp_path)
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="requires fcntl")
-def test_a_sync_reaches_the_medium_on_a_mac_or_falls_back(
+def test_sync_uses_full_fsync_and_falls_back_only_if_unsupported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[str] = []
-    answer: int | None = None
+    error_number: int | None = None
 
     def full_sync(_: int, command: int) -> None:
         calls.append(f"fcntl {command}")
-        if answer is not None:
-            raise OSError(answer, os.strerror(answer))
+        if error_number is not None:
+            raise OSError(error_number, os.strerror(error_number))
 
     monkeypatch.setattr(files, "_FULL_SYNC", 51)
     monkeypatch.setattr("fcntl.fcntl", full_sync)
@@ -118,16 +116,16 @@ def test_a_sync_reaches_the_medium_on_a_mac_or_falls_back(
     with (tmp_path / "file").open("wb") as file:
         files.sync(file.fileno())
         assert calls == ["fcntl 51"]
-        answer = errno.ENOTSUP  # As on a network drive.
+        error_number = errno.ENOTSUP  # As on a network drive.
         files.sync(file.fileno())
         assert calls == ["fcntl 51", "fcntl 51", "fdatasync"]
-        answer = errno.EIO  # Falling back after an I/O error could falsely report success.
+        error_number = errno.EIO  # Falling back after an I/O error could falsely report success.
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
             files.sync(file.fileno())
         assert calls[3:] == ["fcntl 51"]
 
 
-def test_a_file_is_replaced_as_a_whole(tmp_path: Path) -> None:
+def test_write_durably_replaces_file(tmp_path: Path) -> None:
     file = tmp_path / "identity.json"
     for content in (b"one", b"two"):
         files.write_durably(file, content)
@@ -135,25 +133,25 @@ def test_a_file_is_replaced_as_a_whole(tmp_path: Path) -> None:
     assert [p.name for p in tmp_path.iterdir()] == ["identity.json"]
 
 
-def test_a_private_file_is_the_owners_and_never_replaced(tmp_path: Path) -> None:
-    folder = tmp_path / "a" / "keys"
-    files.create_private_directory(folder)
-    files.create_private_directory(folder)
-    key = folder / "key.pem"
+def test_private_file_is_owner_only_and_never_overwritten(tmp_path: Path) -> None:
+    directory = tmp_path / "a" / "keys"
+    files.create_private_directory(directory)
+    files.create_private_directory(directory)
+    key = directory / "key.pem"
     files.write_private(key, b"secret")
     with pytest.raises(FileExistsError):
         files.write_private(key, b"other")
-    assert [p.name for p in folder.iterdir()] == ["key.pem"]
+    assert [p.name for p in directory.iterdir()] == ["key.pem"]
     assert key.read_bytes() == b"secret"
     if sys.platform == "win32":
-        listed = subprocess.run(["icacls", str(key)], capture_output=True, text=True, check=True)
-        assert "(I)" not in listed.stdout  # No inherited permissions.
+        result = subprocess.run(["icacls", str(key)], capture_output=True, text=True, check=True)
+        assert "(I)" not in result.stdout  # No inherited permissions.
     else:
-        assert folder.stat().st_mode & 0o777 == 0o700
+        assert directory.stat().st_mode & 0o777 == 0o700
         assert key.stat().st_mode & 0o777 == 0o600
 
 
-def test_one_process_at_a_time_has_a_lock(tmp_path: Path) -> None:
+def test_file_lock_is_exclusive(tmp_path: Path) -> None:
     path = tmp_path / "lock"
     with files.FileLock(path), path.open("ab") as other:
         assert not files.try_lock(other)

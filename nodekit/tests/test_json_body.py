@@ -22,7 +22,7 @@ decoder = msgspec.json.Decoder(Write)
 BODY = '{"key":"café"}'
 
 
-def refusal(body: bytes) -> dict[str, object]:
+def decode_error(body: bytes) -> dict[str, object]:
     with pytest.raises(ApiError) as caught:
         json_body.decode(body, decoder)
     assert caught.value.status == 400
@@ -30,11 +30,11 @@ def refusal(body: bytes) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-def test_a_body_is_read_however_it_was_saved(encoding: str) -> None:
+def test_body_is_decoded_from_any_unicode_encoding(encoding: str) -> None:
     assert json_body.decode(f"{BODY}\r\n".encode(encoding), decoder).key == "café"
 
 
-def test_a_charset_is_believed() -> None:
+def test_declared_charset_is_used() -> None:
     for charset in ("latin-1", "windows-1252", "UTF-16", "utf-16le", "utf-8", None):
         body = json_body.transcode_to_utf8(BODY.encode(charset or "utf-8"), charset)
         assert json_body.decode(body, decoder).key == "café"
@@ -62,14 +62,14 @@ def test_a_charset_is_believed() -> None:
         (b'{"value":1,"key":2,}', "(byte"),  # An invalid field before the syntax error.
     ],
 )
-def test_what_is_no_json_is_refused_with_place_and_reason(body: bytes, detail: str) -> None:
-    told = refusal(body)
-    assert told["error"] == "Invalid JSON"
-    assert detail in str(told["detail"])
+def test_invalid_json_error_gives_cause_and_position(body: bytes, detail: str) -> None:
+    error = decode_error(body)
+    assert error["error"] == "Invalid JSON"
+    assert detail in str(error["detail"])
 
 
 @pytest.mark.parametrize(
-    ("end", "said"),
+    ("end", "message"),
     [
         (b"}", "Unknown field"),
         (b"", "the body was truncated"),
@@ -77,30 +77,32 @@ def test_what_is_no_json_is_refused_with_place_and_reason(body: bytes, detail: s
         (rb',"value":"\ud800"}', "half of a surrogate pair"),
     ],
 )
-def test_a_large_body_is_refused_without_building_its_values(end: bytes, said: str) -> None:
+def test_large_invalid_body_is_rejected_without_full_decode(end: bytes, message: str) -> None:
     body = b'{"vaule":[%s1]%s' % (b'{"a":[1]},' * 100_000, end)
     tracemalloc.start()
     try:
-        assert said in str(refusal(body))
+        assert message in str(decode_error(body))
         # A full decode needs 25 times the size.
         assert tracemalloc.get_traced_memory()[1] < 5 * len(body)
     finally:
         tracemalloc.stop()
 
 
-def test_the_place_is_shown() -> None:
-    assert refusal(b'{"key":"a","value":1,5}')["near"] == '","value":1,5}'
+def test_error_includes_excerpt() -> None:
+    assert decode_error(b'{"key":"a","value":1,5}')["near"] == '","value":1,5}'
 
 
-def test_a_field_is_named() -> None:
-    assert refusal(b"{}") == {"error": "Missing field", "field": "key"}
-    assert refusal(b'{"key":"a","x":1}') == {"error": "Unknown field", "field": "x"}
-    assert refusal(b'{"key":""}')["field"] == "key"
-    assert refusal(b"[]")["error"] == "Invalid JSON"
+def test_error_names_the_field() -> None:
+    assert decode_error(b"{}") == {"error": "Missing field", "field": "key"}
+    assert decode_error(b'{"key":"a","x":1}') == {"error": "Unknown field", "field": "x"}
+    assert decode_error(b'{"key":""}')["field"] == "key"
+    assert decode_error(b"[]")["error"] == "Invalid JSON"
 
 
-def test_deep_nesting_is_refused() -> None:
-    assert refusal(b'{"key":"a","value":' + b"[" * 100_000) == {"error": "JSON nested too deeply"}
+def test_deep_nesting_is_rejected() -> None:
+    assert decode_error(b'{"key":"a","value":' + b"[" * 100_000) == {
+        "error": "JSON nested too deeply"
+    }
 
 
 class Step(msgspec.Struct):
@@ -119,7 +121,7 @@ class Steps(msgspec.Struct):
         (b'{"named":{"a":{"verb":"put"}}}', "named[...].verb"),
     ],
 )
-def test_who_chooses_wrongly_is_told_the_choice(body: bytes, field: str) -> None:
+def test_enum_error_lists_valid_values(body: bytes, field: str) -> None:
     with pytest.raises(ApiError) as caught:
         json_body.decode(body, msgspec.json.Decoder(Steps))
     detail = "Invalid enum value 'put' (one of delete, set)"

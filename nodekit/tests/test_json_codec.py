@@ -10,7 +10,7 @@ import pytest
 from nodekit.formats.json_codec import decode_exactly, to_json
 
 
-class Colour(enum.StrEnum):
+class Color(enum.StrEnum):
     RED = "red"
 
 
@@ -25,16 +25,16 @@ class Id(str):
         (1 << 70, b"1180591620717411303424"),
         ([Decimal("1.10"), Decimal("1E+400")], b"[1.10,1E+400]"),
         ([msgspec.Raw(b"0.0000001")], b"[0.0000001]"),
-        (Colour.RED, b'"red"'),
+        (Color.RED, b'"red"'),
         ({Id("parent"): Id("b-1")}, b'{"parent":"b-1"}'),
     ],
 )
-def test_what_json_has_is_written_as_it_is(value, text):
+def test_supported_value_is_encoded_exactly(value, text):
     assert to_json(value, "value") == text
 
 
 @pytest.mark.parametrize(
-    ("value", "kind", "told"),
+    ("value", "error_type", "message"),
     [
         ({"a": [0, float("inf")]}, ValueError, "value.a[1]: JSON cannot represent inf"),
         ([b"x"], TypeError, "value[0]: JSON cannot represent bytes"),
@@ -43,12 +43,12 @@ def test_what_json_has_is_written_as_it_is(value, text):
         ([Decimal("1.1"), {1}], TypeError, "value[1]: JSON cannot represent set"),
     ],
 )
-def test_what_would_come_back_as_something_else_is_refused(value, kind, told):
-    with pytest.raises(kind) as refused:
+def test_lossy_value_is_rejected_with_path(value, error_type, message):
+    with pytest.raises(error_type) as caught:
         to_json(value, "value")
-    assert str(refused.value) == told
+    assert str(caught.value) == message
 
 
-def test_numbers_keep_their_digits_there_and_back():
+def test_numbers_survive_round_trip():
     text = b"[1.10,12345678901234567.89,18446744073709551616]"
     assert to_json(decode_exactly(text), "value") == text

@@ -13,30 +13,32 @@ SIGNED = (
 )
 
 
-def parsed(head: bytes) -> dict[str, str]:
-    found: list[tuple[str, str]] = []
+def parse_with_llhttp(head: bytes) -> dict[str, str]:
+    headers: list[tuple[str, str]] = []
 
-    class Lines:
+    class Collector:
         def on_header(self, name: bytes, value: bytes) -> None:
-            found.append((name.decode().lower(), value.decode("latin-1").strip(" \t")))
+            headers.append((name.decode().lower(), value.decode("latin-1").strip(" \t")))
 
-    httptools.HttpRequestParser(Lines()).feed_data(head)
-    assert len(dict(found)) == len(found)
-    return dict(found)
+    httptools.HttpRequestParser(Collector()).feed_data(head)
+    assert len(dict(headers)) == len(headers)
+    return dict(headers)
 
 
-@pytest.mark.parametrize("other", [b"7", b"x", b" ", b"\t", b"\r", b"\n", b"\0", b"\xe9", b"\r\n:"])
-def test_whichever_bytes_of_a_known_head_are_others(other: bytes) -> None:
-    read = 0
-    for at in range(SIGNED.index(b"Host"), len(SIGNED) - 4 - len(other) + 1):
+@pytest.mark.parametrize(
+    "replacement", [b"7", b"x", b" ", b"\t", b"\r", b"\n", b"\0", b"\xe9", b"\r\n:"]
+)
+def test_modified_head_is_parsed_correctly_or_rejected(replacement: bytes) -> None:
+    accepted = 0
+    for offset in range(SIGNED.index(b"Host"), len(SIGNED) - 4 - len(replacement) + 1):
         assert parse_head(SIGNED, len(SIGNED)) is not None
-        changed = SIGNED[:at] + other + SIGNED[at + len(other) :]
+        changed = SIGNED[:offset] + replacement + SIGNED[offset + len(replacement) :]
         head = parse_head(changed, len(changed))
         if head is not None:
-            read += changed != SIGNED
-            fields, wanted = head[2], parsed(changed)
-            assert {name: value.strip(" \t") for name, value in fields.headers.items()} == wanted
-            assert fields.length == int(wanted["content-length"])
-            assert fields.request_id == wanted["x-request-id"]
-            assert (fields.authorization or "").strip(" \t") == wanted["authorization"]
-    assert bool(read) == (other in (b"7", b"x", b" ", b"\t", b"\xe9"))
+            accepted += changed != SIGNED
+            fields, expected = head[2], parse_with_llhttp(changed)
+            assert {name: value.strip(" \t") for name, value in fields.headers.items()} == expected
+            assert fields.length == int(expected["content-length"])
+            assert fields.request_id == expected["x-request-id"]
+            assert (fields.authorization or "").strip(" \t") == expected["authorization"]
+    assert bool(accepted) == (replacement in (b"7", b"x", b" ", b"\t", b"\xe9"))

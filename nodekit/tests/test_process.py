@@ -23,38 +23,38 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     node_id: str
 
 
-def own(path: Path, node_id: str) -> DataDir[Identity]:
-    def refuse(stored: Identity) -> str | None:
+def open_as(path: Path, node_id: str) -> DataDir[Identity]:
+    def check_identity(stored: Identity) -> str | None:
         return None if stored.node_id == node_id else f"belongs to {stored.node_id}"
 
-    return DataDir.open(path, Identity, refuse)
+    return DataDir.open(path, Identity, check_identity)
 
 
-def test_a_directory_is_one_nodes_and_one_processs(tmp_path: Path) -> None:
+def test_data_dir_belongs_to_one_node_and_one_process(tmp_path: Path) -> None:
     path = tmp_path / "a" / "b"
-    first = own(path, "n1")
+    first = open_as(path, "n1")
     assert first.identity is None
     first.claim(Identity("n1"))
     with pytest.raises(ConfigError, match="in use by another process"):
-        own(path, "n1")
+        open_as(path, "n1")
     first.close()
     with pytest.raises(ConfigError, match="belongs to n1"):
-        own(path, "n2")
-    again = own(path, "n1")
-    assert again.identity == Identity("n1")
-    again.close()
+        open_as(path, "n2")
+    reopened = open_as(path, "n1")
+    assert reopened.identity == Identity("n1")
+    reopened.close()
     (path / "identity.json").write_text("{")
     with pytest.raises(ConfigError, match=r"cannot parse .*identity\.json"):
-        own(path, "n1")
+        open_as(path, "n1")
 
 
-def test_an_incarnation_grows_whatever_the_clock_does(tmp_path: Path) -> None:
-    directory = own(tmp_path, "n1")
+def test_incarnation_increases_even_if_clock_goes_back(tmp_path: Path) -> None:
+    directory = open_as(tmp_path, "n1")
     assert [directory.next_incarnation(ms) for ms in (1000, 500, 2000)] == [1000, 1001, 2000]
     directory.close()
 
 
-def test_a_taken_port_is_named() -> None:
+def test_bind_error_names_flag_and_address() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = Address("127.0.0.1", taken.getsockname()[1])
         with pytest.raises(process.PortInUseError, match=f"--addr: {address} is already in use"):
@@ -63,7 +63,7 @@ def test_a_taken_port_is_named() -> None:
         process.bind(Address("192.0.2.1", 1), "--addr")
 
 
-def test_a_mistake_is_one_line_and_exit_code_2(capsys: pytest.CaptureFixture[str]) -> None:
+def test_config_error_prints_one_line_and_exits_with_2(capsys: pytest.CaptureFixture[str]) -> None:
     def run() -> int:
         raise ConfigError("--addr: what\nis this")
 
@@ -73,7 +73,7 @@ def test_a_mistake_is_one_line_and_exit_code_2(capsys: pytest.CaptureFixture[str
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no descriptor limit")
 @pytest.mark.parametrize(
-    ("soft", "hard", "asked", "clients"),
+    ("soft", "hard", "requested", "clients"),
     [
         (1024, 1 << 20, 1 << 16, 49152),
         (1024, 1024, None, 768),
@@ -81,18 +81,18 @@ def test_a_mistake_is_one_line_and_exit_code_2(capsys: pytest.CaptureFixture[str
         (256, -1, 1 << 16, 49152),
     ],
 )
-def test_descriptors_are_asked_for_and_some_kept_in_reserve(
-    soft: int, hard: int, asked: int | None, clients: int, monkeypatch: pytest.MonkeyPatch
+def test_descriptor_limit_is_raised_with_a_reserve(
+    soft: int, hard: int, requested: int | None, clients: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: list[int] = []
+    limits_set: list[int] = []
     monkeypatch.setattr("resource.getrlimit", lambda _: (soft, hard))
-    monkeypatch.setattr("resource.setrlimit", lambda _, limits: told.append(limits[0]))
+    monkeypatch.setattr("resource.setrlimit", lambda _, limits: limits_set.append(limits[0]))
     assert process.raise_descriptor_limit() == clients
-    assert told == ([asked] if asked else [])
+    assert limits_set == ([requested] if requested else [])
 
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
-def test_a_line_is_one_line(log_format: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_log_record_is_a_single_line(log_format: str, capsys: pytest.CaptureFixture[str]) -> None:
     root = logging.getLogger()
     before = root.handlers[:], root.level
     try:
@@ -108,13 +108,13 @@ def test_a_line_is_one_line(log_format: str, capsys: pytest.CaptureFixture[str])
         assert line.endswith(r"INFO    [n1] key=x\x0d\x0ay\x1b[2J")
 
 
-def test_what_happens_again_and_again_is_said_now_and_then() -> None:
-    sparing = logs.RateLimitedLogger(interval_s=60)
-    said = [sparing.filter("refused", now_s) for now_s in (0, 1, 2, 61, 62)]
-    assert said == ["refused", None, None, "refused (repeated 2 more times)", None]
+def test_repeated_log_message_is_rate_limited() -> None:
+    rate_limiter = logs.RateLimitedLogger(interval_s=60)
+    lines = [rate_limiter.filter("refused", now_s) for now_s in (0, 1, 2, 61, 62)]
+    assert lines == ["refused", None, None, "refused (repeated 2 more times)", None]
 
 
-def test_numbers_are_the_same_for_prometheus() -> None:
+def test_prometheus_output_matches_values() -> None:
     latency = Latency()
     for ms in range(100):
         latency.observe(ms)

@@ -9,65 +9,67 @@ from nodekit.http.application import Api
 from nodekit.http.request import Request
 from nodekit.http.routes import Route
 from nodekit.peers.proxy import PeerProxy
-from nodekit.tests.support import Counts, ask, serving
+from nodekit.tests.support import Counters, send_raw, serving
 from testkit.cluster import free_port
 
 
-def other(heard: list[str]) -> Api:
+def peer_api(received: list[str]) -> Api:
     """Return an API that records the token, target and body of each request."""
 
-    def tell(status: int) -> Callable[[Request], None]:
-        def answer(call: Request) -> None:
-            heard.append(f"{call.headers.get('Authorization')} {call.target} {call.body.decode()}")
-            call.respond(b'{"id":"b"}', status)
+    def respond_with(status: int) -> Callable[[Request], None]:
+        def handler(request: Request) -> None:
+            received.append(
+                f"{request.headers.get('Authorization')} {request.target} {request.body.decode()}"
+            )
+            request.respond(b'{"id":"b"}', status)
 
-        return answer
+        return handler
 
     return Api(
         "node",
         [
-            Route("GET", "/status", tell(200), ""),
-            Route("POST", "/do", tell(201), ""),
-            Route("POST", "/elsewhere", tell(307), ""),
+            Route("GET", "/status", respond_with(200), ""),
+            Route("POST", "/do", respond_with(201), ""),
+            Route("POST", "/elsewhere", respond_with(307), ""),
         ],
-        Counts(),
+        Counters(),
     )
 
 
-async def test_others_are_asked_for_whoever_asks() -> None:
-    heard: list[str] = []
-    away = f"http://127.0.0.1:{free_port()}"
-    async with serving(other(heard)) as (_, there):
-        found = {"b": f"http://127.0.0.1:{there}", "c": away}
-        neighbours = PeerProxy(lambda: found)
+async def test_proxy_queries_and_forwards_with_client_token() -> None:
+    received: list[str] = []
+    unreachable_url = f"http://127.0.0.1:{free_port()}"
+    async with serving(peer_api(received)) as (_, peer_port):
+        peer_urls = {"b": f"http://127.0.0.1:{peer_port}", "c": unreachable_url}
+        proxy = PeerProxy(lambda: peer_urls)
 
-        async def passed(call: Request) -> None:
-            await neighbours.forward(
-                call, found[call.path_params["to"]] + "/" + call.path_params["what"]
+        async def forward(request: Request) -> None:
+            await proxy.forward(
+                request, peer_urls[request.path_params["to"]] + "/" + request.path_params["what"]
             )
 
         routes = [
-            neighbours.route("a", "http://a", lambda: {"id": "a"}),
-            Route("POST", "/{to}/{what}", passed, ""),
+            proxy.route("a", "http://a", lambda: {"id": "a"}),
+            Route("POST", "/{to}/{what}", forward, ""),
         ]
-        async with serving(Api("node", routes, Counts())) as (_, port):
+        async with serving(Api("node", routes, Counters())) as (_, port):
 
-            async def answer(request: str) -> tuple[int, dict[str, object]]:
+            async def send(request: str) -> tuple[int, dict[str, object]]:
                 fields = (
                     "Host: a\r\nAuthorization: Bearer x\r\nContent-Length: 2\r\nConnection: close"
                 )
-                raw = await ask(port, f"{request} HTTP/1.1\r\n{fields}\r\n\r\n{{}}".encode())
+                raw = await send_raw(port, f"{request} HTTP/1.1\r\n{fields}\r\n\r\n{{}}".encode())
                 return int(raw.split()[1]), json.loads(raw.partition(b"\r\n\r\n")[2])
 
-            _, nodes = await answer("GET /nodes")
+            _, nodes = await send("GET /nodes")
             assert nodes["nodes"] == [
                 {"id": "a", "url": "http://a", "status": {"id": "a"}},
-                {"id": "b", "url": found["b"], "status": {"id": "b"}},
-                {"id": "c", "url": away, "error": "connection refused"},
+                {"id": "b", "url": peer_urls["b"], "status": {"id": "b"}},
+                {"id": "c", "url": unreachable_url, "error": "connection refused"},
             ]
-            assert await answer("POST /b/do") == (201, {"id": "b"})
-            assert heard == ["Bearer x /status ", "Bearer x /do {}"]
-            assert (await answer("POST /b/elsewhere"))[0] == 503  # Redirects are not followed.
-            status, refused = await answer("POST /c/do")
-            assert (status, refused["definite"]) == (503, True)  # The request was never sent.
-        await neighbours.close()
+            assert await send("POST /b/do") == (201, {"id": "b"})
+            assert received == ["Bearer x /status ", "Bearer x /do {}"]
+            assert (await send("POST /b/elsewhere"))[0] == 503  # Redirects are not followed.
+            status, error = await send("POST /c/do")
+            assert (status, error["definite"]) == (503, True)  # The request was never sent.
+        await proxy.close()

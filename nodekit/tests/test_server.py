@@ -26,10 +26,10 @@ from nodekit.http.server import (
     HttpServer,
 )
 from nodekit.http.unconfirmed_responses import UnconfirmedResponses
-from nodekit.tests.support import Counts, Node, ask, serving, undated, until
+from nodekit.tests.support import Counters, FakeNode, normalize, send_raw, serving, until
 
 HOST = b"Host: a\r\n"
-LAST = b"GET /read?key=last HTTP/1.1\r\n" + HOST + b"Connection: close\r\n\r\n"
+FINAL_REQUEST = b"GET /read?key=last HTTP/1.1\r\n" + HOST + b"Connection: close\r\n\r\n"
 
 
 def post(body: bytes, *headers: bytes) -> bytes:
@@ -47,7 +47,7 @@ def get(target: bytes, *headers: bytes) -> bytes:
     return b"GET %s HTTP/1.1\r\n%s%s\r\n" % (target, HOST, lines)
 
 
-class Transport(asyncio.Transport):
+class RecordingTransport(asyncio.Transport):
     """A transport that records all written data."""
 
     written = b""
@@ -59,7 +59,7 @@ class Transport(asyncio.Transport):
         return False
 
 
-SDK = (b"amz-sdk-invocation-id: 1-a", b"amz-sdk-request: attempt=1; max=3")
+AWS_SDK_HEADERS = (b"amz-sdk-invocation-id: 1-a", b"amz-sdk-request: attempt=1; max=3")
 CORPUS = {
     "read": get(b"/read?key=a"),
     "escaped": get(b"/read?key=caf%C3%A9+x"),
@@ -72,10 +72,14 @@ CORPUS = {
     "post": post(b'{"a":1}', b"Content-Type: application/json", b"X-Request-Id: mine"),
     "named": post(b"{}", b"idempotency-key: k"),
     "non-ASCII idempotency key": post(b"{}", b"Idempotency-Key: \xc3\xa9"),
-    "signed": post(b"{}", *SDK, b"X-Amz-Date: 20261219T1Z ", b"Authorization: AWS4-HMAC-SHA256 x"),
-    "duplicate signed header": post(b"{}", *SDK, b"X-Amz-Date: 1", b"x-amz-date: 2"),
-    "duplicate signed header in uppercase": post(b"{}", *SDK, b"X-Amz-Date: 1", b"X-AMZ-DATE: 2"),
-    "non-ASCII signed header": post(b"{}", *SDK, b"X-Amz-Date: \xc3\xa9"),
+    "signed": post(
+        b"{}", *AWS_SDK_HEADERS, b"X-Amz-Date: 20261219T1Z ", b"Authorization: AWS4-HMAC-SHA256 x"
+    ),
+    "duplicate signed header": post(b"{}", *AWS_SDK_HEADERS, b"X-Amz-Date: 1", b"x-amz-date: 2"),
+    "duplicate signed header in uppercase": post(
+        b"{}", *AWS_SDK_HEADERS, b"X-Amz-Date: 1", b"X-AMZ-DATE: 2"
+    ),
+    "non-ASCII signed header": post(b"{}", *AWS_SDK_HEADERS, b"X-Amz-Date: \xc3\xa9"),
     "empty post": post(b""),
     "ids": get(b"/read?key=a", b"X-Request-Id: a", b"X-Request-Id: b"),
     "invalid request ID": get(b"/read?key=a", b"X-Request-Id: a b"),
@@ -106,41 +110,44 @@ CORPUS = {
 
 
 @pytest.mark.parametrize("request_", CORPUS.values(), ids=CORPUS.keys())
-async def test_both_ways_give_the_same_bytes_wherever_the_request_is_cut(
+async def test_fast_path_matches_aiohttp_for_every_packet_split(
     request_: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked = request_ + LAST
-    async with serving(Node().api()) as (_, port):
-        whole = undated(await ask(port, asked))
-        assert whole.endswith(b'"last"')
-        cut = await asyncio.gather(
-            *(ask(port, asked[:at], asked[at:]) for at in range(1, len(request_)))
+    raw_request = request_ + FINAL_REQUEST
+    async with serving(FakeNode().api()) as (_, port):
+        expected = normalize(await send_raw(port, raw_request))
+        assert expected.endswith(b'"last"')
+        split_responses = await asyncio.gather(
+            *(
+                send_raw(port, raw_request[:offset], raw_request[offset:])
+                for offset in range(1, len(request_))
+            )
         )
-        assert {undated(answer) for answer in cut} == {whole}
+        assert {normalize(response) for response in split_responses} == {expected}
         # Disable the fast path.
         monkeypatch.setattr("nodekit.http.server.parse_head", lambda *_: None)
-        assert undated(await ask(port, asked)) == whole
+        assert normalize(await send_raw(port, raw_request)) == expected
 
 
-async def test_a_plain_request_never_reaches_aiohttp(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_simple_request_does_not_reach_aiohttp(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(HttpServer, "hand_over", None)
-    async with serving(Node().api()) as (_, port):
+    async with serving(FakeNode().api()) as (_, port):
         for name in ("read", "a name", "post", "named", "signed", "two and one"):
-            asked = CORPUS[name]
-            head, empty, body = asked.partition(b"\r\n\r\n")
-            answer = await ask(port, head + empty, body, end=b"\r\n\r\n")
-            assert answer.startswith(b"HTTP/1.1 200 OK")
+            raw_request = CORPUS[name]
+            head, empty, body = raw_request.partition(b"\r\n\r\n")
+            response = await send_raw(port, head + empty, body, end=b"\r\n\r\n")
+            assert response.startswith(b"HTTP/1.1 200 OK")
 
 
-async def test_an_upgrade_that_nobody_wants_is_answered_as_if_it_were_none() -> None:
-    async with serving(Node().api()) as (_, port):
-        asked = get(b"/read?key=a", b"Connection: Upgrade, HTTP2-Settings", b"Upgrade: h2c")
-        assert (await ask(port, asked, end=b'"a"')).startswith(b"HTTP/1.1 200 OK")
+async def test_unsupported_upgrade_is_ignored() -> None:
+    async with serving(FakeNode().api()) as (_, port):
+        raw_request = get(b"/read?key=a", b"Connection: Upgrade, HTTP2-Settings", b"Upgrade: h2c")
+        assert (await send_raw(port, raw_request, end=b'"a"')).startswith(b"HTTP/1.1 200 OK")
 
 
-async def test_a_websocket_is_a_stream() -> None:
+async def test_websocket_route_is_served_by_aiohttp() -> None:
     async with (
-        serving(Node().api()) as (_, port),
+        serving(FakeNode().api()) as (_, port),
         aiohttp.ClientSession() as session,
         session.ws_connect(f"http://127.0.0.1:{port}/websocket") as socket,
     ):
@@ -148,83 +155,85 @@ async def test_a_websocket_is_a_stream() -> None:
         assert await socket.receive_str() == "halo!"
 
 
-async def test_tls_on_a_plain_port_fails_at_once() -> None:
-    async with serving(Node().api()) as (_, port):
+async def test_tls_handshake_on_plain_port_fails_immediately() -> None:
+    async with serving(FakeNode().api()) as (_, port):
         with pytest.raises(ssl.SSLError):
             await asyncio.open_connection("127.0.0.1", port, ssl=True)
 
 
-async def test_answers_keep_the_order_of_their_requests() -> None:
-    node = Node()
+async def test_pipelined_responses_keep_request_order() -> None:
+    node = FakeNode()
     async with serving(node.api()) as (_, port):
-        asked = get(b"/slow?1") + get(b"/read?key=quick") + get(b"/slow?2") + LAST
-        answer = asyncio.create_task(ask(port, asked))
+        raw_request = get(b"/slow?1") + get(b"/read?key=quick") + get(b"/slow?2") + FINAL_REQUEST
+        response = asyncio.create_task(send_raw(port, raw_request))
         for number in (b"1", b"2"):
-            await until(lambda: node.slow)
-            assert len(node.slow) == 1  # The next request starts only after this response.
-            node.slow.pop().respond(number)
+            await until(lambda: node.pending)
+            assert len(node.pending) == 1  # The next request starts only after this response.
+            node.pending.pop().respond(number)
         order = [
-            part.partition(b"\r\n\r\n")[2] for part in (await answer).split(b"HTTP/1.1 200 OK")
+            part.partition(b"\r\n\r\n")[2] for part in (await response).split(b"HTTP/1.1 200 OK")
         ]
         assert order == [b"", b"1", b'"quick"', b"2", b'"last"']
 
 
-async def test_a_large_answer_is_whole_before_the_next_begins() -> None:
-    node, large = Node(), b'"%b"' % (b"x" * 3 * LARGE_BYTES)
+async def test_large_response_completes_before_next_one() -> None:
+    node, large = FakeNode(), b'"%b"' % (b"x" * 3 * LARGE_BYTES)
     async with serving(node.api()) as (_, port):
-        asking = asyncio.ensure_future(ask(port, get(b"/slow") + LAST))
-        await until(lambda: node.slow)
-        node.slow[0].respond(large)
-        head, _, rest = (await asking).partition(b"\r\n\r\n")
+        response_task = asyncio.ensure_future(send_raw(port, get(b"/slow") + FINAL_REQUEST))
+        await until(lambda: node.pending)
+        node.pending[0].respond(large)
+        head, _, rest = (await response_task).partition(b"\r\n\r\n")
     assert b"Content-Length: %d\r\n" % len(large) in head
     assert rest.startswith(large + b"HTTP/1.1 200 OK")
     assert rest.endswith(b'"last"')
 
 
-async def test_who_hangs_up_is_not_waited_for() -> None:
-    node = Node()
+async def test_disconnect_notifies_handler() -> None:
+    node = FakeNode()
     async with serving(node.api()) as (_, port):
         for headers in ((), (b"Cookie: a=b",)):  # A cookie forces the aiohttp path.
             _, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(get(b"/slow", *headers))
-            await until(lambda: node.slow)
+            await until(lambda: node.pending)
             writer.close()
-            await until(lambda: node.gone)
-            node.gone.clear()
-            call = node.slow.pop()
-            assert not call.is_open
-            call.respond(b"to nobody")
+            await until(lambda: node.disconnected)
+            node.disconnected.clear()
+            request = node.pending.pop()
+            assert not request.is_open
+            request.respond(b"to nobody")
 
 
-async def test_a_coroutine_is_cancelled_when_its_client_hangs_up() -> None:
-    node = Node()
+async def test_disconnect_cancels_coroutine_handler() -> None:
+    node = FakeNode()
     async with serving(node.api()) as (_, port):
         for headers in ((), (b"Cookie: a=b",)):
             _, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.write(get(b"/waits", *headers) + LAST)
-            await until(lambda: node.slow)
-            node.slow.clear()
+            writer.write(get(b"/waits", *headers) + FINAL_REQUEST)
+            await until(lambda: node.pending)
+            node.pending.clear()
             writer.close()
-            await until(lambda: node.gone)
-            assert node.gone.pop() == "waits"
+            await until(lambda: node.disconnected)
+            assert node.disconnected.pop() == "waits"
 
 
-async def test_a_stopping_node_answers_what_is_under_way_and_closes_the_rest() -> None:
-    node = Node()
-    async with serving(node.api()) as (front, port):
+async def test_stop_finishes_requests_in_flight_and_closes_idle_connections() -> None:
+    node = FakeNode()
+    async with serving(node.api()) as (server, port):
         idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
         idle[1][1].write(get(b"/aiohttp"))
         await idle[1][0].readuntil(b'"aiohttp"')
-        asked = [get(b"/slow"), get(b"/slow", b"Cookie: a=b")]
-        answers = [asyncio.create_task(ask(port, each)) for each in asked]
-        await until(lambda: len(node.slow) == 2)
-        stopping = asyncio.create_task(front.stop(60))
+        raw_requests = [get(b"/slow"), get(b"/slow", b"Cookie: a=b")]
+        responses = [
+            asyncio.create_task(send_raw(port, raw_request)) for raw_request in raw_requests
+        ]
+        await until(lambda: len(node.pending) == 2)
+        stopping = asyncio.create_task(server.stop(60))
         assert [await reader.read() for reader, _ in idle] == [b"", b""]
-        for call in node.slow:
-            call.respond(b"after all")
-        for answer in answers:
-            assert (await answer).endswith(b"after all")
-            assert b"\r\nConnection: close\r\n" in await answer
+        for request in node.pending:
+            request.respond(b"after all")
+        for response in responses:
+            assert (await response).endswith(b"after all")
+            assert b"\r\nConnection: close\r\n" in await response
         await stopping
         for _, writer in idle:
             writer.close()
@@ -232,24 +241,24 @@ async def test_a_stopping_node_answers_what_is_under_way_and_closes_the_rest() -
             await asyncio.open_connection("127.0.0.1", port)
 
 
-async def test_until_it_serves_a_node_says_why_not() -> None:
-    async with serving(Node().api()) as (front, port):
-        front.serve_not_ready("reading its log")
+async def test_server_reports_not_ready_until_it_serves() -> None:
+    async with serving(FakeNode().api()) as (server, port):
+        server.serve_not_ready("reading its log")
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(get(b"/healthz"))
         assert b"200 OK" in await reader.readuntil(b'{"status":"alive"}')
         writer.write(get(b"/read?key=a"))
-        answer = await reader.readuntil(b'{"error":"Not ready","reason":"reading its log"}')
-        assert b"503" in answer
-        assert b"Retry-After: 1" in answer
-        front.serve(Node().api())
+        response = await reader.readuntil(b'{"error":"Not ready","reason":"reading its log"}')
+        assert b"503" in response
+        assert b"Retry-After: 1" in response
+        server.serve(FakeNode().api())
         writer.write(get(b"/read?key=a"))  # aiohttp has taken over this connection by now.
         assert b"200 OK" in await reader.readuntil(b'"a"')
         writer.close()
 
 
 @pytest.mark.parametrize(
-    ("asked", "status"),
+    ("raw_request", "status"),
     [
         (b"GET /" + b"a" * 9000, b"414"),
         (get(b"/read?key=" + b"a" * 9000), b"414"),
@@ -277,19 +286,19 @@ async def test_until_it_serves_a_node_says_why_not() -> None:
         "blank",
     ],
 )
-async def test_what_is_too_much_or_no_http_is_refused_at_once(
-    asked: bytes, status: bytes, caplog: pytest.LogCaptureFixture
+async def test_oversized_or_malformed_request_is_rejected_immediately(
+    raw_request: bytes, status: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with serving(Node().api()) as (_, port):
-        answer = await ask(port, asked, end=b"}")
-        assert answer.partition(b" ")[2].startswith(status)
-        assert b'{"error":"' in answer
-        assert b"\r\nServer: node\r\n" in answer
+    async with serving(FakeNode().api()) as (_, port):
+        response = await send_raw(port, raw_request, end=b"}")
+        assert response.partition(b" ")[2].startswith(status)
+        assert b'{"error":"' in response
+        assert b"\r\nServer: node\r\n" in response
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
-async def test_a_body_is_asked_for_when_the_client_waits_for_that() -> None:
-    async with serving(Node().api()) as (_, port):
+async def test_expect_100_continue() -> None:
+    async with serving(FakeNode().api()) as (_, port):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(post(b"", b"Expect: 100-continue").replace(b"Length: 0", b"Length: 3"))
         assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -298,57 +307,59 @@ async def test_a_body_is_asked_for_when_the_client_waits_for_that() -> None:
         writer.close()
 
 
-async def test_slow_silent_and_deaf_clients_are_shown_out() -> None:
-    node = Node()
-    async with serving(node.api()) as (front, port):
-        slow, silent, deaf, patient = [
+async def test_timeouts_close_slow_idle_and_non_reading_clients() -> None:
+    node = FakeNode()
+    async with serving(node.api()) as (server, port):
+        slow, silent, not_reading, waiting = [
             await asyncio.open_connection("127.0.0.1", port) for _ in range(4)
         ]
         slow[1].write(b"GET /read")
-        deaf[1].write(get(b"/slow?deaf"))
-        await until(lambda: node.slow)
-        patient[1].write(get(b"/slow?patient"))
-        await until(lambda: len(node.slow) == 2 and sum(c.is_idle for c in front.connections) == 1)
-        node.slow[0].respond(bytes(50_000_000))
+        not_reading[1].write(get(b"/slow?deaf"))
+        await until(lambda: node.pending)
+        waiting[1].write(get(b"/slow?patient"))
+        await until(
+            lambda: len(node.pending) == 2 and sum(c.is_idle for c in server.connections) == 1
+        )
+        node.pending[0].respond(bytes(50_000_000))
 
-        now_s = front.loop.time()
-        front.close_expired(now_s + HEAD_TIMEOUT_S + 1)
+        now_s = server.loop.time()
+        server.close_expired(now_s + HEAD_TIMEOUT_S + 1)
         assert b"408" in await slow[0].readline()
-        front.close_expired(now_s + IDLE_TIMEOUT_S + 1)
+        server.close_expired(now_s + IDLE_TIMEOUT_S + 1)
         assert await silent[0].read() == b""
-        front.close_expired(now_s + IDLE_TIMEOUT_S + WRITE_TIMEOUT_S + 2)
+        server.close_expired(now_s + IDLE_TIMEOUT_S + WRITE_TIMEOUT_S + 2)
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
-            await deaf[0].readexactly(50_000_000)
-        node.slow[1].respond(b"it was the node that took its time")
-        await patient[0].readuntil(b"took its time")
-        for _, writer in (slow, silent, deaf, patient):
+            await not_reading[0].readexactly(50_000_000)
+        node.pending[1].respond(b"it was the node that took its time")
+        await waiting[0].readuntil(b"took its time")
+        for _, writer in (slow, silent, not_reading, waiting):
             writer.close()
-        await until(lambda: not front.transports)
+        await until(lambda: not server.transports)
 
 
-async def test_a_crowd_of_idle_clients_keeps_nobody_out() -> None:
-    async with serving(Node().api()) as (front, port):
-        front.max_connections = 20
-        crowd = [await asyncio.open_connection("127.0.0.1", port) for _ in range(40)]
-        assert b"200 OK" in await ask(port, get(b"/read?key=a"), end=b'"a"')
-        assert len(front.connections) <= 20
-        for _, writer in crowd:
+async def test_idle_connections_are_evicted_at_limit() -> None:
+    async with serving(FakeNode().api()) as (server, port):
+        server.max_connections = 20
+        clients = [await asyncio.open_connection("127.0.0.1", port) for _ in range(40)]
+        assert b"200 OK" in await send_raw(port, get(b"/read?key=a"), end=b'"a"')
+        assert len(server.connections) <= 20
+        for _, writer in clients:
             writer.close()
 
 
-async def test_nor_does_a_crowd_that_aiohttp_has_answered() -> None:
-    async with serving(Node().api()) as (front, port):
-        front.max_connections = 20
-        crowd = []
+async def test_idle_aiohttp_connections_are_evicted_at_limit() -> None:
+    async with serving(FakeNode().api()) as (server, port):
+        server.max_connections = 20
+        clients = []
         for _ in range(40):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            crowd.append(writer)
+            clients.append(writer)
             writer.write(get(b"/nowhere"))
             assert b"404" in await reader.readline()
-        assert len(front.transports) <= 20
-        for writer in crowd:
+        assert len(server.transports) <= 20
+        for writer in clients:
             writer.close()
-        await until(lambda: not front.answered)
+        await until(lambda: not server.answered)
 
 
 @settings(max_examples=60, deadline=None)
@@ -357,36 +368,36 @@ async def test_nor_does_a_crowd_that_aiohttp_has_answered() -> None:
     st.lists(st.sampled_from(("read", "escaped", "a name", "post", "empty post")), min_size=1),
     st.lists(st.integers(0, 1 << 16), max_size=8),
 )
-def test_a_stream_of_requests_may_be_cut_anywhere(names: list[str], places: list[int]) -> None:
-    async def answers(*pieces: bytes) -> bytes:
-        front, transport = HttpServer("node"), Transport()
-        front.serve(Node().api())
-        connection = Connection(front)
+def test_pipelined_requests_can_be_split_anywhere(names: list[str], offsets: list[int]) -> None:
+    async def feed(*pieces: bytes) -> bytes:
+        server, transport = HttpServer("node"), RecordingTransport()
+        server.serve(FakeNode().api())
+        connection = Connection(server)
         connection.connection_made(transport)
         for piece in pieces:
             connection.data_received(piece)
-        return undated(transport.written)
+        return normalize(transport.written)
 
-    asked = b"".join(CORPUS[name] for name in names)
-    cuts = sorted(place % (len(asked) + 1) for place in places)
-    pieces = [asked[a:b] for a, b in itertools.pairwise((0, *cuts, len(asked)))]
-    one_by_one = asyncio.run(answers(*(CORPUS[name] for name in names)))
+    raw_request = b"".join(CORPUS[name] for name in names)
+    cuts = sorted(offset % (len(raw_request) + 1) for offset in offsets)
+    pieces = [raw_request[a:b] for a, b in itertools.pairwise((0, *cuts, len(raw_request)))]
+    one_by_one = asyncio.run(feed(*(CORPUS[name] for name in names)))
     assert one_by_one.count(b"HTTP/1.1 200 OK") == len(names)
-    assert asyncio.run(answers(*pieces)) == one_by_one
+    assert asyncio.run(feed(*pieces)) == one_by_one
 
 
-async def test_windows_brings_bytearrays() -> None:
-    async with serving(Node().api()) as (front, port):
+async def test_bytearray_input_from_windows_loop_is_accepted() -> None:
+    async with serving(FakeNode().api()) as (server, port):
         await asyncio.open_connection("127.0.0.1", port)
-        await until(lambda: front.connections)
-        (connection,) = front.connections
+        await until(lambda: server.connections)
+        (connection,) = server.connections
         connection.data_received(bytearray(get(b"/read?key=a")))  # type: ignore[arg-type]
         connection.data_received(bytearray(get(b"/aiohttp")))  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("unusual", [b"", b"X-Other: 1\r\n"])
+@pytest.mark.parametrize("extra_header", [b"", b"X-Other: 1\r\n"])
 @pytest.mark.parametrize(
-    ("ended", "undone"),
+    ("error", "undo_count"),
     [
         (TimeoutError(errno.ETIMEDOUT, "timed out"), 1),
         (OSError(errno.EHOSTUNREACH, "no route"), 1),
@@ -394,30 +405,30 @@ async def test_windows_brings_bytearrays() -> None:
         (None, 0),
     ],
 )
-async def test_a_handler_may_ask_to_hear_that_its_answer_reached_nobody(
-    unusual: bytes, ended: OSError | None, undone: int, monkeypatch: pytest.MonkeyPatch
+async def test_on_undelivered_runs_only_if_client_is_unreachable(
+    extra_header: bytes, error: OSError | None, undo_count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     undo: list[str] = []
 
-    def grant(call: Request) -> None:
-        call.on_undelivered = lambda: undo.append("grant")
-        call.respond(b"{}")
+    def grant(request: Request) -> None:
+        request.on_undelivered = lambda: undo.append("grant")
+        request.respond(b"{}")
 
     lost: list[Callable[[], None]] = []
-    answered = UnconfirmedResponses.track
+    original_track = UnconfirmedResponses.track
 
     def watched(
         self: UnconfirmedResponses, transport: asyncio.BaseTransport, undo: Callable[[], object]
     ) -> None:
-        answered(self, transport, undo)
-        lost.append(lambda: self.connection_lost(transport, ended))
+        original_track(self, transport, undo)
+        lost.append(lambda: self.connection_lost(transport, error))
 
     monkeypatch.setattr(UnconfirmedResponses, "track", watched)
-    request = b"GET /grant HTTP/1.1\r\n" + HOST + unusual + b"\r\n"
-    async with serving(Api("node", (Route("GET", "/grant", grant, ""),), Counts())) as (_, port):
-        await ask(port, request, end=b"{}")
+    raw_request = b"GET /grant HTTP/1.1\r\n" + HOST + extra_header + b"\r\n"
+    async with serving(Api("node", (Route("GET", "/grant", grant, ""),), Counters())) as (_, port):
+        await send_raw(port, raw_request, end=b"{}")
         lost[0]()
-        assert len(undo) == undone
-        await ask(port, request, LAST)  # A further request confirms the delivery.
+        assert len(undo) == undo_count
+        await send_raw(port, raw_request, FINAL_REQUEST)  # A further request confirms the delivery.
         lost[1]()
-        assert len(undo) == undone
+        assert len(undo) == undo_count

@@ -38,12 +38,12 @@ def load(*argv: str, **environ: str) -> Config:
         "−−data-dir=d",
     ],
 )
-def test_one_flag_has_many_spellings(flag: str) -> None:
+def test_flag_spellings_are_equivalent(flag: str) -> None:
     assert load(flag).data_dir == Path("d")
     assert load(*flag.split("=")).data_dir == Path("d")
 
 
-def test_a_flag_wins_over_a_variable_and_that_over_the_default() -> None:
+def test_flag_overrides_variable_which_overrides_default() -> None:
     assert load().capacity == 1024
     assert load(CACHE_CAPACITY=" 5\r\n").capacity == 5
     assert load("--capacity=6", "--capacity=7", CACHE_CAPACITY="5").capacity == 7
@@ -51,7 +51,7 @@ def test_a_flag_wins_over_a_variable_and_that_over_the_default() -> None:
     assert load("--dial=a", "--dial", "b").dial == ("a", "b")
 
 
-def test_a_switch_needs_no_value() -> None:
+def test_boolean_flag_needs_no_value() -> None:
     assert load("--insecure").insecure
     assert not load("--insecure=no", CACHE_INSECURE="1").insecure
     assert load(CACHE_INSECURE="1").insecure
@@ -73,29 +73,29 @@ def test_a_switch_needs_no_value() -> None:
         (["--tls_cert=/none"], "--tls_cert: cannot read .none: No such file"),
     ],
 )
-def test_a_mistake_is_named_with_its_flag(argv: list[str], message: str) -> None:
+def test_error_names_the_flag(argv: list[str], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         load(*argv)
 
 
-def test_a_mistake_in_a_variable_names_the_variable() -> None:
+def test_error_names_the_variable() -> None:
     with pytest.raises(ConfigError, match="CACHE_CAPACITY: expected a positive"):
         load(CACHE_CAPACITY="many")
 
 
-def test_what_is_missing_is_named() -> None:
+def test_missing_required_flags_are_listed() -> None:
     with pytest.raises(ConfigError, match="arguments are required: --id, --addr"):
         settings.load(Config, [], {}, "CACHE", "A cache.")
 
 
-def test_home_is_understood_where_no_shell_was(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_is_expanded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/me")
     monkeypatch.setenv("USERPROFILE", "/home/me")
     assert load("--data_dir=~/d").data_dir == Path("/home/me/d")
     assert load().data_dir == Path("data/n1")
 
 
-def test_the_secret_is_the_same_from_any_editor_and_never_shown(tmp_path: Path) -> None:
+def test_secret_is_normalized_and_hidden_from_repr(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.write_bytes("\ufeffrahasia\r\n".encode("utf-16-le"))
     from_file = load(f"--cluster_secret_file={file}", CLUSTER_SECRET="other")
@@ -107,45 +107,45 @@ def test_the_secret_is_the_same_from_any_editor_and_never_shown(tmp_path: Path) 
         load(f"--cluster_secret_file={file}")
 
 
-def test_beyond_loopback_a_node_wants_secrets_or_to_be_told(tmp_path: Path) -> None:
-    everywhere = Address("0.0.0.0", 1)
+def test_non_loopback_address_requires_cluster_secret(tmp_path: Path) -> None:
+    wildcard = Address("0.0.0.0", 1)
     load().require_cluster_secret("--addr", Address("127.0.0.1", 1))
-    load("--insecure").require_cluster_secret("--addr", everywhere)
+    load("--insecure").require_cluster_secret("--addr", wildcard)
     with pytest.raises(ConfigError, match="non-loopback address: set CLUSTER_SECRET or"):
-        load().require_cluster_secret("--addr", everywhere)
-    load(CLUSTER_SECRET="s").require_cluster_secret("--addr", everywhere)
+        load().require_cluster_secret("--addr", wildcard)
+    load(CLUSTER_SECRET="s").require_cluster_secret("--addr", wildcard)
 
 
-def test_beyond_loopback_a_new_node_wants_tokens_or_to_be_told(tmp_path: Path) -> None:
-    everywhere, here = Address("0.0.0.0", 1), f"--data_dir={tmp_path}"
+def test_non_loopback_address_requires_tokens_on_new_node(tmp_path: Path) -> None:
+    wildcard, data_dir_flag = Address("0.0.0.0", 1), f"--data_dir={tmp_path}"
     (tmp_path / "tokens").write_text("[]")
-    load(here).check_tokens("--addr", Address("127.0.0.1", 1))
-    load(here, "--insecure").check_tokens("--addr", everywhere)
-    load(here, f"--tokens_file={tmp_path / 'tokens'}").check_tokens("--addr", everywhere)
+    load(data_dir_flag).check_tokens("--addr", Address("127.0.0.1", 1))
+    load(data_dir_flag, "--insecure").check_tokens("--addr", wildcard)
+    load(data_dir_flag, f"--tokens_file={tmp_path / 'tokens'}").check_tokens("--addr", wildcard)
     with pytest.raises(ConfigError, match="non-loopback address: set --tokens_file"):
-        load(here, CLUSTER_SECRET="s").check_tokens("--addr", everywhere)
+        load(data_dir_flag, CLUSTER_SECRET="s").check_tokens("--addr", wildcard)
     (tmp_path / "identity.json").write_text("{}")
-    load(here, CLUSTER_SECRET="s").check_tokens("--addr", everywhere)
+    load(data_dir_flag, CLUSTER_SECRET="s").check_tokens("--addr", wildcard)
 
 
-def test_certificate_and_key_go_together(tmp_path: Path) -> None:
+def test_certificate_and_key_are_required_together(tmp_path: Path) -> None:
     pem = tmp_path / "pem"
     pem.touch()
     both = load(f"--tls_cert={pem}", f"--tls_key={pem}")
     assert both.scheme == "https"
     assert both.tls == settings.TlsFiles(pem, pem, None)
-    for alone in ("cert", "key", "ca"):
+    for single in ("cert", "key", "ca"):
         with pytest.raises(ConfigError, match="must be given together"):
-            load(f"--tls_{alone}={pem}")
+            load(f"--tls_{single}={pem}")
 
 
-def test_help_and_manual_name_every_flag() -> None:
-    with pytest.raises(HelpRequested) as asked:
+def test_help_and_table_list_every_flag() -> None:
+    with pytest.raises(HelpRequested) as caught:
         settings.load(Config, ["--help"], {}, "CACHE", "A cache.")
-    told, manual = str(asked.value), settings.settings_table(Config)
-    assert told.startswith("A cache.")
+    help_text, manual = str(caught.value), settings.settings_table(Config)
+    assert help_text.startswith("A cache.")
     for flag in ("id", "data_dir", "cluster_secret_file", "capacity", "addr", "insecure"):
-        assert f"  --{flag}\n" in told
+        assert f"  --{flag}\n" in help_text
         assert f"| `--{flag}` |" in manual
     assert "| `--capacity` | 1024 | Maximum number of lines. |" in manual
     assert "| `--data_dir` | data/<id> |" in manual

@@ -14,9 +14,9 @@ import pytest
 
 from nodekit.cli import subprocesses
 
-posix = pytest.mark.skipif(sys.platform == "win32", reason="requires sh and POSIX signals")
+posix_only = pytest.mark.skipif(sys.platform == "win32", reason="requires sh and POSIX signals")
 # Starts a child that ignores SIGTERM and stays connected to the port in argv[1] until it dies.
-FAMILY = """
+SPAWN_STUBBORN_CHILD = """
 import subprocess, sys
 stays = '''
 import signal, socket, sys
@@ -27,61 +27,61 @@ subprocess.run([sys.executable, "-c", stays, sys.argv[1]])
 """
 
 
-async def _wrote(path: Path) -> str:
+async def _wait_for_line(path: Path) -> str:
     """Wait until the file contains a complete line, and return that line."""
     async with asyncio.timeout(30):
-        while not (line := _line(path)):  # noqa: ASYNC110 - polling a file
+        while not (line := _read_line(path)):  # noqa: ASYNC110 - polling a file
             await asyncio.sleep(0.01)
     return line
 
 
-def _line(path: Path) -> str:
+def _read_line(path: Path) -> str:
     text = path.read_text() if path.exists() else ""
     return text.strip() if text.endswith("\n") else ""
 
 
-@posix
+@posix_only
 @pytest.mark.parametrize(
     ("command", "code"),
     [("exit 3", 3), ("kill -9 $$", 137), ('read x; test "$x$A" = hellob', 0)],
 )
-def test_its_exit_code_is_what_a_shell_would_say(command: str, code: int) -> None:
-    async def main(commands: subprocesses.CommandRunner) -> int:
-        return await commands.run(["sh", "-c", command], {"A": "b"}, b"hello\n")
+def test_exit_code_follows_shell_convention(command: str, code: int) -> None:
+    async def main(runner: subprocesses.CommandRunner) -> int:
+        return await runner.run(["sh", "-c", command], {"A": "b"}, b"hello\n")
 
     assert subprocesses.run(main) == code
 
 
-@posix
-def test_what_cannot_be_run_has_the_codes_of_shells(
+@posix_only
+def test_unrunnable_and_missing_commands_exit_with_126_and_127(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    async def main(commands: subprocesses.CommandRunner) -> int:
-        return await commands.run([str(tmp_path)], {}) * 1000 + await commands.run(["no-such"], {})
+    async def main(runner: subprocesses.CommandRunner) -> int:
+        return await runner.run([str(tmp_path)], {}) * 1000 + await runner.run(["no-such"], {})
 
     assert subprocesses.run(main) == 126_127
     assert capfd.readouterr().err.splitlines()[-1] == "no-such: No such file or directory"
 
 
-@posix
-def test_a_signal_reaches_the_command_and_all_that_it_started(tmp_path: Path) -> None:
+@posix_only
+def test_signal_reaches_command_and_descendants(tmp_path: Path) -> None:
     inner = f"trap 'echo got > {tmp_path}/inner; exit' TERM; echo up > {tmp_path}/up"
     script = f"({inner}; for i in $(seq 500); do sleep 0.01; done) & wait"
 
-    async def main(commands: subprocesses.CommandRunner) -> int:
-        running = asyncio.create_task(commands.run(["sh", "-c", script], {}, b""))
-        await _wrote(tmp_path / "up")
+    async def main(runner: subprocesses.CommandRunner) -> int:
+        running = asyncio.create_task(runner.run(["sh", "-c", script], {}, b""))
+        await _wait_for_line(tmp_path / "up")
         os.kill(os.getpid(), signal.SIGTERM)
         code = await running
-        assert await _wrote(tmp_path / "inner") == "got"
-        assert commands.signaled.is_set()
+        assert await _wait_for_line(tmp_path / "inner") == "got"
+        assert runner.signaled.is_set()
         return code
 
     assert subprocesses.run(main) == 128 + signal.SIGTERM
 
 
-@posix
-def test_a_signal_while_nothing_runs_ends_the_wait() -> None:
+@posix_only
+def test_signal_without_running_command_cancels_main() -> None:
     async def main(_: subprocesses.CommandRunner) -> int:
         os.kill(os.getpid(), signal.SIGINT)
         await asyncio.Event().wait()
@@ -91,17 +91,26 @@ def test_a_signal_while_nothing_runs_ends_the_wait() -> None:
 
 
 @pytest.mark.parametrize("on_terminal", [False, True])
-def test_a_cancelled_command_leaves_no_process_behind(
+def test_cancellation_kills_all_descendants(
     on_terminal: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(subprocesses, "_owns_terminal", lambda: on_terminal)
 
-    async def main(commands: subprocesses.CommandRunner) -> int:
-        came: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
-        server = await asyncio.start_server(lambda *both: came.put_nowait(both), "127.0.0.1", 0)
-        command = [sys.executable, "-c", FAMILY, str(server.sockets[0].getsockname()[1])]
-        running = asyncio.create_task(commands.run(command, {}, b""))
-        reader, writer = await came.get()
+    async def main(runner: subprocesses.CommandRunner) -> int:
+        connections: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = (
+            asyncio.Queue()
+        )
+        server = await asyncio.start_server(
+            lambda *streams: connections.put_nowait(streams), "127.0.0.1", 0
+        )
+        command = [
+            sys.executable,
+            "-c",
+            SPAWN_STUBBORN_CHILD,
+            str(server.sockets[0].getsockname()[1]),
+        ]
+        running = asyncio.create_task(runner.run(command, {}, b""))
+        reader, writer = await connections.get()
         server.close()
         running.cancel()
         await asyncio.wait((running,))
@@ -112,11 +121,11 @@ def test_a_cancelled_command_leaves_no_process_behind(
     assert subprocesses.run(main)
 
 
-def test_ctrl_c_on_a_terminal_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_on_terminal_cancels_main(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subprocesses, "_owns_terminal", lambda: True)
 
-    async def main(commands: subprocesses.CommandRunner) -> int:
-        commands.handle_signal(signal.SIGINT)
+    async def main(runner: subprocesses.CommandRunner) -> int:
+        runner.handle_signal(signal.SIGINT)
         await asyncio.Event().wait()
         return 0
 
@@ -124,22 +133,24 @@ def test_ctrl_c_on_a_terminal_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.skipif(sys.platform != "win32", reason="only Windows has implicit file extensions")
-def test_a_batch_file_is_found_by_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_file_is_found_without_extension(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "nightly.cmd").write_text("@exit 7\n")
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    assert subprocesses.run(lambda commands: commands.run(["nightly"], {}, b"")) == 7
+    assert subprocesses.run(lambda runner: runner.run(["nightly"], {}, b"")) == 7
 
 
 @pytest.mark.skipif(not subprocesses.parent_death_prefix(), reason="requires setpriv --pdeathsig")
-def test_a_command_ends_when_this_process_is_killed(tmp_path: Path) -> None:
+def test_command_is_terminated_when_parent_is_killed(tmp_path: Path) -> None:
     program = (
         "import sys; from nodekit.cli import subprocesses; subprocesses.run(lambda runner: "
         "runner.run(sys.argv[1:], {}))"
     )
     script = f"trap 'echo ended > {tmp_path}/end; exit' TERM; echo $$ > {tmp_path}/pid; "
     loop = "for i in $(seq 500); do sleep 0.01; done"
-    killed = subprocess.Popen([sys.executable, "-c", program, "sh", "-c", script + loop])
-    asyncio.run(_wrote(tmp_path / "pid"))
-    killed.kill()
-    killed.wait()
-    assert asyncio.run(_wrote(tmp_path / "end")) == "ended"
+    parent = subprocess.Popen([sys.executable, "-c", program, "sh", "-c", script + loop])
+    asyncio.run(_wait_for_line(tmp_path / "pid"))
+    parent.kill()
+    parent.wait()
+    assert asyncio.run(_wait_for_line(tmp_path / "end")) == "ended"

@@ -8,23 +8,23 @@ import pytest
 
 from nodekit.cli import progress, terminal
 
-EVIL = "a\x1b[2Jb\u202ec\nd"
+UNSAFE_TEXT = "a\x1b[2Jb\u202ec\nd"
 
 
-def test_a_terminal_is_told_nothing_by_what_clients_store(
+def test_control_characters_are_escaped_on_terminal(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-    terminal.print_value(EVIL + "\te")
+    terminal.print_value(UNSAFE_TEXT + "\te")
     assert capsys.readouterr().out == "a\\x1b[2Jb\\u202ec\nd\te\n"
 
 
-def test_a_pipe_gets_every_byte(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
-    terminal.print_value(EVIL)
-    assert capfdbinary.readouterr().out == EVIL.encode() + b"\n"
+def test_pipe_receives_value_unchanged(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    terminal.print_value(UNSAFE_TEXT)
+    assert capfdbinary.readouterr().out == UNSAFE_TEXT.encode() + b"\n"
 
 
-def test_a_table_is_columns_for_people_and_lines_of_json_for_scripts(
+def test_table_prints_columns_or_json_lines(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     rows: list[dict[str, object]] = [
@@ -38,7 +38,7 @@ def test_a_table_is_columns_for_people_and_lines_of_json_for_scripts(
 
 
 @pytest.mark.parametrize("on_terminal", [True, False])
-def test_progress_is_shown_to_people_only(capsys, monkeypatch, on_terminal):
+def test_progress_is_shown_only_on_terminal(capsys, monkeypatch, on_terminal):
     monkeypatch.setattr("sys.stderr.isatty", lambda: on_terminal)
     assert list(progress.track("Reading", ["a", "bcd"], 4, len)) == ["a", "bcd"]
     out, err = capsys.readouterr()

@@ -18,12 +18,12 @@ from cryptography.x509.oid import NameOID
 
 from nodekit.config.settings import ConfigError, TlsFiles
 from nodekit.config.tls import TlsContexts, load_certificate
-from nodekit.tests.support import Node, serving
+from nodekit.tests.support import FakeNode, serving
 
-Made = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
+Credentials = tuple[x509.Certificate, ec.EllipticCurvePrivateKey]
 
 
-def make(name: str, issuer: Made | None = None) -> Made:
+def make_certificate(name: str, issuer: Credentials | None = None) -> Credentials:
     """Create a certificate without a key usage extension, as `openssl req -x509` does."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
@@ -43,11 +43,11 @@ def make(name: str, issuer: Made | None = None) -> Made:
     return builder.sign(issuer[1] if issuer else key, hashes.SHA256()), key
 
 
-def save(folder: Path, name: str, made: Made) -> Path:
-    pem = folder / f"{name}.pem"
+def save_pem(directory: Path, name: str, credentials: Credentials) -> Path:
+    pem = directory / f"{name}.pem"
     pem.write_bytes(
-        made[0].public_bytes(serialization.Encoding.PEM)
-        + made[1].private_bytes(
+        credentials[0].public_bytes(serialization.Encoding.PEM)
+        + credentials[1].private_bytes(
             serialization.Encoding.PEM,
             serialization.PrivateFormat.PKCS8,
             serialization.NoEncryption(),
@@ -56,18 +56,18 @@ def save(folder: Path, name: str, made: Made) -> Path:
     return pem
 
 
-def test_an_encrypted_key_is_refused_instead_of_asked_about(tmp_path: Path) -> None:
-    made = make("node")
+def test_encrypted_key_is_rejected_without_prompt(tmp_path: Path) -> None:
+    credentials = make_certificate("node")
     key = tmp_path / "locked.key"
-    locked = serialization.BestAvailableEncryption(b"secret")
+    encryption = serialization.BestAvailableEncryption(b"secret")
     pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-    key.write_bytes(made[1].private_bytes(pem, pkcs8, locked))
+    key.write_bytes(credentials[1].private_bytes(pem, pkcs8, encryption))
     with pytest.raises(ConfigError, match="--tls_key: the key is encrypted"):
-        TlsContexts(TlsFiles(save(tmp_path, "node", made), key, None))
+        TlsContexts(TlsFiles(save_pem(tmp_path, "node", credentials), key, None))
 
 
 async def is_trusted(tls: TlsContexts) -> bool:
-    async with serving(Node().api(), tls.server) as (front, port):
+    async with serving(FakeNode().api(), tls.server) as (server, port):
         try:
             reader, writer = await asyncio.open_connection(
                 "127.0.0.1", port, ssl=tls.client, server_hostname="localhost"
@@ -78,24 +78,24 @@ async def is_trusted(tls: TlsContexts) -> bool:
             writer.write(b"GET /read?key=a HTTP/1.1\r\nHost: a\r\n" + cookie + b"\r\n")
             assert b"200 OK" in await reader.readuntil(b'"a"')
         writer.close()
-        while front.transports:
-            front.close_expired(front.loop.time())
+        while server.transports:
+            server.close_expired(server.loop.time())
             await asyncio.sleep(0)
         return True
 
 
-async def test_a_private_authority_and_a_certificate_of_its_own_are_trusted(tmp_path: Path) -> None:
-    authority = make("authority")
-    leaf = save(tmp_path, "leaf", make("leaf", authority))
-    ca = save(tmp_path, "ca", authority)
-    own = save(tmp_path, "own", make("own"))
+async def test_private_ca_and_pinned_certificates_are_trusted(tmp_path: Path) -> None:
+    authority = make_certificate("authority")
+    leaf = save_pem(tmp_path, "leaf", make_certificate("leaf", authority))
+    ca = save_pem(tmp_path, "ca", authority)
+    self_signed = save_pem(tmp_path, "own", make_certificate("own"))
     assert await is_trusted(TlsContexts(TlsFiles(leaf, leaf, ca)))
     assert await is_trusted(TlsContexts(TlsFiles(leaf, leaf, leaf)))
-    assert await is_trusted(TlsContexts(TlsFiles(own, own, None)))
+    assert await is_trusted(TlsContexts(TlsFiles(self_signed, self_signed, None)))
 
 
-def test_files_that_do_not_fit_are_named(tmp_path: Path) -> None:
-    one, other = (save(tmp_path, name, make(name)) for name in ("one", "other"))
+def test_mismatched_key_is_rejected(tmp_path: Path) -> None:
+    one, other = (save_pem(tmp_path, name, make_certificate(name)) for name in ("one", "other"))
     key = tmp_path / "key.pem"
     key.write_bytes(other.read_bytes().partition(b"-----BEGIN PRIVATE")[2])
     key.write_bytes(b"-----BEGIN PRIVATE" + key.read_bytes())
@@ -104,15 +104,15 @@ def test_files_that_do_not_fit_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-async def test_files_are_read_as_windows_saves_them(tmp_path: Path, encoding: str) -> None:
-    pem = save(tmp_path, "node", make("node"))
+async def test_pem_files_in_windows_encodings_are_loaded(tmp_path: Path, encoding: str) -> None:
+    pem = save_pem(tmp_path, "node", make_certificate("node"))
     joined = pem.read_text().replace("-----BEGIN PRIVATE", "\ufeff-----BEGIN PRIVATE")
     pem.write_text(joined, encoding, newline="\r\n")
     assert await is_trusted(TlsContexts(TlsFiles(pem, pem, pem)))
 
 
 @pytest.mark.parametrize("in_memory", [True, False])
-def test_the_copy_of_a_key_is_private_and_gone_afterwards(
+def test_temporary_key_copy_is_private_and_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_memory: bool
 ) -> None:
     if not in_memory:

@@ -31,7 +31,7 @@ def test_imports_within_the_package_are_relative(module: Path) -> None:
 def test_no_private_name_of_a_dependency_is_used(module: Path) -> None:
     """A module may use a name with a leading underscore only if it also defines that name."""
     tree = ast.parse(module.read_text("utf-8"))
-    assert sorted(_private(used(tree)) - _private(defined(tree))) == []
+    assert sorted(_private(used_names(tree)) - _private(defined_names(tree))) == []
 
 
 def _private(names: set[str]) -> set[str]:
@@ -39,7 +39,7 @@ def _private(names: set[str]) -> set[str]:
     return {n for n in names - documented if n.startswith("_") and not n.endswith("__")}
 
 
-def used(tree: ast.AST) -> set[str]:
+def used_names(tree: ast.AST) -> set[str]:
     """Return attributes, keywords, imported names, and strings that might be passed to `getattr`."""
     names: set[str] = set()
     for node in ast.walk(tree):
@@ -56,7 +56,7 @@ def used(tree: ast.AST) -> set[str]:
     return names
 
 
-def defined(tree: ast.AST) -> set[str]:
+def defined_names(tree: ast.AST) -> set[str]:
     """Return the names of functions, classes, variables and attributes of `self`."""
     names: set[str] = set()
     for node in ast.walk(tree):
