@@ -1,4 +1,4 @@
-"""Start one node: `python main.py --help` lists the flags."""
+"""Start one node. Run `python main.py --help` to list the flags."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ import sys
 
 
 def stop_at_once(*_: object) -> None:
-    """A request to stop before the server listens to any: nothing was promised yet. (Not by
-    SystemExit: raised inside an import's callbacks it would be swallowed.)"""
+    """Exit on a signal that arrives before the server has installed its own handlers.
+
+    Nothing needs to be saved at that point. `SystemExit` is not used because it would be swallowed
+    if it were raised inside one of the import system's callbacks.
+    """
     os._exit(0)
 
 
@@ -17,7 +20,7 @@ if __name__ == "__main__":
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, stop_at_once)
 
-    # Takes a few tenths of a second, in which a signal would otherwise end the process unheard.
+    # Importing takes a few tenths of a second, so the signal handlers are installed first.
     from lock_manager.server import main
 
     sys.exit(main(sys.argv[1:]))

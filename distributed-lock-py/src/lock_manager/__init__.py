@@ -1,4 +1,4 @@
-"""A fault-tolerant lock service: a replicated lock machine on Raft, spoken to over HTTP."""
+"""A fault-tolerant lock service, replicated with Raft, with an HTTP API."""
 
 from lock_manager import _compat  # noqa: F401 - registers the earlier module names
 

@@ -1,4 +1,4 @@
-"""`python -m lock_manager`: the same as the command `lock-manager`."""
+"""Entry point for `python -m lock_manager`, equivalent to the `lock-manager` command."""
 
 from lock_manager.cli.main import main
 

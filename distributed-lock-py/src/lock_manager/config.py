@@ -1,7 +1,7 @@
-"""What the node is told at the start. Nothing else reads argv or the environment.
+"""The node's configuration. No other module reads the command line or the environment.
 
-A start-up mistake is a `ConfigError`: one line on stderr and exit code 2, before anything was
-written.
+An invalid setting raises `ConfigError`. The process then prints one line to stderr and exits with
+status 2 before it has written anything.
 """
 
 from __future__ import annotations
@@ -31,51 +31,61 @@ from lock_manager.vendor.nodekit.config.settings import (
 
 @dataclass(frozen=True, kw_only=True)
 class Config(settings.NodeConfig):
-    """`position`, from 1, is the node's place in `peers` and its name in Raft."""
+    """The settings of a node.
 
-    raft_addr: Address = setting(parse_address, "host:port for the other nodes")
-    http_addr: Address = setting(parse_address, "host:port for clients")
+    Attributes:
+        position: The node's position in `peers`, starting at 1. This is also its Raft ID.
+    """
+
+    raft_addr: Address = setting(parse_address, "Address (host:port) to listen on for other nodes.")
+    http_addr: Address = setting(parse_address, "Address (host:port) to listen on for clients.")
     peers: tuple[Address, ...] = setting(
         parse_addresses,
-        "raft_addr of every node, this one included, comma-separated and in the "
-        "same order on every node: the place in the list is the node's identity",
+        "Comma-separated Raft addresses of all nodes, including this one. Use the same order on "
+        "every node, because a node's position in the list is its identity.",
     )
     peer_http_addrs: tuple[Address, ...] = setting(
-        parse_addresses, "http_addr of every node, in the order of --peers"
+        parse_addresses, "HTTP addresses of all nodes, in the same order as --peers."
     )
     advertise_raft_addr: Address | None = setting(
         parse_advertised_address,
-        "where the other nodes reach --raft_addr, if that is elsewhere (NAT, published ports)",
+        "Address at which other nodes reach this node, such as behind NAT or a published port.",
         default=None,
         default_text="--raft_addr",
     )
     advertise_http_addr: Address | None = setting(
         parse_advertised_address,
-        "where clients reach --http_addr, if that is elsewhere",
+        "Address at which clients reach this node, such as behind NAT or a published port.",
         default=None,
         default_text="--http_addr",
     )
     join: bool = setting(
         yes_or_no,
-        "start without a vote and wait until a running cluster adds this node (POST "
-        "/admin/members)",
+        "Wait to be added to a running cluster (POST /admin/members) instead of bootstrapping a "
+        "new one.",
         default=False,
     )
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     heartbeat_ms: int = setting(
-        positive_int, "a leader's sign of life", default=50, classroom_default=2000
+        positive_int,
+        "Interval between the leader's heartbeats.",
+        default=50,
+        classroom_default=2000,
     )
     election_timeout_ms: int = setting(
         positive_int,
-        "silence after which a follower asks for votes, drawn from [this, 2 x this)",
+        "Minimum time without a heartbeat before a follower starts an election. The actual "
+        "timeout is random, up to twice this value.",
         default=300,
         classroom_default=6000,
     )
     lock_delay_ms: int = setting(
-        whole(), "how long a lock stays free after a lease on it expired", default=0
+        whole(),
+        "Time for which a lock cannot be acquired after a lease on it has expired.",
+        default=0,
     )
     snapshot_entries: int = setting(
-        positive_int, "log entries after which a snapshot takes their place", default=20_000
+        positive_int, "Number of log entries between snapshots.", default=20_000
     )
     position: int = field(init=False, default=0)
 
@@ -91,26 +101,28 @@ class Config(settings.NodeConfig):
             )
 
     def _position(self) -> int:
-        """The paired lists are as long as each other, name no address twice, and this node at one
-        place in both, by where it listens or by what it advertises."""
+        """Validate the two address lists and return this node's position in them.
+
+        The node may be listed under its listening address or its advertised address.
+        """
         if len(self.peers) != len(self.peer_http_addrs):
             raise ConfigError(
-                f"--peer_http_addrs: names {len(self.peer_http_addrs)} nodes, --peers "
+                f"--peer_http_addrs: lists {len(self.peer_http_addrs)} nodes, but --peers lists "
                 f"{len(self.peers)}"
             )
         if set(self.peers) & set(self.peer_http_addrs):
-            raise ConfigError("--peers and --peer_http_addrs: have an address in common")
+            raise ConfigError("--peers and --peer_http_addrs must not have an address in common")
         own = next((a for a in (self.public_raft_addr, self.raft_addr) if a in self.peers), None)
         if own is None:
             raise ConfigError(
-                f"--peers: does not name this node's own {self._flag('raft')} "
-                f"{self.public_raft_addr}: it needs the address of every node, this one included"
+                "--peers: must list every node, but does not include this node's "
+                f"{self._flag('raft')} {self.public_raft_addr}"
             )
         at = self.peers.index(own)
         if self.peer_http_addrs[at] not in (self.public_http_addr, self.http_addr):
             raise ConfigError(
-                f"--peer_http_addrs: does not name this node's own {self._flag('http')} "
-                f"{self.public_http_addr} at the place that {own} has in --peers"
+                f"--peer_http_addrs: must list this node's {self._flag('http')} "
+                f"{self.public_http_addr} at the same position as {own} in --peers"
             )
         return at + 1
 
@@ -120,14 +132,22 @@ class Config(settings.NodeConfig):
 
     @property
     def public_raft_addr(self) -> Address:
+        """The address at which other nodes reach this node."""
         return self.advertise_raft_addr or self.raft_addr
 
     @property
     def public_http_addr(self) -> Address:
+        """The address at which clients reach this node."""
         return self.advertise_http_addr or self.http_addr
 
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
-    """Raises ConfigError (a bad flag, file, or combination of them), or HelpAsked."""
-    about = "One node of a fault-tolerant lock service."
+    """Build the configuration from command-line arguments and environment variables.
+
+    `--help` raises the exception that `settings.load` uses to request the help text.
+
+    Raises:
+        ConfigError: A flag, a file or a combination of flags is invalid.
+    """
+    about = "Run one node of a fault-tolerant lock service."
     return settings.load(Config, argv, environ, "LOCK_MANAGER", about)

@@ -1,4 +1,4 @@
-"""Every metric's name in one place. The hot path touches plain integers."""
+"""The node's metrics."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from lock_manager.vendor.nodekit.observability.metrics import Latency, format_pr
 
 @dataclass(slots=True)
 class Metrics:
-    # counters
+    """Counters and gauges, stored as plain integers so that updates are cheap."""
+
+    # Counters
     requests: int = 0
     errors: int = 0
-    commands: int = 0  # applied here, whoever proposed them
-    batches: int = 0  # log entries that carried them
+    commands: int = 0  # Commands applied on this node, including those proposed by other leaders.
+    batches: int = 0  # Log entries with commands applied on this node.
     grants: int = 0
     waits: int = 0
     releases: int = 0
@@ -27,20 +29,23 @@ class Metrics:
     peer_frames_sent: int = 0
     peer_messages_sent: int = 0
     peer_messages_dropped: int = 0
-    # gauges
+    # Gauges
     is_leader: int = 0
     term: int = 0
     applied_index: int = 0
     locks: int = 0
     waiters: int = 0
     peers_connected: int = 0
-    commit_ms: Latency = field(default_factory=Latency)  # proposed until applied, on the leader
+    # From proposal to application, on the leader.
+    commit_ms: Latency = field(default_factory=Latency)
 
     def as_json(self) -> dict[str, object]:
+        """Return the metrics as a JSON object."""
         numbers = {name: getattr(self, name) for name in NUMBERS}
         return {**numbers, "latency_ms": {"commit": self.commit_ms.percentiles()}}
 
     def as_prometheus(self) -> bytes:
+        """Return the metrics in the Prometheus text format."""
         labels = {"latency_ms": ("of", "quantile")}
         return format_prometheus("lock", self.as_json(), gauges=GAUGES, labels=labels)
 

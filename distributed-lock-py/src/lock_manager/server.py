@@ -1,6 +1,7 @@
-"""Run one node: bind, start, serve until SIGTERM or Ctrl-C, stop within five seconds, exit code 0.
+"""The server process for one node.
 
-Exit code 2 and one line on stderr for everything that is wrong before the node serves.
+It binds the sockets, opens the store and serves until SIGTERM or Ctrl-C. It then exits with status
+0 within five seconds. A startup error prints one line to stderr and exits with status 2.
 """
 
 from __future__ import annotations
@@ -38,22 +39,29 @@ log = logging.getLogger(__name__)
 
 NAME = "lock_manager"
 STOP_WITHIN_S = 4.5
-SILENT_S = 3  # then a client's machine is asked whether it is there
-WAITING_ONE_IN = 8  # of the clients' connections is kept from those who wait for locks
-# On the peers' port, out of the descriptors that clients leave: strangers connect there, too.
+SILENT_S = 3  # The idle time before TCP starts probing a client's host.
+# One eighth of the client connections is reserved for requests that do not wait.
+WAITING_ONE_IN = 8
+# The peer port gets one twelfth as many connections as the client port, out of the remaining file
+# descriptors. It needs a limit because anyone can connect to it.
 PEERS_ONE_IN = 12
-PEER_CONNECTIONS = 16  # at least
+PEER_CONNECTIONS = 16
 
 
 def main(argv: Sequence[str]) -> int:
-    """Returns the exit code: 0 stopped when asked, 1 halted by a fault, 2 could not start."""
+    """Parse the arguments and run a node.
+
+    Returns:
+        The exit status: 0 after a requested stop, 1 after a fault, or 2 after a startup error.
+    """
     return process.run_main(lambda: run(configuration.parse(argv)))
 
 
 def run(config: Config) -> int:
+    """Bind the sockets, open the store, and serve until the node stops."""
     config.check_tokens("--http_addr", config.http_addr)
     logs.configure(config.node_id, config.log_format, config.log_level)
-    # Sockets first, directory last: a taken port or a foreign directory leaves no trace.
+    # Open the data directory last, so that an earlier startup error leaves nothing on disk.
     with (
         process.bind(config.raft_addr, "--raft_addr") as raft,
         process.bind(config.http_addr, "--http_addr") as http,
@@ -82,6 +90,7 @@ async def serve(
     tls: TlsContexts | None,
     tokens: Tokens | None,
 ) -> int:
+    """Serve clients and peers until a signal arrives or the node halts. Return the exit status."""
     raft, http = sockets
     metrics, events = Metrics(), EventHub(REMEMBERED)
     node = Node(config, store, metrics, events)
@@ -144,27 +153,29 @@ async def serve(
                 await node.stop()
             events.close()
             await neighbours.close()
-            await links.stop()  # before the fronts, which wait for their handlers
+            # Stop these first, because the HTTP servers wait for their handlers.
+            await links.stop()
             await asyncio.gather(clients.stop(1.0), peers.stop(1.0))
             if not code:
                 await store.close()
     except TimeoutError:
-        log.warning("stopped without waiting any longer for open requests")
+        log.warning("timed out waiting for open requests during shutdown")
     log.info("stopped")
     return code
 
 
 def notice_the_dead(listening: socket.socket) -> None:
-    """Connections that come in here end some seconds after the other machine or the network has
-    gone, so that a waiter is taken out of its queue (guarantee 9); the system would take two
-    hours."""
+    """Make accepted connections fail within seconds if the client's host or network is gone.
+
+    This removes dead waiters from their queues (guarantee 9). The system default is two hours.
+    """
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
         ("TCP_KEEPIDLE", SILENT_S),
-        ("TCP_KEEPALIVE", SILENT_S),  # the same on a Mac
+        ("TCP_KEEPALIVE", SILENT_S),  # The name of TCP_KEEPIDLE on macOS.
         ("TCP_KEEPINTVL", 1),
         ("TCP_KEEPCNT", 3),
     ):
         if hasattr(socket, name):
-            with suppress(OSError):  # an older Windows has the names only
+            with suppress(OSError):  # Older versions of Windows define these but reject them.
                 listening.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -1,4 +1,4 @@
-"""What operators ask of a leader: hand leadership over, add a node, remove one."""
+"""Administrative operations: leadership transfer, membership changes and recovery."""
 
 from __future__ import annotations
 
@@ -21,9 +21,16 @@ BRIEF = (RejectReason.IN_PROGRESS, RejectReason.NOT_READY)
 
 
 class Operators:
-    """`wake` makes the node do what the core wants done; `now_ms` is the core's clock;
-    `why_no_leader` says what keeps the cluster from having one, or nothing; `reached` which
-    positions answer."""
+    """The implementation of the `/admin` endpoints that act on Raft.
+
+    Args:
+        core: The node's Raft core.
+        directory: The names and addresses of the members.
+        now_ms: The clock that drives the core.
+        wake: Schedules the node to carry out the core's effects.
+        no_leader_reason: Returns why there is no leader, or an empty string if that is unknown.
+        connected_peers: Returns the positions of the peers that are reachable.
+    """
 
     def __init__(
         self,
@@ -40,12 +47,18 @@ class Operators:
         self._wake = wake
         self._why_no_leader = why_no_leader
         self._reached = reached
-        # Changes that are not applied yet: log index -> (term, who waits).
+        # Membership changes that are not applied yet: log index -> (term, future).
         self._changes: dict[int, tuple[int, asyncio.Future[None]]] = {}
 
     async def transfer(self, target: str | None) -> str:
-        """Hand leadership to the named voter, or to the one that is furthest; returns its name once
-        it leads. Raises NotLeader, or ApiError 409 or 503."""
+        """Transfer leadership and return the name of the new leader.
+
+        If `target` is `None`, the most up-to-date voter is chosen.
+
+        Raises:
+            NotLeaderError: This node is not the leader.
+            ApiError: The transfer is not possible (409) or timed out (503).
+        """
         self._must_lead()
         candidates = [peer for peer in self._core.progress() if peer.voter]
         if target is not None:
@@ -66,8 +79,10 @@ class Operators:
         return self._directory.name(chosen) or str(chosen)
 
     async def add(self, name: str, raft_addr: str, http_addr: str) -> int:
-        """Add a node as a learner, which is promoted when it has caught up; returns its position
-        once that is committed."""
+        """Add a node as a learner, and return its position once the change is committed.
+
+        The node is promoted to a voter when it has caught up.
+        """
         self._must_lead()
         configuration = self._core.configuration
         if self._directory.find(configuration, name) is not None:
@@ -78,7 +93,7 @@ class Operators:
         return position
 
     async def remove(self, name: str) -> int:
-        """Remove a node; returns the position it had once that is committed."""
+        """Remove a node, and return its former position once the change is committed."""
         self._must_lead()
         member = self._directory.find(self._core.configuration, name)
         if member is None:
@@ -87,8 +102,14 @@ class Operators:
         return member.node_id
 
     async def recover(self, lost: list[str]) -> list[str]:
-        """Go on without nodes that are lost for good, though no majority is left to remove them;
-        returns who is left, once this node leads them. Raises ApiError 409 or 503."""
+        """Remove permanently lost nodes without a majority.
+
+        Returns:
+            The names of the remaining members, once this node has become their leader.
+
+        Raises:
+            ApiError: Recovery is not allowed (409), or this node was not elected (503).
+        """
         configuration = self._core.configuration
         gone = {name: self._directory.find(configuration, name) for name in lost}
         for name, member in gone.items():
@@ -101,7 +122,7 @@ class Operators:
         self._wake()
         if refused is not None:
             raise ApiError(409, "Not possible now", reason=refused.reason.value)
-        log.warning("an operator gives up %s: going on without a majority", ", ".join(lost))
+        log.warning("recovering without a majority: an operator declared %s lost", ", ".join(lost))
         if not await self._until(lambda: self._core.role is Role.LEADER, RECOVER_S):
             why = "Not elected: another node that is left may know more; ask it"
             raise ApiError(503, why, definite=False)
@@ -110,7 +131,7 @@ class Operators:
 
     @staticmethod
     async def _until(condition: Callable[[], bool], within_s: float) -> bool:
-        """A few polls, at an operator's pace; whether it came true."""
+        """Poll until the condition holds or the timeout expires, and return whether it holds."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + within_s
         while not condition():
@@ -120,13 +141,14 @@ class Operators:
         return True
 
     async def _committed(self, propose: Callable[[], Accepted | Rejected]) -> None:
+        """Propose a change, retry transient rejections, and wait until it is applied."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CHANGE_S
         while isinstance(result := propose(), Rejected):
             self._wake()
             if result.reason not in BRIEF or loop.time() > deadline:
                 raise ApiError(409, "Not possible now", reason=result.reason.value)
-            await asyncio.sleep(0.02)  # another change, or the term's first entry, is on its way
+            await asyncio.sleep(0.02)  # Wait for another change or the no-op to commit.
             self._must_lead()
         done: asyncio.Future[None] = loop.create_future()
         self._changes[result.last_index] = (result.term, done)
@@ -134,7 +156,7 @@ class Operators:
         await done
 
     def applied(self, entry: LogEntry) -> None:
-        """A log entry is final."""
+        """Complete the membership change that was proposed at this entry's index, if any."""
         change = self._changes.pop(entry.index, None)
         if change is not None and not change[1].done():
             if change[0] == entry.term:
@@ -143,12 +165,13 @@ class Operators:
                 change[1].set_exception(self.elsewhere())
 
     def removed_itself(self, index: int) -> None:
-        """That entry is committed; a leader steps down before it is `applied`."""
+        """Complete this leader's own removal, which it steps down too early to apply."""
         change = self._changes.pop(index, None)
         if change is not None and not change[1].done():
             change[1].set_result(None)
 
     def leadership_lost(self) -> None:
+        """Fail all pending membership changes. Their outcome is unknown."""
         error = ApiError(503, "Leadership lost", headers={"Retry-After": "1"}, definite=False)
         for _, waiting in self._changes.values():
             if not waiting.done():
@@ -160,7 +183,10 @@ class Operators:
             raise self.elsewhere()
 
     def elsewhere(self) -> NotLeader:
-        """Where the present leader is. A node that leads and yet refuses is about to stop."""
+        """Build the error that redirects a client to the current leader.
+
+        If this node is still the leader, it is shutting down, so the error names no leader.
+        """
         if self._core.role is Role.LEADER:
             return NotLeader(None, None)
         leader_id, leader = self._directory.leader(self._core.configuration, self._core.leader_id)

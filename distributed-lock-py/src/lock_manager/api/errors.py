@@ -1,4 +1,4 @@
-"""Where a request goes that another node must answer."""
+"""Redirection of requests that only the leader can handle."""
 
 from __future__ import annotations
 
@@ -8,8 +8,13 @@ __all__ = ["ApiError", "NotLeader", "redirection"]
 
 
 class NotLeader(Exception):
-    """Another node must answer this: 307 to `leader` (its URL), or 503 while there is none;
-    `reason` is why, if that is known."""
+    """The request must be sent to the leader.
+
+    Attributes:
+        leader_id: The name of the leader, if it is known.
+        leader: The URL of the leader, if it is known.
+        reason: Why there is no leader, or an empty string.
+    """
 
     def __init__(self, leader_id: str | None, leader: str | None, reason: str = "") -> None:
         super().__init__(leader_id)
@@ -19,7 +24,7 @@ class NotLeader(Exception):
 
 
 def redirection(target: str, e: NotLeader) -> ApiError:
-    """What a request for `target` (path and query) is told."""
+    """Build a 307 redirect to `target` on the leader, or a 503 if there is no leader."""
     if e.leader is None:
         reason = {"reason": e.reason} if e.reason else {}
         return ApiError(503, "No leader", headers={"Retry-After": "1"}, **reason)

@@ -1,9 +1,11 @@
-"""Long lists as JSON, made in steps: whatever is asked for, the node's loop goes on, or a page of
-locks would cost the leader its leadership.
+"""Incremental JSON encoding of long lists.
 
-A list is a generator of pieces, each quickly made. Between two pieces the machine may change: what
-is copied at the start of a lock (its holds and its queue) is one moment's, but two locks of a list
-may be of two moments.
+Encoding a large response in one call would block the event loop long enough for the leader to lose
+leadership. Each function here is therefore a generator of small chunks, and the caller lets the
+event loop run between them.
+
+The state machine may change between chunks. The lists of a lock's holders and waiters are copied
+together, but two locks in one response may reflect different moments.
 """
 
 from __future__ import annotations
@@ -18,13 +20,13 @@ from lock_manager.core.locks.state import FULL_WEIGHT, Lock, holder_views
 from lock_manager.core.locks.views import Edge, waiter_views
 from lock_manager.vendor.nodekit.http.chunking import join_chunks as in_steps
 
-ROWS = 200  # in a piece
-NAMES = 5_000  # looked through at once
+ROWS = 200
+NAMES = 5_000
 _encode = msgspec.json.Encoder().encode
 
 
 def locks(machine: LockMachine, now_ms: int, most: int, after: str) -> Iterator[bytes]:
-    """Locks that are held or waited for, by name, from behind `after` on."""
+    """Encode up to `limit` held or awaited locks, sorted by name and starting after `after`."""
     page = yield from _names(machine, most + 1, after)
     shown = 0
     yield b'{"locks":['
@@ -41,7 +43,7 @@ def locks(machine: LockMachine, now_ms: int, most: int, after: str) -> Iterator[
 
 
 def _names(machine: LockMachine, most: int, after: str) -> Generator[bytes, None, list[str]]:
-    """The first names behind `after`; a piece of nothing for each step of the search."""
+    """Return the first `limit` names after `after`, yielding an empty chunk after each step."""
     names = list(machine.table.locks)
     first: list[str] = []
     for start in range(0, len(names), NAMES):
@@ -52,20 +54,20 @@ def _names(machine: LockMachine, most: int, after: str) -> Generator[bytes, None
         if found:
             found.sort()
             first += found
-            first.sort()  # of two sorted runs
+            first.sort()  # Fast, because it merges two sorted runs.
             del first[most:]
         yield b""
     return first
 
 
 def one(machine: LockMachine, now_ms: int, lock_name: str) -> Iterator[bytes]:
-    """One lock; a name that nobody uses is a free one."""
+    """Encode one lock. An unused name is shown as a free lock."""
     lock = machine.table.locks.get(lock_name)
     yield from _lock(lock or Lock(lock_name, 0), now_ms)
 
 
 def _lock(lock: Lock, now_ms: int) -> Iterator[bytes]:
-    """A lock with all its holders and waiters, as `views.lock` shows it."""
+    """Encode a lock with all its holders and waiters, in the format of `LockView`."""
     holds, places = list(lock.iter_holds()), list(lock.queue_entries())
     yield b'{"lock_name":' + _encode(lock.name) + b',"holders":['
     yield from _rows(holder_views(lock, holds, now_ms))
@@ -75,7 +77,7 @@ def _lock(lock: Lock, now_ms: int) -> Iterator[bytes]:
 
 
 def wait_graph(machine: LockMachine, most: int) -> Iterator[bytes]:
-    """Who waits for whom: at most so many edges."""
+    """Encode up to `limit` edges of the wait-for graph."""
     edges = _edges(machine)
     yield b'{"edges":['
     yield from _rows(islice(edges, most))
@@ -91,8 +93,10 @@ def _edges(machine: LockMachine) -> Iterator[Edge]:
 
 
 def _edges_of(lock: Lock) -> Iterator[Edge]:
-    """From each waiter that does not fit to the holders and earlier waiters in its way. Of a plain
-    lock sharers are in the way of exclusive ones only."""
+    """Yield an edge from each blocked waiter to each holder or earlier waiter that blocks it.
+
+    On a plain lock, shared holders and waiters block only exclusive requests.
+    """
     everybody = [(hold.client_id, hold.weight) for hold in lock.iter_holds()]
     exclusive = [one for one in everybody if one[1] == FULL_WEIGHT]
     room = lock.capacity - lock.load
@@ -110,7 +114,7 @@ def _edges_of(lock: Lock) -> Iterator[Edge]:
 
 
 def _rows(rows: Iterable[msgspec.Struct]) -> Iterator[bytes]:
-    """The elements of a JSON array, without its brackets."""
+    """Encode the elements of a JSON array, without the brackets."""
     rows = iter(rows)
     comma = b""
     while some := list(islice(rows, ROWS)):

@@ -1,8 +1,9 @@
-"""Who is where: a member's name and addresses, as far as this node knows them.
+"""The names and addresses of the cluster's members.
 
-Flags say where to dial (which may be a proxy, and differs from node to node). What a node says of
-itself, and what the configuration says of members that were added or moved, is newer than flags;
-but when all nodes moved at once it is the flags that are right. So each is tried.
+There are three sources for an address: the peer's handshake, the configuration and this node's
+flags. The flags may point to a proxy and may differ between nodes. The first two sources are
+normally more recent, but only the flags are correct after all nodes have moved at once. Peer
+connections therefore try all three.
 """
 
 from __future__ import annotations
@@ -14,23 +15,27 @@ from lock_manager.vendor.nodekit.config.addresses import Address
 
 
 class Directory:
+    """A lookup of member names and addresses by position."""
+
     def __init__(self, config: Config, book: PeerRegistry) -> None:
         self._config = config
         self._book = book
 
     def name(self, position: int) -> str | None:
-        """The `--id` of the node at a position; None before first contact."""
+        """Return the `--id` of the node at `position`, or `None` before first contact."""
         if position == self._config.position:
             return self._config.node_id
         return self._book.name(position) or None
 
     def find(self, configuration: Configuration, name: str) -> Member | None:
-        """A member by its name."""
+        """Return the member with this name, or `None`."""
         return next((m for m in configuration.members if self.name(m.node_id) == name), None)
 
     def dialled(self, configuration: Configuration) -> dict[int, tuple[str, ...]]:
-        """Where to dial every other member, the likeliest address first; while a node knows of no
-        configuration, everybody whom its flags name."""
+        """Return the candidate addresses of every other member, most likely first.
+
+        Until there is a configuration, the members are taken from `--peers`.
+        """
         flags = range(1, len(self._config.peers) + 1)
         members = configuration.members or tuple(Member(node_id=position) for position in flags)
         found: dict[int, tuple[str, ...]] = {}
@@ -45,7 +50,7 @@ class Directory:
         return found
 
     def http_addr(self, member: Member) -> str:
-        """Where clients find a member; empty if nobody said so."""
+        """Return the address at which clients reach a member, or an empty string."""
         if member.node_id == self._config.position:
             return str(self._config.public_http_addr)
         return (
@@ -57,15 +62,17 @@ class Directory:
     def leader(
         self, configuration: Configuration, position: int | None
     ) -> tuple[str | None, str | None]:
-        """Name and URL of the leader at `position`, as far as they are known."""
+        """Return the name and URL of the leader at `position`. Either may be unknown."""
         if position is None:
             return None, None
         address = self.http_addr(configuration.get(position) or Member(node_id=position))
         return self.name(position), f"{self._config.scheme}://{address}" if address else None
 
     def free_position(self, configuration: Configuration, name: str, raft_addr: str) -> int:
-        """The position of a node that is to be added: where it was before, else its place in the
-        flags, or the next one."""
+        """Choose the position for a new member.
+
+        Prefer its former position, then its position in `--peers`, and then the next unused one.
+        """
         taken = {member.node_id for member in configuration.members}
         before = self._book.former_position(name)
         if before is not None:

@@ -1,6 +1,6 @@
-"""Locks for people to look at: those that are waited for before the others, each in brief.
+"""The summary of locks for the dashboard, with the most contended locks first.
 
-Made in steps, as the long lists of listing.py are.
+The response is encoded incrementally, like those in `listing`.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import Lock, holder_views
 from lock_manager.core.locks.views import WaiterView, waiter_views
 
-PEOPLE = 5  # named of a lock's holders, and of its waiters
+PEOPLE = 5  # How many holders and how many waiters are listed for each lock.
 T = TypeVar("T")
 _encode = msgspec.json.Encoder().encode
 
 
 class HolderInBrief(msgspec.Struct, omit_defaults=True):
-    """`expires_in_ms` of `ttl_ms` are left; neither: held until released."""
+    """A holder of a lock. `expires_in_ms` and `ttl_ms` are omitted if it has no lease."""
 
     client_id: str
     lock_type: LockType
@@ -36,7 +36,7 @@ class HolderInBrief(msgspec.Struct, omit_defaults=True):
 
 
 class LockInBrief(msgspec.Struct, omit_defaults=True):
-    """The first of its holders and waiters, and how many there are."""
+    """A lock with its first few holders and waiters, and the total number of each."""
 
     lock_name: str
     holders: list[HolderInBrief]
@@ -47,14 +47,14 @@ class LockInBrief(msgspec.Struct, omit_defaults=True):
 
 
 class Overview(msgspec.Struct):
-    """`matching`: so many locks have what was sought."""
+    """The response of `GET /overview`. `matching` counts all locks that match the search."""
 
     locks: list[LockInBrief]
     matching: int
 
 
 def overview(machine: LockMachine, now_ms: int, most: int, sought: str) -> Iterator[bytes]:
-    """At most so many locks whose name, or the name of a client there, has `sought` in it."""
+    """Encode up to `limit` locks whose name, holder or waiter contains `search`."""
     table, sought = machine.table, sought.casefold()
     waited: Counter[str] = Counter()
     for waiters in _some(list(table.waiters.values())):
@@ -79,14 +79,14 @@ def overview(machine: LockMachine, now_ms: int, most: int, sought: str) -> Itera
     comma = b""
     for name in first:
         lock = table.locks.get(name)
-        if lock is not None:  # (it may be gone since)
+        if lock is not None:  # The lock may have been deleted since the search.
             yield comma + _encode(_brief(lock, now_ms))
             comma = b","
     yield b'],"matching":%d}' % matching
 
 
 def _some(things: list[T]) -> Iterator[list[T]]:
-    """As many at a time as may be looked through at once."""
+    """Split a list into slices that are small enough to scan in one step."""
     return (things[at : at + NAMES] for at in range(0, len(things), NAMES))
 
 

@@ -1,8 +1,13 @@
-"""Requests that wait for the log: from the inbox into a batch, from the batch to an answer.
+"""Tracking of write requests from their arrival until their response.
 
-One `Pending` is one HTTP request. A request whose client hung up is *abandoned*: if it was never
-proposed nothing happened; if it waits in a queue the wait is cancelled; if it was granted meanwhile
-nobody was told, and the machine must know (guarantee 9). `Proposals` says by which command.
+A request waits in the inbox, is proposed as part of a batch, and may then wait in a lock's queue.
+If its client disconnects, the request is abandoned:
+
+* If it has not been proposed, it is dropped.
+* If it is waiting for a lock, the wait is canceled with a `Cancel` command.
+* If it has been granted, the lost grant is reported with an `Undelivered` command (guarantee 9).
+
+The methods of `Proposals` return these follow-up commands for the node to propose.
 """
 
 from __future__ import annotations
@@ -18,11 +23,11 @@ from lock_manager.core.locks.replies import Acquired, Outcomes, Queued, Reply, R
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 MAX_BATCH_COMMANDS = 1024
-MAX_INBOX = 50_000  # beyond that requests are refused
+MAX_INBOX = 50_000  # Further requests are rejected.
 
 
 class Telling:
-    """One answer of the machine that grants something, and who is to be told."""
+    """A grant, and the number of connected clients to which it is being sent."""
 
     __slots__ = ("grant", "listeners")
 
@@ -32,74 +37,85 @@ class Telling:
 
 
 class Listener(Protocol):
-    """Who is told the reply or the error, once, and not within the call that submitted the command.
-    An asyncio.Future is one."""
+    """The receiver of a command's result, such as an `asyncio.Future`.
+
+    It receives one result or exception, and never during the call that submits the command.
+    """
 
     def done(self) -> bool:
-        """Nobody listens any more."""
+        """Return whether the listener is no longer interested in the result."""
 
-    def set_result(self, reply: Reply, /) -> None: ...
+    def set_result(self, reply: Reply, /) -> None:
+        """Receive the reply to the command."""
 
-    def set_exception(self, error: Exception, /) -> None: ...
+    def set_exception(self, error: Exception, /) -> None:
+        """Receive the error with which the command failed."""
 
 
 class Pending:
+    """One write request that has not been completed yet."""
+
     __slots__ = ("abandoned", "command", "listener", "telling", "ticket")
 
     def __init__(self, command: Command, listener: Listener | None) -> None:
         self.command = command
-        self.listener = listener  # None: nobody waits for this one
+        self.listener = listener  # None for commands that the leader proposes itself.
         self.abandoned = False
         self.ticket = 0
         self.telling: Telling | None = None
 
     def fail(self, error: Exception) -> None:
+        """Pass an error to the listener, if it is still waiting."""
         if self.listener is not None and not self.listener.done():
             self.listener.set_exception(error)
 
 
 class Proposed(msgspec.Struct, frozen=True):
-    """One batch of this leader that is on its way."""
+    """A batch that this leader has proposed but not applied yet."""
 
     term: int
     batch: Batch
-    pendings: list[Pending]  # in the order of the commands
-    since_s: float  # by perf_counter: uvloop's own clock has whole milliseconds
+    pendings: list[Pending]  # In the same order as the batch's commands.
+    since_s: float  # From perf_counter, because uvloop's clock has only millisecond resolution.
 
 
 class Proposals:
-    """All requests of this node that are not answered yet."""
+    """All write requests on this node that have not been completed yet."""
 
     def __init__(self) -> None:
         self._inbox: deque[Pending] = deque()
-        self._proposed: dict[int, Proposed] = {}  # not applied yet, by log index
-        self._queued: dict[int, list[Pending]] = {}  # by ticket
+        self._proposed: dict[int, Proposed] = {}  # By log index.
+        # Requests that are waiting for a lock, by ticket.
+        self._queued: dict[int, list[Pending]] = {}
 
     @property
     def has_unproposed(self) -> bool:
+        """Whether the inbox contains any requests."""
         return bool(self._inbox)
 
     @property
     def unproposed(self) -> int:
-        """How many requests wait to be proposed."""
+        """The number of requests in the inbox."""
         return len(self._inbox)
 
     @property
     def batches_under_way(self) -> int:
+        """The number of batches that are proposed but not applied."""
         return len(self._proposed)
 
     @property
     def unanswered(self) -> int:
+        """The number of inbox requests, proposed requests and awaited tickets."""
         return (
             len(self._inbox)
             + len(self._queued)
             + sum(len(proposed.pendings) for proposed in self._proposed.values())
         )
 
-    # ------------------------------------------------------------------------------------ going in
+    # Proposing
 
     def submit(self, command: Command, listener: Listener | None) -> Pending:
-        """Raises ApiError 503 if too much waits already."""
+        """Add a command to the inbox. Raise `ApiError` (503) if the inbox is full."""
         if len(self._inbox) >= MAX_INBOX and listener is not None:
             raise ApiError(503, "Too many requests are waiting", headers={"Retry-After": "1"})
         pending = Pending(command, listener)
@@ -107,7 +123,7 @@ class Proposals:
         return pending
 
     def take_batch(self) -> list[Pending]:
-        """What goes into the next batch, oldest first."""
+        """Remove and return the requests for the next batch, oldest first."""
         inbox = self._inbox
         taken: list[Pending] = []
         while inbox and len(taken) < MAX_BATCH_COMMANDS:
@@ -117,17 +133,21 @@ class Proposals:
         return taken
 
     def put_back(self, pendings: list[Pending]) -> None:
-        """They could not be proposed yet."""
+        """Return requests that could not be proposed to the front of the inbox."""
         self._inbox.extendleft(reversed(pendings))
 
     def proposed(self, index: int, proposed: Proposed) -> None:
+        """Record that a batch was proposed at `index`."""
         self._proposed[index] = proposed
 
-    # ----------------------------------------------------------------------------------- coming out
+    # Completing
 
     def take_proposed(self, index: int, term: int) -> Proposed | None:
-        """What was committed at `index` in `term`, if this node proposed it. A batch of this node
-        that another term's entry displaced is definitely lost."""
+        """Return the batch committed at `index` in `term`, if this node proposed it.
+
+        If this node proposed a batch at that index in another term, the batch was overwritten. Its
+        requests fail with a definite error.
+        """
         found = self._proposed.pop(index, None)
         if found is None or found.term == term:
             return found
@@ -135,11 +155,12 @@ class Proposals:
         return None
 
     def answer(self, pendings: Iterable[Pending], outcomes: Outcomes) -> list[Command]:
-        """Hand out what one applied batch brought; returns commands that must follow it."""
+        """Deliver the replies of an applied batch, and return any follow-up commands."""
         follow_up: list[Command] = []
         for pending, answer in zip(pendings, outcomes.replies, strict=True):
             if isinstance(pending.command, Cancel):
-                # A retry that came just before its ticket went asks anew.
+                # A retry may have attached to the ticket just before it was canceled. Propose that
+                # retry again as a new request.
                 for other in self._queued.pop(pending.command.ticket, ()):
                     if not other.abandoned:
                         other.ticket = 0
@@ -154,7 +175,7 @@ class Proposals:
         return follow_up
 
     def resolve(self, resolutions: Iterable[Resolution]) -> list[Command]:
-        """Answer everybody who waited in a queue until now; returns commands that must follow."""
+        """Deliver the replies to requests that were waiting, and return any follow-up commands."""
         follow_up: list[Command] = []
         for resolution in resolutions:
             waiting = [
@@ -178,10 +199,10 @@ class Proposals:
             return [_undelivered(telling.grant)]
         return []
 
-    # -------------------------------------------------------------------------------- ending early
+    # Failing
 
     def abandon(self, pending: Pending) -> list[Command]:
-        """Its client hung up; returns commands that must follow."""
+        """Handle the disconnection of a request's client, and return any follow-up commands."""
         if pending.abandoned:
             return []
         pending.abandoned = True
@@ -191,14 +212,14 @@ class Proposals:
         return self._withdraw(pending) if pending.ticket else []
 
     def _withdraw(self, pending: Pending) -> list[Command]:
-        """Cancel the wait, unless a retry of the same request listens on the same ticket."""
+        """Cancel a wait, unless a retry of the request is still listening on the same ticket."""
         waiting = self._queued.get(pending.ticket, [])
         if all(other.abandoned for other in waiting) and waiting:
             return [Cancel(pending.ticket)]
         return []
 
     def leadership_lost(self) -> None:
-        """Nobody whose command is in the log will be answered by this node any more."""
+        """Fail all proposed and waiting requests. Their outcome is unknown."""
         for proposed in self._proposed.values():
             self._fail(proposed.pendings, not_leader_any_more(definite=False))
         for pendings in self._queued.values():
@@ -207,7 +228,7 @@ class Proposals:
         self._queued.clear()
 
     def refuse_unproposed(self, error: Exception) -> None:
-        """What was not proposed is refused: it had no effect."""
+        """Fail all requests in the inbox. They had no effect."""
         self._fail(self._inbox, error)
         self._inbox.clear()
 
@@ -218,8 +239,11 @@ class Proposals:
 
 
 def not_leader_any_more(*, definite: bool) -> ApiError:
-    """`definite`: the request certainly had no effect. Otherwise it may still take effect; with
-    the same request id a retry is safe either way."""
+    """Build the 503 error for a request that was interrupted by a leader change.
+
+    If `definite` is true, the request had no effect. Otherwise it may still take effect. A retry
+    with the same request ID is safe in both cases.
+    """
     return ApiError(503, "Leadership lost", headers={"Retry-After": "1"}, definite=definite)
 
 

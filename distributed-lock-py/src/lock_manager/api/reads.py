@@ -1,4 +1,4 @@
-"""Reads that wait until this leader is confirmed: all that come in one turn share a round."""
+"""Batching of linearizable reads."""
 
 from __future__ import annotations
 
@@ -7,20 +7,25 @@ from collections.abc import Callable
 
 
 class Reads:
+    """The reads that are waiting for this node's leadership to be confirmed.
+
+    All reads that arrive in one event loop iteration share one ReadIndex request.
+    """
+
     def __init__(self) -> None:
         self._new: list[asyncio.Future[None]] = []
-        self._asked: dict[int, list[asyncio.Future[None]]] = {}  # by read id
-        self._confirmed: list[tuple[int, int]] = []  # (log index to be applied first, read id)
+        self._asked: dict[int, list[asyncio.Future[None]]] = {}  # By read ID.
+        self._confirmed: list[tuple[int, int]] = []  # (index that must be applied first, read ID)
         self._last_id = 0
 
     def confirmation(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
-        """Done when a read that arrives now is confirmed."""
+        """Return a future that completes when a read arriving now can be served."""
         future: asyncio.Future[None] = loop.create_future()
         self._new.append(future)
         return future
 
     def ask(self, read_index: Callable[[int], None]) -> None:
-        """Ask the core once for everything that arrived."""
+        """Start one ReadIndex request for all new reads."""
         if self._new:
             self._last_id += 1
             self._asked[self._last_id] = self._new
@@ -28,10 +33,11 @@ class Reads:
             read_index(self._last_id)
 
     def confirm(self, read_id: int, index: int) -> None:
+        """Record that a quorum confirmed a read, which can be served once `index` is applied."""
         self._confirmed.append((index, read_id))
 
     def serve(self, applied_index: int) -> None:
-        """Let go whatever may be answered from a machine that applied so much."""
+        """Complete the confirmed reads whose index has been applied."""
         if not self._confirmed:
             return
         for index, read_id in self._confirmed:
@@ -42,11 +48,13 @@ class Reads:
         self._confirmed = [row for row in self._confirmed if row[0] > applied_index]
 
     def refuse(self, read_id: int, error: Exception) -> None:
+        """Fail the reads that share `read_id`."""
         for future in self._asked.pop(read_id, ()):
             if not future.done():
                 future.set_exception(error)
 
     def refuse_all(self, error: Exception) -> None:
+        """Fail all reads."""
         self._asked[0], self._new = self._new, []
         for read_id in list(self._asked):
             self.refuse(read_id, error)

@@ -1,4 +1,4 @@
-"""What happened, told to the log, the metrics and whoever listens to /events."""
+"""Reporting of Raft and lock events to the log, the metrics and `/events`."""
 
 from __future__ import annotations
 
@@ -46,6 +46,8 @@ REMEMBERED = ("leader", "expired", "deadlock", "forced")
 
 
 class Reporter:
+    """An observer that turns the node's activity into log lines, metrics and events."""
+
     def __init__(
         self, config: Config, metrics: Metrics, events: EventHub, directory: Directory
     ) -> None:
@@ -54,15 +56,16 @@ class Reporter:
         self._events = events
         self._directory = directory
         self._sparing = RateLimitedLogger()
-        self._is_rare = False  # something in a batch that is told to who comes later, too
+        # Whether the current batch has an event that is retained for future subscribers.
+        self._is_rare = False
         self.lecture = Explainer(log, events.publish)
 
     def noted(self, note: Notification) -> None:
-        """Something happened in Raft."""
+        """Report a notification from the Raft core."""
         text = explain.raft(note, self.name) or ""
         match note:
             case ElectionStarted():
-                # Without a majority it asks for ever, several times a second, for the same term.
+                # Without a majority, this repeats several times per second for the same term.
                 self.lecture.event(text)
             case VoteDecided() | VoteCounted():
                 self.lecture.event(text)
@@ -78,25 +81,24 @@ class Reporter:
                 self._metrics.leaderships_lost += 1
             case LeaderChanged(term, leader_id):
                 name = self._directory.name(leader_id) if leader_id is not None else None
-                if name != self._config.node_id:  # a leader follows nobody
+                if name != self._config.node_id:  # Do not log that the leader follows itself.
                     log.info("%s", text)
                 self._events.publish("leader", term=term, leader_id=name)
             case TransferAborted(target):
-                log.warning(
-                    "leadership was not handed over to %s in time", self._directory.name(target)
-                )
+                log.warning("the leadership transfer to %s timed out", self._directory.name(target))
             case InvalidMessage(sender, what):
                 self._complain(f"ignored a message from peer {sender}: it {what}")
             case PeerLostEntries(sender):
                 self._complain(
                     f"{self._directory.name(sender) or f'peer {sender}'} lacks entries that it "
-                    "acknowledged: its disk lost them. Remove it, and add it again with an empty "
-                    "data directory"
+                    "acknowledged, so its disk has lost data. Remove the node and add it again "
+                    "with an empty data directory."
                 )
             case _:
                 pass
 
     def name(self, position: int) -> str:
+        """Return the name of the node at `position`, or a placeholder if it is unknown."""
         return self._directory.name(position) or f"node {position}"
 
     def _complain(self, what: str) -> None:
@@ -104,8 +106,10 @@ class Reporter:
             log.error("%s", text)
 
     def applied(self, batch: Batch, outcomes: Outcomes) -> None:
-        """One log entry took effect on this node. (Counters differ between nodes only in what a
-        node was not there for.)"""
+        """Report an applied batch.
+
+        Every node counts the same events, except for entries that it did not apply itself.
+        """
         metrics = self._metrics
         metrics.batches += 1
         metrics.commands += len(batch.commands)
@@ -147,7 +151,7 @@ class Reporter:
                 self.lecture.step(text)
 
     def _count(self, answer: Reply | Queued) -> None:
-        """This runs for every command on every node."""
+        """Update the counters. This is a hot path that runs for every command on every node."""
         kind = type(answer)
         if kind is Acquired:
             self._metrics.grants += 1

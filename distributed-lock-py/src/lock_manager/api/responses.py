@@ -1,4 +1,4 @@
-"""The machine's replies as HTTP: status, sentence, fields."""
+"""Conversion of state machine replies to HTTP responses."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from lock_manager.vendor.nodekit.http.errors import ApiError
 
 
 def body_of(reply: Reply) -> dict[str, object]:
-    """The body of a 200, before it is encoded; raises ApiError for what is not a success."""
+    """Return the JSON body for a successful reply, or raise `ApiError` for any other."""
     match reply:
         case Acquired():
             return _acquired(reply)

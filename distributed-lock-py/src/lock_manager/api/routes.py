@@ -1,4 +1,4 @@
-"""The HTTP table: handlers that decode, ask the service, and answer now or when it knows."""
+"""The HTTP routes of the lock manager and their handlers."""
 
 from __future__ import annotations
 
@@ -67,47 +67,62 @@ T = TypeVar("T")
 
 
 class Service(Protocol):
-    """The node, as its HTTP handlers know it."""
+    """The interface of the node that the HTTP handlers use."""
 
     operators: Operators
 
     def begin(self, command: Command, listener: Answer) -> Pending:
-        """Have it committed and applied; for an acquire that must wait, as long as it waits.
-        `listener` gets the reply or the error, never within this call. Raises NotLeader, or
-        ApiError 503, if nothing was begun."""
+        """Start committing and applying a command.
+
+        `listener` later receives the reply or an error, but never during this call. For an acquire
+        that has to wait, the reply arrives when the wait ends.
+
+        Raises:
+            NotLeaderError: This node is not the leader.
+            ApiError: The node cannot accept the command now.
+        """
 
     def abandon(self, pending: Pending) -> None:
-        """Its client hung up: nobody listens any more, and the cluster is told so."""
+        """Cancel a request whose client has disconnected."""
 
     def confirmation(self) -> asyncio.Future[None]:
-        """Done when `view` is as new as any write answered before this call; it may fail with
-        NotLeader or ApiError 503. Raises NotLeader itself."""
+        """Return a future that completes once `view` reflects all acknowledged writes.
+
+        The future may fail with `NotLeaderError` or `ApiError`.
+
+        Raises:
+            NotLeaderError: This node is not the leader.
+        """
 
     def view(self) -> tuple[LockMachine, int]:
-        """The machine, for reading only, and cluster time."""
+        """Return the state machine, which must not be modified, and the cluster time."""
 
-    def lock(self, lock_name: str) -> LockView: ...
+    def lock(self, lock_name: str) -> LockView:
+        """Return a view of one lock."""
 
     def is_crowded(self, lock_name: str) -> bool:
-        """So many hold it or wait for it that to show them takes its time."""
+        """Return whether a lock has so many clients that it must be encoded in steps."""
 
-    def validate(self, lock_name: str, fencing_token: int) -> bool: ...
+    def validate(self, lock_name: str, fencing_token: int) -> bool:
+        """Return whether the token belongs to a current hold on the lock."""
 
 
 class Answer:
-    """Listens for the reply to one call's command, and answers in the turn of the loop in which it
-    is known."""
+    """A listener that sends the HTTP response for one command.
+
+    Unlike a future, it responds in the same event loop iteration in which the reply is known.
+    """
 
     __slots__ = ("_call", "_crowd", "_pending", "_service")
 
     def __init__(self, service: Service, call: Request, crowd: Crowd | None) -> None:
         self._service = service
         self._call = call
-        self._crowd = crowd  # of those who may wait, if this one does
+        self._crowd = crowd  # Set only if this request may wait for a lock.
         self._pending: Pending | None = None
 
     def begin(self, command: Command) -> None:
-        """Raises NotLeader or ApiError if nothing was begun."""
+        """Submit the command. Raise `NotLeaderError` or `ApiError` if it is not accepted."""
         self._pending = self._service.begin(command, self)
         self._call.on_disconnect = self._hung_up
         if self._crowd is not None:
@@ -122,9 +137,11 @@ class Answer:
             self._service.abandon(self._pending)
 
     def done(self) -> bool:
+        """Return whether the response was sent or the client has disconnected."""
         return not self._call.is_open
 
     def set_result(self, reply: Reply, /) -> None:
+        """Send the response for a reply."""
         call, pending = self._call, self._pending
         self._over()
         try:
@@ -133,24 +150,27 @@ class Answer:
             call.reject(e)
             return
         if pending is not None and pending.ticket and isinstance(reply, Acquired):
-            # It waited: its machine may be gone since. (Who did not was there a moment ago.)
+            # The client's host may have died while the request was waiting, so check that the grant
+            # is delivered. A client that did not wait was alive a moment ago.
             call.on_undelivered = self._untell
         call.respond(body)
 
     def set_exception(self, error: Exception, /) -> None:
+        """Send the response for an error."""
         self._over()
         refuse(self._call, error)
 
     def _over(self) -> None:
-        """It waits no longer."""
         if self._crowd is not None:
             self._crowd.waiting -= 1
             self._crowd = None
 
 
 class Crowd:
-    """Those who may be waiting for a lock. They never take all connections, so that whoever would
-    end their wait can come in."""
+    """A limit on the number of requests that may wait for locks.
+
+    Waiters must not use up all connections, because holders need one to release their locks.
+    """
 
     __slots__ = ("most", "waiting")
 
@@ -160,7 +180,7 @@ class Crowd:
 
 
 def refuse(call: Request, error: BaseException) -> None:
-    """Answer with what a handler or the node raised."""
+    """Send the response for a `NotLeaderError` or `ApiError`, and re-raise any other error."""
     if isinstance(error, NotLeader):
         call.reject(redirection(call.target, error))
     elif isinstance(error, ApiError):
@@ -170,7 +190,7 @@ def refuse(call: Request, error: BaseException) -> None:
 
 
 class Handlers:
-    """`most_waiting`: so many clients may wait for locks at once."""
+    """The request handlers. At most `max_waiting` requests may wait for locks at a time."""
 
     def __init__(self, service: Service, most_waiting: int, neighbours: PeerProxy | None) -> None:
         self._service = service
@@ -178,36 +198,44 @@ class Handlers:
         self._crowd = Crowd(most_waiting)
         self._sparing = RateLimitedLogger()
 
-    # --- commands ---------------------------------------------------------------------------------
+    # Writes
 
     def _command(self, call: Request, command: Command, crowd: Crowd | None = None) -> None:
-        """Answer `call` with the reply to `command`."""
+        """Submit a command and respond with its reply."""
         try:
             Answer(self._service, call, crowd).begin(command)
         except NotLeader as e:
             refuse(call, e)
 
     def acquire(self, call: Request) -> None:
+        """Handle `POST /acquire`."""
         command = acquire_command(json_body.decode(call.body, _acquire))
         crowd = self._crowd if command.wait_ms else None
         if crowd is not None and crowd.waiting >= crowd.most:
-            what = f"refused clients: {crowd.most} are waiting, and descriptors allow no more"
+            what = (
+                f"rejecting clients: {crowd.most} are already waiting, which is the most that "
+                "the file descriptor limit allows"
+            )
             if (text := self._sparing.filter(what, monotonic())) is not None:
                 log.warning("%s", text)
             raise ApiError(503, "Too many clients are waiting", headers={"Retry-After": "1"})
         self._command(call, command, crowd)
 
     def release(self, call: Request) -> None:
+        """Handle `POST /release`."""
         self._command(call, release_command(json_body.decode(call.body, _release)))
 
     def release_all(self, call: Request) -> None:
+        """Handle `POST /release_all`."""
         body = json_body.decode(call.body, _release_all)
         self._command(call, ReleaseAll(check_name(body.client_id, "client_id")))
 
     def keepalive(self, call: Request) -> None:
+        """Handle `POST /keepalive`."""
         self._command(call, keepalive_command(json_body.decode(call.body, _keepalive)))
 
-    def force_release(self, call: Request) -> Any:  # a coroutine only if another node is asked
+    def force_release(self, call: Request) -> Any:
+        """Handle `POST /admin/force_release`. Return a coroutine if the request is forwarded."""
         body = json_body.decode(call.body, _force_release)
         name = check_name(body.lock_name, "lock_name")
         try:
@@ -220,10 +248,10 @@ class Handlers:
             refuse(call, e)
         return None
 
-    # --- reads ------------------------------------------------------------------------------------
+    # Reads
 
     def _read(self, call: Request, consistency: str, view: Callable[[], object]) -> None:
-        """Answer with what `view` gives when the node is as new as the client wants it."""
+        """Respond with the result of `view` once the requested consistency is reached."""
         if consistency == "stale":
             call.respond(_encode(view()))
             return
@@ -248,7 +276,7 @@ class Handlers:
     async def _list(
         self, call: Request, consistency: str, pieces: Callable[[LockMachine, int], Iterator[bytes]]
     ) -> None:
-        """As `_read`, for what may be long."""
+        """Serve a read whose response may be long enough to need incremental encoding."""
         try:
             if consistency == "linearizable":
                 await self._service.confirmation()
@@ -258,11 +286,13 @@ class Handlers:
         call.respond(await listing.in_steps(pieces(*self._service.view())))
 
     def validate(self, call: Request) -> None:
+        """Handle `GET /validate`."""
         query = _query(call, ValidateQuery)
         valid = partial(self._service.validate, query.lock_name, query.fencing_token)
         self._read(call, "linearizable", lambda: {"valid": valid()})
 
     async def locks(self, call: Request) -> None:
+        """Handle `GET /locks`."""
         query = _query(call, LocksQuery)
         await self._list(
             call,
@@ -270,7 +300,8 @@ class Handlers:
             lambda machine, now_ms: listing.locks(machine, now_ms, query.most, query.after),
         )
 
-    def lock(self, call: Request) -> Any:  # a coroutine only if it takes its time
+    def lock(self, call: Request) -> Any:
+        """Handle `GET /locks/{lock_name}`. Return a coroutine if the lock is large."""
         query = _query(call, ConsistencyQuery) if "?" in call.target else _LINEARIZABLE
         name = check_name(call.path_params["lock_name"], "lock_name")
         if self._service.is_crowded(name):
@@ -279,6 +310,7 @@ class Handlers:
         return None
 
     async def wait_graph(self, call: Request) -> None:
+        """Handle `GET /wait-graph`."""
         query = _query(call, WaitGraphQuery)
         await self._list(
             call,
@@ -287,6 +319,7 @@ class Handlers:
         )
 
     async def overview(self, call: Request) -> None:
+        """Handle `GET /overview`."""
         query = _query(call, OverviewQuery)
         await self._list(
             call,
@@ -294,14 +327,16 @@ class Handlers:
             lambda machine, now_ms: overview(machine, now_ms, query.most, query.search),
         )
 
-    # --- operators --------------------------------------------------------------------------------
+    # Administration
 
     async def transfer(self, call: Request) -> None:
+        """Handle `POST /admin/transfer`."""
         body = json_body.decode(call.body, _transfer)
         leader_id = await self._service.operators.transfer(body.target)
         call.respond(_encode({"status": "transferred", "leader_id": leader_id}))
 
     async def members(self, call: Request) -> None:
+        """Handle `POST /admin/members`."""
         body = json_body.decode(call.body, _members)
         operators = self._service.operators
         if body.action == "remove":
@@ -314,6 +349,7 @@ class Handlers:
         call.respond(_encode({"status": status, "id": body.id, "position": position}))
 
     async def recover(self, call: Request) -> None:
+        """Handle `POST /admin/recover`."""
         left = await self._service.operators.recover(json_body.decode(call.body, _recover).lost)
         call.respond(_encode({"status": "recovered", "members": left}))
 
@@ -322,7 +358,7 @@ _LINEARIZABLE = ConsistencyQuery()
 
 
 def _query(call: Request, struct: type[Q]) -> Q:
-    """The query as `struct` (numbers are read from text); raises ApiError 400."""
+    """Parse the query string into `struct`. Raise `ApiError` (400) if it is invalid."""
     try:
         return msgspec.convert(call.query(), struct, strict=False)
     except msgspec.ValidationError as e:
@@ -339,7 +375,7 @@ def _checked(field: str, read: Callable[[str], T], value: str | None) -> T:
 
 
 def _redirects(handler: Callable[[Request], Coroutine[Any, Any, None]]) -> Handler:
-    """What operators ask of a leader: another node may have to answer."""
+    """Wrap an async handler so that `NotLeaderError` results in a redirect."""
 
     @wraps(handler)
     async def handle(call: Request) -> None:
@@ -352,32 +388,35 @@ def _redirects(handler: Callable[[Request], Coroutine[Any, Any, None]]) -> Handl
 
 
 def _answers(more: dict[int, str]) -> dict[int, str]:
+    """Add the responses that most routes share to a route's OpenAPI description."""
     return {
-        200: "Done",
-        307: "Not the leader; Location is",
-        400: "Bad input",
+        200: "Success",
+        307: "This node is not the leader. The Location header points to the leader.",
+        400: "Invalid request",
         **more,
-        503: "No leader, or leadership was lost (`definite` false: it may still take effect)",
+        503: "There is no leader, or leadership was lost. If `definite` is false, the request "
+        "may still take effect.",
     }
 
 
 def routes(
     service: Service, most_waiting: int, neighbours: PeerProxy | None = None
 ) -> tuple[Route, ...]:
-    """The service's own; every node has some more."""
+    """Return the lock manager's routes. The server adds the routes common to all services."""
     on = Handlers(service, most_waiting, neighbours)
     return (
         Route(
             "POST",
             "/acquire",
             on.acquire,
-            "Take one lock, or several at once",
+            "Acquire one lock, or several atomically",
             "write",
             body=AcquireBody,
             responses=_answers(
                 {
-                    409: "Held, timed out, deadlock, lease lost, in use as another kind",
-                    422: "Request id reused with another body",
+                    409: "The lock is held or in use as another kind, the wait timed out or "
+                    "would deadlock, or the lease was lost",
+                    422: "The request ID was already used with a different body",
                 }
             ),
         ),
@@ -385,16 +424,16 @@ def routes(
             "POST",
             "/release",
             on.release,
-            "Give a lock back",
+            "Release a lock",
             "write",
             body=ReleaseBody,
-            responses=_answers({409: "Not held by this client (or not by this token)"}),
+            responses=_answers({409: "The client does not hold the lock, or not with this token"}),
         ),
         Route(
             "POST",
             "/release_all",
             on.release_all,
-            "Give back everything the client holds",
+            "Release all locks of a client",
             "write",
             body=ReleaseAllBody,
             responses=_answers({}),
@@ -403,16 +442,16 @@ def routes(
             "POST",
             "/keepalive",
             on.keepalive,
-            "Count the client's leases anew",
+            "Renew a client's leases",
             "write",
             body=KeepaliveBody,
-            responses=_answers({409: "A lease is lost; the others were renewed"}),
+            responses=_answers({409: "At least one lease was lost. The others were renewed."}),
         ),
         Route(
             "GET",
             "/validate",
             on.validate,
-            "Whether a fencing token is of a present hold",
+            "Check whether a fencing token belongs to a current hold",
             query=ValidateQuery,
             responses=_answers({}),
         ),
@@ -420,7 +459,7 @@ def routes(
             "GET",
             "/locks",
             on.locks,
-            "Locks in use, page by page",
+            "List the locks in use, with pagination",
             query=LocksQuery,
             responses=_answers({}),
         ),
@@ -428,7 +467,7 @@ def routes(
             "GET",
             "/locks/{lock_name}",
             on.lock,
-            "One lock: its holders and waiters",
+            "Get the holders and waiters of a lock",
             query=ConsistencyQuery,
             responses=_answers({}),
         ),
@@ -436,7 +475,7 @@ def routes(
             "GET",
             "/wait-graph",
             on.wait_graph,
-            "Who waits for whom",
+            "Get the wait-for graph",
             query=WaitGraphQuery,
             responses=_answers({}),
         ),
@@ -444,16 +483,16 @@ def routes(
             "GET",
             "/overview",
             on.overview,
-            "Locks in brief as this node knows them, those that are waited for first",
+            "Summarize the locks from this node's local state, most contended first",
             query=OverviewQuery,
             response_types=(Overview,),
-            responses={200: "Done", 400: "Bad input"},
+            responses={200: "Success", 400: "Invalid request"},
         ),
         Route(
             "POST",
             "/admin/force_release",
             on.force_release,
-            "Free a lock whose holder is gone",
+            "Release a lock on behalf of its holders",
             "admin",
             body=ForceReleaseBody,
             query=ForwardQuery,
@@ -463,10 +502,10 @@ def routes(
             "POST",
             "/admin/transfer",
             _redirects(on.transfer),
-            "Hand leadership over",
+            "Transfer leadership",
             "admin",
             body=TransferBody,
-            responses=_answers({409: "Not possible now"}),
+            responses=_answers({409: "The transfer is not possible now"}),
         ),
         Route(
             "POST",
@@ -475,20 +514,20 @@ def routes(
             "Add or remove a node",
             "admin",
             body=MembersBody,
-            responses=_answers({409: "Not possible now"}),
+            responses=_answers({409: "The change is not possible now"}),
         ),
         Route(
             "POST",
             "/admin/recover",
             _redirects(on.recover),
-            "Go on without nodes whose disks are lost for good",
+            "Recover from the permanent loss of a majority",
             "admin",
             body=RecoverBody,
             responses={
-                200: "This node leads those that are left",
-                400: "Bad input",
-                409: "There is a majority, or one of them lives",
-                503: "Another node knows more: ask there",
+                200: "This node is the leader of the remaining members",
+                400: "Invalid request",
+                409: "The cluster has a leader, or one of the named nodes is reachable",
+                503: "This node was not elected. Try another remaining node.",
             },
         ),
     )

@@ -1,4 +1,4 @@
-"""Requests as frozen structs, and the commands that they ask for."""
+"""Request schemas, and their conversion to state machine commands."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from lock_manager.vendor.nodekit.http.json_body import decode as decode_json
 
 __all__ = ["decode_json"]
 
-MAX_LOCKS = 64  # in one request
+MAX_LOCKS = 64  # Per request.
 MAX_NAME_BYTES = 256
 MAX_WAIT_MS = 86_400_000
 Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_BYTES)]
@@ -31,7 +31,7 @@ Tokens = Annotated[dict[Name, Token], Meta(min_length=1, max_length=1000)]
 
 
 class LockAsk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One lock of `POST /acquire`."""
+    """One element of `locks` in `POST /acquire`."""
 
     lock_name: Name
     lock_type: LockType = LockType.EXCLUSIVE
@@ -40,7 +40,10 @@ class LockAsk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /acquire: one lock by `lock_name`, or several, all or nothing, by `locks`."""
+    """The body of `POST /acquire`.
+
+    Set `lock_name` to acquire one lock, or `locks` to acquire several atomically.
+    """
 
     client_id: Name
     lock_name: Name | None = None
@@ -54,7 +57,7 @@ class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /release."""
+    """The body of `POST /release`."""
 
     lock_name: Name
     client_id: Name
@@ -63,14 +66,16 @@ class ReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ReleaseAllBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /release_all."""
+    """The body of `POST /release_all`."""
 
     client_id: Name
 
 
 class KeepaliveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /keepalive. `fencing_tokens`: what the client believes to hold, by lock name; then the
-    answer is about exactly that."""
+    """The body of `POST /keepalive`.
+
+    If `fencing_tokens` maps lock names to tokens, only those holds are renewed and checked.
+    """
 
     client_id: Name
     ttl_ms: Ttl | None = None
@@ -78,7 +83,7 @@ class KeepaliveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ForceReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /admin/force_release: from one client, or from every holder."""
+    """The body of `POST /admin/force_release`. Without `client_id`, all holders are released."""
 
     lock_name: Name
     reason: Name
@@ -86,13 +91,13 @@ class ForceReleaseBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /admin/transfer: to the named node, or to the one that is furthest."""
+    """The body of `POST /admin/transfer`. The default target is the most up-to-date voter."""
 
     target: Name | None = None
 
 
 class MembersBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /admin/members. The addresses are needed to add a node."""
+    """The body of `POST /admin/members`. The addresses are required for `add`."""
 
     action: Literal["add", "remove"]
     id: Name
@@ -101,52 +106,52 @@ class MembersBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /admin/recover: the nodes whose disks are lost for good, and with them the majority."""
+    """The body of `POST /admin/recover`. `lost` names the permanently lost nodes."""
 
     lost: Annotated[list[Name], Meta(min_length=1, max_length=MAX_LOCKS)]
 
 
 class ConsistencyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`stale`: what this node knows, without asking anybody."""
+    """The consistency of a read. A `stale` read is served from the node's local state."""
 
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
 
 class LocksQuery(ConsistencyQuery, frozen=True, forbid_unknown_fields=True):
-    """GET /locks, by name: `after` is the `next` of the page before."""
+    """The query of `GET /locks`. Set `after` to the `next` value of the previous page."""
 
     after: Annotated[str, Meta(max_length=MAX_NAME_BYTES)] = ""
     most: Annotated[int, Meta(ge=1, le=100_000)] = 10_000
 
 
 class OverviewQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """GET /overview: locks with `search` in their name or in that of a client there."""
+    """The query of `GET /overview`. `search` matches lock names and client IDs."""
 
     search: Annotated[str, Meta(max_length=MAX_NAME_BYTES)] = ""
     most: Annotated[int, Meta(ge=1, le=1000)] = 100
 
 
 class WaitGraphQuery(ConsistencyQuery, frozen=True, forbid_unknown_fields=True):
-    """GET /wait-graph: at most so many edges."""
+    """The query of `GET /wait-graph`. `most` limits the number of edges."""
 
     most: Annotated[int, Meta(ge=1, le=10_000)] = 10_000
 
 
 class ForwardQuery(msgspec.Struct, frozen=True):
-    """`forward`: a node that does not lead asks the leader, instead of saying where it is."""
+    """With `forward`, a follower forwards the request to the leader instead of redirecting."""
 
     forward: bool = False
 
 
 class ValidateQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """GET /validate."""
+    """The query of `GET /validate`."""
 
     lock_name: Name
     fencing_token: Token
 
 
 def acquire_command(body: AcquireBody) -> Acquire:
-    """Raises ApiError 400 for fields that contradict each other."""
+    """Build an `Acquire` command. Raise `ApiError` (400) if the body is invalid."""
     check_name(body.client_id, "client_id")
     if body.locks is None:
         if body.lock_name is None:
@@ -156,10 +161,20 @@ def acquire_command(body: AcquireBody) -> Acquire:
         )
     else:
         if body.lock_name is not None:
-            raise ApiError(400, "Invalid field", field="locks", detail="Not beside lock_name")
+            raise ApiError(
+                400,
+                "Cannot be combined with lock_name",
+                field="locks",
+                detail="Not beside lock_name",
+            )
         if body.permits is not None or body.limit is not None:
             field = "limit" if body.permits is None else "permits"
-            raise ApiError(400, "Invalid field", field=field, detail="Belongs into locks")
+            raise ApiError(
+                400,
+                "Must be set on the elements of locks",
+                field=field,
+                detail="Belongs into locks",
+            )
         asks = tuple(
             [
                 _ask(one.lock_name, one.lock_type, one.permits, one.limit, f"locks[{i}].")
@@ -167,7 +182,12 @@ def acquire_command(body: AcquireBody) -> Acquire:
             ]
         )
         if len({ask.lock_name for ask in asks}) < len(asks):
-            raise ApiError(400, "Invalid field", field="locks", detail="Names a lock twice")
+            raise ApiError(
+                400,
+                "Must not contain the same lock twice",
+                field="locks",
+                detail="Names a lock twice",
+            )
     request_id = check_name(body.request_id or "", "request_id")
     command = Acquire(body.client_id, asks, body.wait_ms, body.ttl_ms or 0, request_id)
     if not request_id:
@@ -192,6 +212,7 @@ def _ask(
 
 
 def release_command(body: ReleaseBody) -> Release:
+    """Build a `Release` command. Raise `ApiError` (400) if the body is invalid."""
     check_name(body.lock_name, "lock_name")
     check_name(body.client_id, "client_id")
     request_id = check_name(body.request_id or "", "request_id")
@@ -202,6 +223,7 @@ def release_command(body: ReleaseBody) -> Release:
 
 
 def keepalive_command(body: KeepaliveBody) -> Keepalive:
+    """Build a `Keepalive` command. Raise `ApiError` (400) if the body is invalid."""
     tokens = body.fencing_tokens or {}
     for lock_name in tokens:
         check_name(lock_name, "fencing_tokens")
@@ -209,7 +231,10 @@ def keepalive_command(body: KeepaliveBody) -> Keepalive:
 
 
 def check_name(value: str, field: str) -> str:
-    """Names are at most 256 *bytes* (msgspec counts characters) and hold no NUL."""
+    """Return `value`, or raise `ApiError` (400) if it is too long or contains NUL.
+
+    The limit is in bytes, so it is stricter than the schema's limit, which counts characters.
+    """
     if len(value) > 64 and len(value.encode()) > MAX_NAME_BYTES:
         raise ApiError(400, "Invalid field", field=field, detail="Expected at most 256 bytes")
     if "\x00" in value:

@@ -1,4 +1,4 @@
-"""What GET /status says about Raft, and why there is no leader."""
+"""The Raft-related parts of `GET /status`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from lock_manager.core.raft.core import RaftCore
 
 
 def raft_status(core: RaftCore) -> dict[str, object]:
+    """Return the node's role, term and log indexes."""
     return {
         "state": "CANDIDATE" if core.role is Role.PRE_CANDIDATE else core.role.name,
         "term": core.term,
@@ -20,7 +21,7 @@ def raft_status(core: RaftCore) -> dict[str, object]:
 
 
 def peers(core: RaftCore, directory: Directory, reached: frozenset[int]) -> list[dict[str, object]]:
-    """One row for each member; on the leader also with what it knows of its progress."""
+    """Return one row per member. On the leader, rows include the replication progress."""
     progress = {peer.node_id: peer for peer in core.progress()}
     rows: list[dict[str, object]] = []
     for member in core.configuration.members:
@@ -43,13 +44,15 @@ def peers(core: RaftCore, directory: Directory, reached: frozenset[int]) -> list
 
 
 def why_no_leader(core: RaftCore, directory: Directory, missing: Mapping[int, str]) -> str:
-    """What keeps the nodes from electing one, as far as this node sees; empty: nothing. `missing`:
-    where each peer was looked for that this node cannot reach, and why in vain."""
+    """Return the likely reason why there is no leader, or an empty string.
+
+    `missing` maps the position of each unreachable peer to its address and connection error.
+    """
     away = ", ".join(
         f"{directory.name(position) or f'node {position}'} at {where}"
         for position, where in missing.items()
     )
     if core.is_bootstrapping:
-        why = "a new cluster begins when all of its nodes are there"
+        why = "a new cluster needs all of its nodes to bootstrap"
         return f"{why}; missing: {away}" if away else why
     return f"cannot reach {away}" if away else ""

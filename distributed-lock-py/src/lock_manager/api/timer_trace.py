@@ -1,4 +1,4 @@
-"""Heartbeats and the election timer, told as they pass: only in class, where they are slow."""
+"""Logging of heartbeats and the election timer, for the slow timers of `--classroom`."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ LOOK_S = 0.25
 
 
 class Countdown:
-    """Looks at the core now and then, and says what is new: a heartbeat, or another second of a
-    leader's silence."""
+    """A poller that logs each heartbeat and counts down the seconds to an election."""
 
     def __init__(
         self,
@@ -26,10 +25,11 @@ class Countdown:
         self._name = name
         self._tell = tell
         self._deadline_ms = 0
-        self._since_ms = 0  # when the timer was last set
+        self._since_ms = 0
         self._left_s = 0
 
     def look(self, now_ms: int) -> None:
+        """Log any change in the core's timer since the previous call."""
         core = self._core
         if core.is_bootstrapping:
             return
@@ -39,11 +39,11 @@ class Countdown:
         if deadline_ms != self._deadline_ms:
             self._deadline_ms, self._since_ms, self._left_s = deadline_ms, now_ms, left_s
             if core.role is Role.LEADER:
-                self._tell(f"heartbeat to all, term {core.term}")
+                self._tell(f"sent heartbeats for term {core.term}")
             elif leader is not None:
-                self._tell(f"heartbeat from {leader}: the election timer starts anew at {left_s} s")
+                self._tell(f"heartbeat from {leader}: election timer reset to {left_s} s")
             else:
-                self._tell(f"no leader: the election timer starts at {left_s} s")
+                self._tell(f"no leader: election timer set to {left_s} s")
         elif core.role is not Role.LEADER and left_s < self._left_s:
             self._left_s = left_s
             if leader is None:

@@ -1,4 +1,4 @@
-"""Whether others can reach a node where its flags say, as far as it can tell by itself."""
+"""Startup warnings about addresses that other machines probably cannot reach."""
 
 from __future__ import annotations
 
@@ -9,10 +9,15 @@ from lock_manager.config import Config
 
 
 def doubts(config: Config, raft_host: str, http_host: str) -> Iterator[str]:
-    """A sentence for each address that cannot be right for a cluster on several machines. `…_host`:
-    the IP address on which the node listens, which may be another than the flag's."""
+    """Yield a warning for each address that cannot work in a cluster of several machines.
+
+    `raft_host` and `http_host` are the IP addresses that the listening sockets are bound to.
+    """
     if config.lacks_tokens(config.http_addr):
-        yield f"--http_addr: whoever reaches {config.http_addr} may use it: see --tokens_file"
+        yield (
+            f"--http_addr: {config.http_addr} accepts requests without authentication: see "
+            "--tokens_file"
+        )
     if len(config.peers) == 1:
         return
     for kind, listened, public, host, named in (
@@ -21,19 +26,19 @@ def doubts(config: Config, raft_host: str, http_host: str) -> Iterator[str]:
     ):
         if ipaddress.ip_address(host).is_loopback and not listened.is_loopback:
             yield (
-                f"--{kind}_addr: this machine takes {listened.host} for {host}, where no other "
-                f"machine reaches it: name an address of its network"
+                f"--{kind}_addr: {listened.host} resolves to the loopback address {host}, which "
+                "other machines cannot reach: use a network address"
             )
         if public.is_wildcard:
             yield (
-                f"--{kind}_addr: others cannot dial {public}: tell them another address by "
+                f"--{kind}_addr: other machines cannot connect to {public}: set "
                 f"--advertise_{kind}_addr"
             )
         astray = [str(one) for one in named if one.is_loopback and one not in (listened, public)]
         if astray and not public.is_loopback:
             yield (
-                f"{_flag(kind)}: {', '.join(astray)} is this machine for every node, and this node "
-                f"is at {public}"
+                f"{_flag(kind)}: {', '.join(astray)} is a loopback address, but this node is at "
+                f"{public}"
             )
 
 

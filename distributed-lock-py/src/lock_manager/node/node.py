@@ -1,9 +1,12 @@
-"""The only file where the rooms meet: event -> core -> send, persist, apply, answer.
+"""The node, which connects Raft and the lock state machine to storage, peers and clients.
 
-Every event (a request, a peer's message, a finished write, a timer) changes the Raft core at once
-and schedules one `_flush` for this turn of the loop. The flush proposes what gathered, then does
-what the core's Effects ask for, in the order of their fields. Requests that arrive while a batch
-is on its way gather for the next one: that is group commit, without a timer.
+Each event, such as a request, a peer message, a completed write or a timer, is passed to the Raft
+core immediately and is followed by a flush. A flush proposes the waiting requests and then carries
+out the core's effects: it sends messages, submits writes, applies committed entries and responds to
+clients.
+
+Requests that arrive while earlier batches are in flight go into the next batch. This provides group
+commit without a timer.
 """
 
 from __future__ import annotations
@@ -68,24 +71,28 @@ from lock_manager.vendor.nodekit.system.batching import BatchScheduler
 
 log = logging.getLogger(__name__)
 
-# Batches proposed and not applied: while one is on the disks, the next is taken in.
+# The limit on batches that are proposed but not applied. Allowing several lets the leader prepare
+# the next batch while the previous one is being written.
 BATCHES_UNDER_WAY = 4
-# An idle leader of a cluster that waits for anything logs the time this often (guarantee 8).
+# While any deadline is pending, an idle leader appends the cluster time to the log at this interval
+# (guarantee 8).
 STAMP_EVERY_MS = 1_000
-CATCH_UP_S = 0.005  # of a turn of the loop, for applying and for reading a snapshot
-TRANSFER_EVERY_S = 60.0  # because of a full disk
-CROWDED = 500  # holders and waiters of a lock
-KEEP_ONE_IN = 10  # of the entries before a snapshot: for followers that are a little late
+# The time per event loop iteration for applying entries or restoring a snapshot.
+CATCH_UP_S = 0.005
+TRANSFER_EVERY_S = 60.0  # The minimum time between leadership transfers caused by a full disk.
+CROWDED = 500  # A lock with more holders and waiters than this is encoded in steps.
+# After a snapshot, one tenth of `snapshot_entries` is kept for followers that lag slightly.
+KEEP_ONE_IN = 10
 
 
 class Node:
-    """One member of the cluster. Everything runs on one event loop."""
+    """One member of the cluster. All its methods run on one event loop."""
 
     def __init__(self, config: Config, store: Store, metrics: Metrics, events: EventHub) -> None:
         self._config = config
         self._store = store
         self._metrics = metrics
-        # Ends the process: (exit code, why).
+        # Resolves to (exit code, reason) when the node must stop.
         self.halted: asyncio.Future[tuple[int, str]] = asyncio.get_running_loop().create_future()
         self._loop = asyncio.get_running_loop()
         self.me = introduction(config, store)
@@ -96,29 +103,29 @@ class Node:
             me=member_of(self.me),
             election_timeout_ms=config.election_timeout_ms,
             heartbeat_ms=config.heartbeat_ms,
-            # Nobody waits for a follower to apply: the commit travels with the next entries or the
-            # next heartbeat, and saves half of all messages.
+            # No client waits for a follower to apply an entry, so the commit index can go with the
+            # next entries or heartbeat. This halves the number of messages.
             eager_commit=False,
             explain=log.isEnabledFor(LECTURE),
         )
-        if config.classroom:  # an election begins as in the paper: when the timer fires
+        if config.classroom:  # As in the paper, only a timeout starts an election.
             raft = replace(raft, reset_campaign_ms=None)
         self._core = RaftCore(raft, store.restored, random.SystemRandom().randrange, self._now_ms())
         self._machine = LockMachine()
         self._applied = 0
-        self._behind: deque[LogEntry] = deque()  # committed, and not applied yet
+        self._behind: deque[LogEntry] = deque()  # Committed entries that are waiting to be applied.
         self._clock = ClusterClock()
         self._proposals = Proposals()
         self._batching = BatchScheduler(self._loop, lambda: self._proposals.unproposed, self._wake)
         self._reads = Reads()
-        self._begun_term = 0  # the last one that this node led
-        self._logged_ms = 0  # cluster time of the last stamp that this leader proposed
+        self._begun_term = 0  # The last term in which this node was the leader.
+        self._logged_ms = 0  # The cluster time of the last batch that this node proposed.
         self._snapshots = Snapshots(self._loop, self._take_snapshot)
         self._flush_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._stopping = False
-        self._full = False  # the disk
+        self._full = False
         self._may_yield_s = 0.0
         self._transfer: asyncio.Task[None] | None = None
         self.book = PeerRegistry(self.me, store.peers, store.bind_peer)
@@ -140,7 +147,7 @@ class Node:
         return self._core.role is Role.LEADER
 
     def start(self, links: Peers) -> None:
-        """Begin to take part."""
+        """Start the store's writer, connect to the peers and begin to participate in Raft."""
         self.links = links
         self._store.start(self._on_persisted, self._on_store_failed, self._on_full)
         self._follow_configuration(self._core.configuration)
@@ -153,13 +160,16 @@ class Node:
     def _count_down(self, countdown: Countdown) -> None:
         if not self._stopping:
             countdown.look(self._now_ms())
-            self._wake()  # cluster time counts only steps that are short
+            self._wake()  # Cluster time caps each step, so it must be read often.
             self._loop.call_later(LOOK_S, self._count_down, countdown)
 
-    # -------------------------------------------------------------------------------------- events
+    # Events
 
     def admit(self, hello: Hello) -> str | None:
-        """A peer greets: why it is refused, or None. It may say that it has moved."""
+        """Check a peer's handshake. Return the reason for rejecting the peer, or `None`.
+
+        If the peer announces a new address, the connections are updated.
+        """
         before = self.book.announced_addresses(hello.position)
         refusal = self.book.validate(hello)
         if refusal is None and self.book.announced_addresses(hello.position) != before:
@@ -167,25 +177,28 @@ class Node:
         return refusal
 
     def on_messages(self, position: int, messages: Sequence[Message]) -> None:
+        """Handle a batch of messages from the peer at `position`."""
         now = self._now_ms()
         if (
             self._core.is_bootstrapping
             and self.links is not None
             and position not in self.links.connected
         ):
-            # A founding that cannot reach all founders begins nothing, yet binds their stores.
+            # Do not count a peer that this node cannot reach. Bootstrapping would bind the stores
+            # and then be unable to finish.
             messages = [message for message in messages if not isinstance(message, BootstrapStatus)]
         for message in messages:
             self._core.step(message, now)
         self._flush()
 
     def on_missing(self) -> None:
-        """Peers have been away for some time: one line a minute says which, and why."""
+        """Log which peers are unreachable and why, at most once per minute."""
         missing = self.links.missing if self.links is not None else {}
         if missing and self._sparing.filter(str(list(missing)), self._loop.time()) is not None:
             log.warning("%s", why_no_leader(self._core, self._directory, missing))
 
     def on_broken(self, position: int) -> None:
+        """Handle a broken connection to or from the peer at `position`."""
         self._core.peer_disconnected(position, self._now_ms())
         self._wake()
 
@@ -194,32 +207,34 @@ class Node:
         self._flush()
 
     def _on_store_failed(self, error: StoreFailed) -> None:
-        self.halt(f"the store failed, nothing can be promised any more: {error}")
+        self.halt(f"the store failed, so writes are no longer durable: {error}")
 
     def _on_full(self, full: bool) -> None:
-        """A node without room for more takes no locks on: another one may have room. What frees
-        room goes on."""
+        """Handle a change in free disk space.
+
+        While its disk is full, the node rejects acquires but still accepts commands that free
+        space. A leader also transfers leadership, because another node may have space.
+        """
         self._full = full
         if not full:
-            log.warning("there is room on the disk again")
+            log.warning("disk space is available again")
             return
-        log.warning("the disk of %s is full: no new locks", self._config.data_dir)
+        log.warning("the disk that holds %s is full: rejecting new locks", self._config.data_dir)
         self._make_way()
 
     def _make_way(self) -> None:
-        """Leadership is for a node with room."""
+        """Start a leadership transfer because of a full disk, unless one was started recently."""
         now_s = self._loop.time()
         if self._leads and now_s >= self._may_yield_s and len(self._core.configuration.voters) > 1:
-            self._may_yield_s = (
-                now_s + TRANSFER_EVERY_S
-            )  # if all are full, they need not take turns
+            # If every disk is full, the interval keeps leadership from rotating constantly.
+            self._may_yield_s = now_s + TRANSFER_EVERY_S
             self._transfer = self._loop.create_task(self._transfer_leadership())
 
     async def _transfer_leadership(self) -> None:
         try:
-            log.info("leadership handed over to %s", await self.operators.transfer(None))
+            log.info("transferred leadership to %s", await self.operators.transfer(None))
         except (ApiError, NotLeader) as error:
-            log.warning("leadership could not be handed over: %s", error)
+            log.warning("could not transfer leadership: %s", error)
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -230,21 +245,22 @@ class Node:
         self._wake()
 
     def halt(self, reason: str, code: int = 1) -> None:
-        """Take no further part; `server` ends the process with this exit code."""
+        """Stop participating in the cluster, and make the server exit with `code`."""
         if not self.halted.done():
             self._snapshots.stop_writing()
             self._take_leave()
             self.halted.set_result((code, reason))
 
     def _take_leave(self) -> None:
-        """Whoever waits is told, and nobody is served any more."""
+        """Fail all pending requests and stop accepting new ones."""
         self._stopping = True
         self._give_up_leadership()
         self._proposals.refuse_unproposed(self.operators.elsewhere())
 
-    # --------------------------------------------------------------------------------------- flush
+    # Flushing
 
     def _wake(self) -> None:
+        """Schedule a flush, unless one is already scheduled."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._on_wake)
@@ -254,16 +270,19 @@ class Node:
         self._flush()
 
     def _flush(self) -> None:
-        """What a scheduled flush does; peers and the disk need not wait for it: each of their
-        events brings a batch of news already."""
+        """Propose the waiting requests and carry out the core's effects.
+
+        Peer messages and completed writes call this directly instead of through `_wake`, because
+        they already arrive in batches.
+        """
         if self.halted.done() or self.links is None:
             return
         try:
             self._do_what_is_due(self.links)
         except Exception as error:
-            # A node that could not apply an entry would differ from the others from now on.
-            log.exception("a bug, or a log that this version cannot read")
-            self.halt(f"cannot go on after {type(error).__name__}: {error}")
+            # After failing to apply an entry, this node's state would diverge from the others.
+            log.exception("unexpected error: this is a bug, or this version cannot read the log")
+            self.halt(f"cannot continue after {type(error).__name__}: {error}")
 
     def _do_what_is_due(self, links: Peers) -> None:
         core = self._core
@@ -296,7 +315,7 @@ class Node:
         self._set_timer()
 
     def _propose(self) -> None:
-        """Put what gathered into the log, or the time, if something ends by it."""
+        """Propose the waiting requests, or an empty batch if a deadline is due."""
         if not self._leads:
             if self._proposals.has_unproposed:
                 self._proposals.refuse_unproposed(self.operators.elsewhere())
@@ -317,16 +336,21 @@ class Node:
         return self._proposals.batches_under_way < BATCHES_UNDER_WAY and self._batching.is_ready()
 
     def _begin_term(self) -> None:
-        """Go on with cluster time; and before any other command of this term, also of requests
-        that came in the turn of the election, tell the machine that there is a new leader."""
+        """Resume cluster time and put `LeaderStarted` at the front of the inbox.
+
+        It must precede all other commands of the term, including requests that arrived in the same
+        event loop iteration as the election.
+        """
         self._begun_term = self._core.term
         self._clock.start_leading(max(self._core.stamp_ms, self._machine.now_ms), self._now_ms())
         self._logged_ms = self._clock.now_ms
         self._proposals.put_back([Pending(LeaderStarted(), None)])
 
     def _stamp_due_ms(self) -> int | None:
-        """When the log needs the time though nobody asks for anything; None: it does not, or a
-        batch that is on its way brings it."""
+        """Return the cluster time at which an empty batch is needed to advance time.
+
+        Return `None` if no deadline is pending or a batch in flight will advance time anyway.
+        """
         due = self._machine.next_due_ms()
         if due is None or self._proposals.batches_under_way or self._core.is_transferring:
             return None
@@ -343,11 +367,12 @@ class Node:
                 result.first_index, Proposed(result.term, batch, pendings, perf_counter())
             )
             return True
-        # Too much under way, or leadership is being handed over: soon it is taken, or redirected.
+        # The core is overloaded or is transferring leadership. The requests will soon be either
+        # proposed or redirected.
         self._proposals.put_back(pendings)
         return False
 
-    # --------------------------------------------------------------------------------------- apply
+    # Applying
 
     def _apply(self, entry: LogEntry) -> None:
         self._applied = entry.index
@@ -358,7 +383,8 @@ class Node:
             return
         batch = own.batch if own is not None else decode_batch(entry.payload)
         outcomes = self._machine.apply(entry.index, batch)
-        self._clock.advance_to(self._machine.now_ms)  # after a restart the log knows the time best
+        # After a restart, the log has the latest time.
+        self._clock.advance_to(self._machine.now_ms)
         follow_up: list[Command] = []
         if own is not None:
             self._metrics.commit_ms.observe((perf_counter() - own.since_s) * 1000)
@@ -370,18 +396,21 @@ class Node:
                 self._proposals.submit(command, None)
         self._reporter.applied(batch, outcomes)
 
-    # ----------------------------------------------------------------------------------- snapshots
+    # Snapshots
 
     def _restore(self, index: int, data: bytes) -> None:
-        """A snapshot takes the place of what is applied; until it is read, that stays as it is."""
+        """Start restoring a snapshot. The current machine stays in place until that is done."""
         self._snapshots.read(index, data)
         self._behind.clear()
 
     def _catch_up(self, until_s: float) -> None:
-        """Bring the machine up to what is committed, as far as this turn of the loop allows: peers
-        and clients must not wait for a long log or a large snapshot.
+        """Apply committed entries or continue restoring a snapshot, until `deadline_s`.
 
-        Raises SnapshotError for a snapshot that this version cannot read: the node halts."""
+        The deadline keeps a long backlog or a large snapshot from delaying peers and clients.
+
+        Raises:
+            SnapshotError: This version cannot read the snapshot. The node then halts.
+        """
         while self._behind or self._snapshots.reading:
             if not self._snapshots.reading:
                 self._apply(self._behind.popleft())
@@ -394,7 +423,7 @@ class Node:
                 return
 
     def _compact(self) -> None:
-        """Begin a snapshot when the log has grown long."""
+        """Start a snapshot if enough entries have been applied since the last one."""
         grown = self._applied - self._core.snapshot_index
         if grown >= self._config.snapshot_entries and not self._snapshots.writing:
             self._snapshots.write(self._machine)
@@ -406,7 +435,7 @@ class Node:
         log.info("snapshot at index %d, %d bytes", index, len(data))
         self._wake()
 
-    # --------------------------------------------------------------------------------------- notes
+    # Notifications
 
     def _note(self, note: Notification) -> None:
         self._reporter.noted(note)
@@ -442,13 +471,13 @@ class Node:
             self.links.connect(self._directory.dialled(self._core.configuration))
 
     def _record_members(self) -> None:
-        """Write into the configuration who was met (guarantee 10), and where."""
+        """Record any new identity or address of a member in the configuration (guarantee 10)."""
         if self._leads:
             member = self.book.unrecorded_member()
             if member is not None:
                 self._core.update(member)
 
-    # --------------------------------------------------------------------------------------- timer
+    # Timer
 
     def _set_timer(self) -> None:
         at = self._core.next_deadline_ms / 1000
@@ -458,7 +487,7 @@ class Node:
                 at = min(at, self._loop.time() + max(0, due - self._clock.now_ms) / 1000)
         if self._timer is not None:
             if self._timer_at <= at:
-                return  # it will find out that it was too early, and be set again
+                return  # The existing timer fires first, and its flush sets the timer again.
             self._timer.cancel()
         self._timer_at = at
         self._timer = self._loop.call_at(at + 0.0005, self._on_timer)
@@ -466,16 +495,17 @@ class Node:
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
 
-    # ------------------------------------------------------------------------- what the api asks
+    # The interface used by the HTTP API
 
     def begin(self, command: Command, listener: Listener) -> Pending:
+        """Start committing a command. See `LockService.submit`."""
         if self._stopping or not self._leads:
             raise self.operators.elsewhere()
         if self._full and isinstance(command, Acquire):
             raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
         if isinstance(command, ForceRelease):
             log.warning(
-                "operator releases lock %r (client %r): %s",
+                "an operator is force-releasing lock %r (client %r): %s",
                 command.lock_name,
                 command.client_id or "*",
                 command.reason,
@@ -485,20 +515,24 @@ class Node:
         return pending
 
     def abandon(self, pending: Pending) -> None:
+        """Cancel a request whose client has disconnected."""
         for command_to_follow in self._proposals.abandon(pending):
             self._proposals.submit(command_to_follow, None)
         self._wake()
 
     def confirmation(self) -> asyncio.Future[None]:
+        """Return a future that completes once a linearizable read can be served."""
         if not self._leads:
             raise self.operators.elsewhere()
         self._wake()
         return self._reads.confirmation(self._loop)
 
     def lock(self, lock_name: str) -> views.LockView:
+        """Return a view of one lock."""
         return views.lock_view(self._machine, lock_name, self._cluster_ms())
 
     def is_crowded(self, lock_name: str) -> bool:
+        """Return whether a lock has so many clients that it must be encoded in steps."""
         lock = self._machine.table.locks.get(lock_name)
         if lock is None:
             return False
@@ -506,12 +540,15 @@ class Node:
         return holders + len(lock.queue or ()) + len(lock.conversions or ()) > CROWDED
 
     def view(self) -> tuple[LockMachine, int]:
+        """Return the state machine, which must not be modified, and the cluster time."""
         return self._machine, self._cluster_ms()
 
     def validate(self, lock_name: str, fencing_token: int) -> bool:
+        """Return whether the token belongs to a current hold on the lock."""
         return views.validate(self._machine, lock_name, fencing_token)
 
     def status(self) -> dict[str, object]:
+        """Return the body of `GET /status`."""
         leader_id, leader = self._leader()
         reached = self.links.connected if self.links is not None else frozenset()
         return {
@@ -527,7 +564,7 @@ class Node:
         }
 
     def others(self) -> dict[str, str]:
-        """Names and URLs of the other members, as far as they are known."""
+        """Return the URLs of the other members, by name."""
         members = [m for m in self._core.configuration.members if m.node_id != self.me.position]
         return {
             self._directory.name(member.node_id)
@@ -536,9 +573,11 @@ class Node:
         }
 
     def metrics_json(self) -> dict[str, object]:
+        """Return the metrics as a JSON object."""
         return self._measured().as_json()
 
     def metrics_prometheus(self) -> bytes:
+        """Return the metrics in the Prometheus text format."""
         return self._measured().as_prometheus()
 
     def _measured(self) -> Metrics:
@@ -553,6 +592,7 @@ class Node:
         return metrics
 
     def not_ready_reason(self) -> str | None:
+        """Return the reason why the node is not ready, or `None` if it is ready."""
         if self._stopping:
             return "The node is stopping"
         if self._snapshots.reading:
@@ -565,7 +605,7 @@ class Node:
         return f"No leader: {why}" if why else "No leader"
 
     async def stop(self) -> None:
-        """Hand leadership over, then answer whoever still waits. The store's owner closes it."""
+        """Transfer leadership and fail the remaining requests. The caller closes the store."""
         if self._leads and len(self._core.configuration.voters) > 1:
             await self._transfer_leadership()
         self._take_leave()
@@ -587,8 +627,11 @@ class Node:
 
 
 def introduction(config: Config, store: Store) -> Hello:
-    """What this node says when it greets another one. Where it is, it says only if flags alone do
-    not: they may name proxies for it."""
+    """Build this node's handshake.
+
+    It includes addresses only if the node has moved or advertises them explicitly. Otherwise they
+    would override the other nodes' flags, which may point to a proxy.
+    """
     raft_addr, http_addr = config.advertise_raft_addr, config.advertise_http_addr
     if store.moved:
         raft_addr = raft_addr or (None if config.raft_addr.is_wildcard else config.raft_addr)
@@ -605,6 +648,7 @@ def introduction(config: Config, store: Store) -> Hello:
 
 
 def member_of(me: Hello) -> Member:
+    """Convert a handshake to the corresponding configuration member."""
     return Member(
         node_id=me.position,
         name=me.node_id,
