@@ -13,10 +13,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from lock_manager import __version__
-from lock_manager import config as configuration
 from lock_manager.api.reporting import REMEMBERED
 from lock_manager.api.routes import routes
-from lock_manager.config import Config
+from lock_manager.config import Config, parse
 from lock_manager.metrics import Metrics
 from lock_manager.node.address_check import doubts
 from lock_manager.node.node import Node
@@ -54,7 +53,7 @@ def main(argv: Sequence[str]) -> int:
     Returns:
         The exit status: 0 after a requested stop, 1 after a fault, or 2 after a startup error.
     """
-    return process.run_main(lambda: run(configuration.parse(argv)))
+    return process.run_main(lambda: run(parse(argv)))
 
 
 def run(config: Config) -> int:
