@@ -17,7 +17,7 @@ from secure_store.node.node import Node
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.connection import Connection
 from secure_store.storage.keyring import OVERHEAD_BYTES, Keyring
-from secure_store.storage.view import View
+from secure_store.storage.view import StoreView
 from secure_store.storage.writer import Writer
 from secure_store.vendor.nodekit.http import server as front
 from secure_store.vendor.nodekit.system.batching import BatchScheduler
@@ -51,11 +51,11 @@ def switch_off(part: str) -> None:
             target.authenticate = authenticate
             target.allows = lambda *_: True
         case "cache":
-            target = View
-            target._remember = nothing
+            target = StoreView
+            target._add_to_cache = nothing
         case "tally":
             target = Connection
-            target.came = target.went = target.log_grew = nothing
+            target.track_insert = target.track_delete = target.track_log_change = nothing
             target.commit = lambda self: self.db.execute("COMMIT")
         case "front":  # everything is aiohttp's to read
             target = front
@@ -65,7 +65,7 @@ def switch_off(part: str) -> None:
             target.begin = lambda self: self._loop.call_soon(self._release)
         case "loop":
             target = Writer
-            target._may_commit = lambda *_: False
+            target._can_commit_inline = lambda *_: False
         case "replication":
             pass  # it is started without a replica
         case _:

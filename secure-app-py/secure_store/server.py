@@ -42,7 +42,7 @@ from secure_store.storage.keyring import (
     open_keyring,
     read_master_key,
 )
-from secure_store.storage.rollback import told_beyond
+from secure_store.storage.rollback import detect_rollback
 from secure_store.storage.static_access import load_policies, load_tokens
 from secure_store.storage.writer import Writer
 from secure_store.transport.link import PEER_PATH, Links
@@ -123,7 +123,7 @@ def load(
     """The machine as the disk left it, what it wants done first, the log not yet applied, and the
     time that the last run had agreed on."""
     try:
-        database.claim()
+        database.force_sync()
         database.begin_read()
         database.check_rows()
         database.end_read()
@@ -132,7 +132,7 @@ def load(
         recovered = database.read_log(applied.seq, 1 << 62, 1 << 62)
         if recovered is None or (recovered and recovered[-1].position != database.last()):
             raise ConfigError(f"{config.data_dir}: the log has a gap after record {applied.seq}")
-        if older := told_beyond(database, config.audit_files, keyring.audit_mac_key):
+        if older := detect_rollback(database, config.audit_files, keyring.audit_mac_key):
             raise ConfigError(f"{config.data_dir}: {older}; see the README, Troubleshooting")
         state, fx = machine.start(
             node_id=config.node_id,
@@ -220,7 +220,7 @@ async def serve(
 
     def renew() -> None:
         log.info("SIGHUP: looking at the audit files and certificates anew")
-        audit.look()
+        audit.check_files()
 
     on_hang_up(stop, renew)
     reloading = asyncio.create_task(reload_certificates(tls), name="certificates")
@@ -255,7 +255,7 @@ async def serve(
 
 def recover_lines(node: Node, database: Database, shown_seq: int) -> int:
     """Write the audit lines of decided records that a crash has lost; gives how many."""
-    told = database.load_told()
+    told = database.load_watermark()
     first, _, _ = database.log_size()
     after = max(told.record, first - 1)
     kept = database.read_log(after, 1 << 62, 1 << 62) or ()
@@ -276,18 +276,22 @@ def announce(
             "DEMO TOKENS ARE ON: anyone on this machine can read and write with the two tokens of "
             "the README. Give --tokens_file to turn them off."
         )
-    if audit.torn:
-        log.warning("the audit log ended in a torn line of %d bytes; it was set aside", audit.torn)
+    if audit.torn_bytes:
+        log.warning(
+            "the audit log ended in a torn line of %d bytes; it was set aside", audit.torn_bytes
+        )
     if lost_lines:
         log.warning("wrote %d audit lines of writes that the last run had decided", lost_lines)
     if audit.missing:
         node.on_audit_lost(audit.missing)
-    if audit.misfit:
+    if audit.has_broken_chain:
         log.error("the end of the audit log does not fit its MAC: run %s", typed("audit verify"))
     details = "demo tokens on" if config.demo_tokens else "demo tokens off"
     if (backup := restored_from(config.data_dir)) is not None:
         details += f"; restored from cluster {backup.cluster_id}, record {backup.seq}"
-    node.system_note("started", details + (f"; torn audit tail {audit.torn}" if audit.torn else ""))
+    node.system_note(
+        "started", details + (f"; torn audit tail {audit.torn_bytes}" if audit.torn_bytes else "")
+    )
 
 
 async def reload_certificates(tls: Tls) -> None:

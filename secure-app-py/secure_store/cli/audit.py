@@ -22,8 +22,8 @@ from secure_store.cli.common import (
 from secure_store.cli.parsing import Group
 from secure_store.config import DEFAULT_CERT, ConfigError, https_url
 from secure_store.core.audit import Checkpoint, VerifyCode, verify
-from secure_store.storage.anchors import AnchorError, Pin, check_checkpoints, read_anchors
-from secure_store.storage.audit_archive import archive, read_begin
+from secure_store.storage.anchors import AnchorError, PinnedKey, parse_checkpoints, read_anchors
+from secure_store.storage.audit_archive import archive, read_start_marker
 from secure_store.storage.audit_files import raw_lines, segments
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
@@ -81,7 +81,7 @@ def verify_log(
     anchors = _load_anchors(keyring, anchor_files, peer, peer_cert)
     if not segments(log_path) and not anchors:
         raise ConfigError(f"{log_path} does not exist")
-    start = read_begin(log_path)
+    start = read_start_marker(log_path)
     size = sum(segment.stat().st_size for segment in segments(log_path))
     lines = progress.track("Verifying", raw_lines(log_path), size, len)
     result = verify(lines, keyring.audit_mac_key, anchors, start)
@@ -144,9 +144,9 @@ def archive_log(
     logs = [expand_path(path) for path in audit_files] or [data_dir / "audit" / "audit.log"]
     with closing(Database(data_dir / "store.db", keyring)) as database:
         # A node reads the entries after the watermark when it starts, so those must stay.
-        watermark = database.load_told()
+        watermark = database.load_watermark()
     for log in logs:
-        result = verify(raw_lines(log), mac_key, (), read_begin(log))
+        result = verify(raw_lines(log), mac_key, (), read_start_marker(log))
         reason = "the older ones are archived"
         if result.code not in (VerifyCode.OK, VerifyCode.TORN):
             problem = f"{result.code.name.lower()} at entry {result.seq}: {result.reason}"
@@ -157,7 +157,7 @@ def archive_log(
         if len(logs) > 1:
             directory /= log.parent.name
         try:
-            archived = archive(log, directory, mac_key, up_to_seq=watermark.line, why=reason)
+            archived = archive(log, directory, mac_key, up_to_seq=watermark.line, reason=reason)
         except OSError as e:
             raise CommandError(e) from None
         if archived is None:
@@ -181,8 +181,8 @@ def _load_anchors(
             anchors += checkpoints
         if peer is not None:
             lines = _fetch_anchors(https_url(peer, "--peer"), peer_cert).split(b"\n")
-            pin = msgspec.json.decode(lines[0], type=Pin)
-            anchors += check_checkpoints(pin, lines[1:-1])
+            pin = msgspec.json.decode(lines[0], type=PinnedKey)
+            anchors += parse_checkpoints(pin, lines[1:-1])
             _check_signer(pin, public_key, peer)
     except (OSError, ValueError) as e:
         raise ConfigError(f"cannot load the anchors: {e}") from None
@@ -191,7 +191,7 @@ def _load_anchors(
     return anchors
 
 
-def _check_signer(pin: Pin, public_key: str, source: str) -> None:
+def _check_signer(pin: PinnedKey, public_key: str, source: str) -> None:
     if pin.public_key != public_key:
         raise AnchorError(f"{source} contains anchors of {pin.node}, signed with another log's key")
 

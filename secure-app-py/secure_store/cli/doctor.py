@@ -36,12 +36,12 @@ from secure_store.core.audit import VerifyCode, verify
 from secure_store.core.changes import PutToken
 from secure_store.core.effects import DurableState
 from secure_store.core.messages import Role
-from secure_store.storage.audit_archive import read_begin
+from secure_store.storage.audit_archive import read_start_marker
 from secure_store.storage.audit_files import entries_after, raw_lines, segments
 from secure_store.storage.backup import BackupError, read_manifest
 from secure_store.storage.database import Database
-from secure_store.storage.keyring import Keyring, beside, old_suffixes, read_master_key
-from secure_store.storage.rollback import told_beyond
+from secure_store.storage.keyring import Keyring, append_suffix, old_suffixes, read_master_key
+from secure_store.storage.rollback import detect_rollback
 from secure_store.storage.static_access import read_tokens_file
 from secure_store.transport.tls import certificate_problems, key_problems
 
@@ -97,7 +97,9 @@ def _inspect_database(context: DoctorContext) -> list[str]:
     database = Database(path, context.keyring)
     problems: list[str] = []
     try:
-        if rollback := told_beyond(database, context.audit_files, context.keyring.audit_mac_key):
+        if rollback := detect_rollback(
+            database, context.audit_files, context.keyring.audit_mac_key
+        ):
             problems.append(rollback)
         database.begin_read()
         problems += database.inspect()
@@ -116,7 +118,7 @@ def _check_leftovers(context: DoctorContext) -> list[str]:
         f"{copy} is a quarantined copy of a replaced primary: review it, then move it elsewhere"
         for copy in sorted(context.data_dir.glob("quarantine-*.db"))
     ]
-    if len(key_ids := context.keyring.numbers) > 1:
+    if len(key_ids := context.keyring.key_ids) > 1:
         problems.append(f"data keys {key_ids} are in use: a rotation has not finished")
     return problems
 
@@ -131,8 +133,10 @@ def _check_master_key(context: DoctorContext) -> list[str]:
     except ConfigError as e:
         problems.append(str(e))
     for suffix in (".next", *old_suffixes(path)):
-        if beside(path, suffix).exists():
-            problems.append(f"{beside(path, suffix)} is left over from a master key rotation")
+        if append_suffix(path, suffix).exists():
+            problems.append(
+                f"{append_suffix(path, suffix)} is left over from a master key rotation"
+            )
     return problems
 
 
@@ -182,7 +186,11 @@ def _check_replication(context: DoctorContext) -> list[str]:
         return ["this node has no peer: acknowledged writes are stored on one disk"]
     if state.role is Role.PRIMARY and not state.in_step:
         return [f"the replica {state.peer_id} is not in step: writes are stored on one disk"]
-    if state.role is Role.REPLICA and not state.told_in_step and state.sealed is None:
+    if (
+        state.role is Role.REPLICA
+        and not state.confirmed_in_step
+        and state.handover_position is None
+    ):
         return ["the primary has not confirmed that this replica is in step"]
     return []
 
@@ -202,7 +210,7 @@ def _check_audit(context: DoctorContext) -> list[str]:
 def _check_audit_chain(context: DoctorContext) -> list[str]:
     problems = []
     for path in context.audit_files:
-        start, mac_key = read_begin(path), context.keyring.audit_mac_key
+        start, mac_key = read_start_marker(path), context.keyring.audit_mac_key
         result = verify(raw_lines(path), mac_key, (), start)
         if (
             result.code is VerifyCode.TORN

@@ -24,7 +24,7 @@ from secure_store.core.kv import CorruptDataError
 from secure_store.storage.data_dir import open_data_dir, stored_identity
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import make_master_key, open_keyring, replace_master
-from secure_store.storage.reencryption import Reseal
+from secure_store.storage.reencryption import ReencryptionJob
 from secure_store.transport.tls import make_certificate
 
 POLL_INTERVAL_S = 0.2
@@ -165,17 +165,17 @@ def _rotate_offline(node: NodeOptions, rotate_master: bool) -> int:
             database.end_read()
             key_id = replace_master(keyring, master_path) if rotate_master else keyring.rotate()
             progress = f"data key {key_id} is in use, and the next start re-encrypts older rows"
-            job = Reseal(key_id)
+            job = ReencryptionJob(key_id)
             is_finished = False
             while not is_finished:
                 with database.transaction():
-                    is_finished = job.slice(database)
+                    is_finished = job.run_batch(database)
         reason_to_keep = job.retire(keyring, data_dir)
     except (OSError, sqlite3.Error, CorruptDataError) as e:
         raise CommandError(f"{e}; {progress}") from None
     finally:
         lock.close()
-    if job.damaged:
+    if job.corrupt_rows:
         raise CommandError(f"{reason_to_keep}; {progress}")
     note = f" (older keys are kept: {reason_to_keep})" if reason_to_keep else ""
     echo(f"all rows are encrypted with data key {key_id}{note}")

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from secure_store.config import Config, ConfigError, valid_name
 from secure_store.core.audit import Checkpoint
-from secure_store.storage.anchors import AnchorError, Anchors
+from secure_store.storage.anchors import AnchorError, AnchorFile
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.keyring import Keyring
 from secure_store.transport.link import AuditCheckpoint
@@ -27,7 +27,7 @@ class AuditCheckpoints:
         self._config = config
         self.audit = audit
         self._sent: dict[int, int] = {}  # link -> seq of the last head sent on it
-        self._anchors: Anchors | None = None
+        self._anchors: AnchorFile | None = None
         self._waiting: AuditCheckpoint | None = None
         self._keeping: asyncio.Task[None] | None = None
         self._anchor_complaint = ""
@@ -71,14 +71,14 @@ class AuditCheckpoints:
 
     def _keep_checkpoint(self, message: AuditCheckpoint) -> None:
         if self._anchors is None or self._anchors.peer_id != message.head.node:
-            self._anchors = Anchors(
+            self._anchors = AnchorFile(
                 self._config.data_dir / "audit",
                 message.head.node,
                 bytes.fromhex(message.public_key),
             )
         if message.public_key != self._anchors.public_key.hex():
             raise AnchorError("it is signed with another key than the one pinned")
-        self._anchors.keep(message.head)
+        self._anchors.store(message.head)
 
     def anchors_path(self) -> Path | None:
         """The file of the other node's heads, once there is one."""

@@ -41,13 +41,13 @@ class AuditOutbox:
         for seq, request_id, stamp in self._audit.records_since(told.line):
             if seq > told.record:
                 self._found.setdefault(seq, set()).add((request_id, stamp))
-        before = self._audit.noted_seq
+        before = self._audit.last_seq
         for record in kept:
             if record.seq <= shown_seq:
                 changes = decode_changes(record.payload)
                 self.shown(changes, record.seq, record.epoch, detail="written at start")
         self._shown_seq = max(self._shown_seq, shown_seq)
-        return self._audit.noted_seq - before
+        return self._audit.last_seq - before
 
     def shown(
         self, changes: tuple[Change, ...], seq: int, epoch: int = 0, *, detail: str = ""
@@ -61,7 +61,7 @@ class AuditOutbox:
         line = 0
         if changes and isinstance(audited := changes[-1], AuditInfo):
             line = self._write(audited, seq, epoch, detail, found)
-        after = self._audit.noted_seq
+        after = self._audit.last_seq
         # A start looks behind the saved line only: it must not pass those that were found.
         told = AuditWatermark(seq, self._told.line if self._found else after)
         if self._due and self._due[-1][1] == after and self._due[-1][0].line == told.line:
@@ -74,9 +74,9 @@ class AuditOutbox:
     ) -> int:
         if audited.node != self._node_id:
             return 0
-        if (audited.request_id, self._audit.stamp(audited.at_ms)) in found:
+        if (audited.request_id, self._audit.format_timestamp(audited.at_ms)) in found:
             return 0
-        self._audit.note(
+        self._audit.append(
             audited.action,
             addr=audited.addr,
             outcome="allowed",
@@ -89,7 +89,7 @@ class AuditOutbox:
             epoch=epoch,
             at_ms=audited.at_ms,
         )
-        return self._audit.noted_seq
+        return self._audit.last_seq
 
     def settled(self) -> AuditWatermark:
         """What may be saved now. (Called every tick, so that little waits here.)"""

@@ -52,8 +52,8 @@ from secure_store.node.link_monitor import Apart
 from secure_store.node.pending import Waiting
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.database import Database
-from secure_store.storage.state_tables import Decided
-from secure_store.storage.view import View
+from secure_store.storage.state_tables import DecidedRecord
+from secure_store.storage.view import StoreView
 from secure_store.storage.writer import Writer
 from secure_store.transport.link import AuditCheckpoint, Links
 from secure_store.vendor.nodekit.observability.explain import Explainer, SlowMotion
@@ -102,7 +102,7 @@ class Engine:
         self,
         state: PairState,
         node: Owner,
-        view: View,
+        view: StoreView,
         open_reader: Callable[[], Database],
         *,
         replica_flag: str | None = None,
@@ -204,7 +204,7 @@ class Engine:
 
     def on_durable(self, number: int, applied_seq: int) -> None:
         """The writer has committed; `number` 0: only what was decided went to the tables."""
-        self.view.applied(applied_seq)
+        self.view.on_applied(applied_seq)
         if number:
             self.feed(Persisted(number, clock_ms()))
 
@@ -218,7 +218,7 @@ class Engine:
             await asyncio.sleep(TICK_S)
             self.feed(Tick(clock_ms()))
             self.waiting.tick()
-            self.writer.note_told(self._node.outbox.settled(), self._node.outbox.installs)
+            self.writer.update_watermark(self._node.outbox.settled(), self._node.outbox.installs)
             if self.writer.is_full:
                 self.waiting.give_up(DISK_FULL)
             session = self.state.session
@@ -319,19 +319,19 @@ class Engine:
     def _show(self, seq: int) -> dict[int, int]:
         """Decided: reads see it, the tables get it, whoever waited behind it goes on. Gives the
         audit line's number of each record that has one."""
-        decided: list[Decided] = []
+        decided: list[DecidedRecord] = []
         lines: dict[int, int] = {}
         has_lines = False
         while self._undecided and self._undecided[0][0].seq <= seq:
             record, changes = self._undecided.popleft()
-            decided.append(Decided(changes, record.position))
-            self.view.show(changes, record.seq)
+            decided.append(DecidedRecord(changes, record.position))
+            self.view.make_visible(changes, record.seq)
             lines[record.seq] = line = self._node.on_shown(changes, record.position)
             has_lines = has_lines or line > 0
         if decided:
             self.writer.apply(decided)
         if has_lines:
-            self._node.audit.write_out()
+            self._node.audit.flush()
         self.waiting.shown(seq)
         return lines
 

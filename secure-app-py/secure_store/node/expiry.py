@@ -25,7 +25,7 @@ from secure_store.core.plan import (
 )
 from secure_store.metrics import Metrics
 from secure_store.node.engine import Engine, clock_ms, wall_ms
-from secure_store.storage.view import View
+from secure_store.storage.view import StoreView
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ class Sweeper:
     def __init__(
         self,
         node_id: str,
-        view: View,
+        view: StoreView,
         engine: Engine,
         metrics: Metrics,
         *,

@@ -42,12 +42,12 @@ from secure_store.node.dashboard_feed import Showing
 from secure_store.node.engine import Engine, clock_ms, wall_ms
 from secure_store.node.expiry import Sweeper
 from secure_store.storage.audit_files import read_entries, search_entries
-from secure_store.storage.audit_log import AuditLog, AuditUnavailable
+from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
 from secure_store.storage.database import Database
-from secure_store.storage.disk_reserve import Space
+from secure_store.storage.disk_reserve import DiskReserve
 from secure_store.storage.keyring import replace_master
-from secure_store.storage.reencryption import Reseal
-from secure_store.storage.view import View
+from secure_store.storage.reencryption import ReencryptionJob
+from secure_store.storage.view import StoreView
 from secure_store.transport.peer_proxy import OtherNode
 from secure_store.transport.tls import Tls
 from secure_store.vendor.nodekit.observability.explain import Explainer
@@ -84,7 +84,7 @@ class Node:
         self.events = EventHub()
         self.watches = WatchHub()
         self.limiter = AuthFailureLimiter()
-        self._view = View(open_reader(), base_roles)
+        self._view = StoreView(open_reader(), base_roles)
         self.audit = audit = AuditLog(
             config.node_id,
             log_id_of(keyring),
@@ -92,13 +92,13 @@ class Node:
             config.audit_files,
             on_state=self.on_audit_state,
             on_lost=self.on_audit_lost,
-            known_seq=database.load_told().line,
+            known_seq=database.load_watermark().line,
         )
         self._keyring = keyring
         self._static = static_tokens
         self.on_fatal = on_fatal
         self.checkpoints = AuditCheckpoints(config, audit, keyring)
-        self._space = Space(config.data_dir)
+        self._space = DiskReserve(config.data_dir)
         self._resealing = False
         self._rotating: asyncio.Task[int] | None = None
         self._sweeper: Sweeper | None = None
@@ -216,7 +216,7 @@ class Node:
         state = self.engine.state
         if not state.has_unconfirmed_tail():
             return
-        is_open = self._view.is_open_under if prefix else self._view.is_open
+        is_open = self._view.has_undecided_under if prefix else self._view.has_undecided
         deadline = time.monotonic() + OPEN_WAIT_S
         while state.has_unconfirmed_tail() and is_open(key, state.visible_seq):
             if time.monotonic() >= deadline:
@@ -260,7 +260,7 @@ class Node:
                 v.expires_ms or None,
                 v.deleted_ms or None,
                 v.destroyed,
-                v.readable(now_ms),
+                v.is_readable(now_ms),
             )
             for v in state.versions
         )
@@ -315,10 +315,10 @@ class Node:
             metrics.writes_unknown += 1
             raise
         metrics.writes_degraded += written.degraded
-        if written.audit_seq and (filed := self.audit.written(written.audit_seq)) is not None:
+        if written.audit_seq and (filed := self.audit.wait_written(written.audit_seq)) is not None:
             try:
                 await filed
-            except AuditUnavailable:
+            except AuditUnavailableError:
                 raise plan.OutcomeUnknownError("Audit log unavailable") from None
         return written
 
@@ -347,7 +347,7 @@ class Node:
     async def rotate(self, *, master: bool) -> int:
         """A new data key (and master key): what is sealed from now on is under it, what was sealed
         before comes under it in the background. Gives its number; raises RotationRefused."""
-        if len(self._keyring.numbers) >= MAX_DATA_KEYS:
+        if len(self._keyring.key_ids) >= MAX_DATA_KEYS:
             raise RotationRefused(f"{MAX_DATA_KEYS} data keys are kept: {typed('doctor')} says why")
         if self._rotating is not None and not self._rotating.done():
             raise RotationRefused("another one is just being begun")
@@ -371,9 +371,9 @@ class Node:
 
     def reseal(self) -> None:
         """Bring everything under the newest data key, if anything may not be (also at start)."""
-        if len(self._keyring.numbers) == 1:
+        if len(self._keyring.key_ids) == 1:
             return
-        job = Reseal(self._keyring.active_key)
+        job = ReencryptionJob(self._keyring.active_key)
         loop = asyncio.get_running_loop()
 
         def done() -> None:
@@ -382,12 +382,12 @@ class Node:
             loop.call_soon_threadsafe(self._resealed, job, kept)
 
         self._resealing = True
-        self.engine.writer.background(job.slice, done, job.undo)
+        self.engine.writer.start_job(job.run_batch, done, job.undo)
 
-    def _resealed(self, job: Reseal, kept: str) -> None:
+    def _resealed(self, job: ReencryptionJob, kept: str) -> None:
         if job.target == self._keyring.active_key:
             self._resealing = False
-        details = f"{job.resealed} rows came under data key {job.target}"
+        details = f"{job.reencrypted_rows} rows came under data key {job.target}"
         self.system_note("resealed", f"{details}; older keys are kept: {kept}" if kept else details)
 
     # --- audit --------------------------------------------------------------------------------
@@ -417,7 +417,7 @@ class Node:
 
     def _file(self, event: str, details: str = "") -> None:
         """A line of the audit log about the node itself."""
-        self.audit.note(
+        self.audit.append(
             f"pair.{event}",
             addr="",
             outcome="system",
@@ -508,7 +508,7 @@ class Node:
     def not_ready_reason(self) -> str | None:
         if self.cannot_follow():  # its primary waits for as long as this is said
             return DISK_FULL
-        reason = report.not_ready_reason(self.engine.state, self.audit.unavailable())
+        reason = report.not_ready_because(self.engine.state, self.audit.unavailable_reason())
         return reason or (DISK_FULL if self._is_full() else None)
 
     def is_degraded(self) -> bool:
@@ -525,11 +525,11 @@ class Node:
             **self.replication(),
             "audit": {
                 "seq": self.audit.seq,
-                "failure": self.audit.unavailable(),
+                "failure": self.audit.unavailable_reason(),
                 "peer_anchor_seq": anchored.seq if anchored is not None else None,
             },
             "data_key": self._keyring.active_key,
-            "data_keys": self._keyring.numbers,
+            "data_keys": self._keyring.key_ids,
             "resealing": self._resealing,
             "demo_tokens": self._config.demo_tokens,
         }
@@ -546,7 +546,7 @@ class Node:
         gauges = report.gauges(self.engine.state)
         gauges["audit_seq"] = self.audit.seq
         gauges["tokens"] = len(self._view.tokens.by_accessor)
-        gauges["data_keys"] = len(self._keyring.numbers)
+        gauges["data_keys"] = len(self._keyring.key_ids)
         self.metrics.gauges = gauges
         self.metrics.audit_fsyncs = self.audit.fsyncs
         self.metrics.commits = self.engine.writer.commits

@@ -21,7 +21,7 @@ from secure_store.vendor.nodekit.system.files import sync, write_durably
 MAX_FILE_BYTES = 16 << 20
 
 
-class Pin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class PinnedKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The first line of an anchors file: the peer's name and public key."""
 
     node: str
@@ -32,17 +32,17 @@ class AnchorError(Exception):
     """An anchors file or a checkpoint cannot be trusted."""
 
 
-def check_checkpoint(public_key: bytes, head: Checkpoint) -> bool:
+def has_valid_signature(public_key: bytes, checkpoint: Checkpoint) -> bool:
     """Return whether the checkpoint was signed by the owner of `public_key`."""
     try:
         key = Ed25519PublicKey.from_public_bytes(public_key)
-        key.verify(bytes.fromhex(head.signature), head.signed_text())
+        key.verify(bytes.fromhex(checkpoint.signature), checkpoint.signed_text())
     except (InvalidSignature, ValueError):
         return False
     return True
 
 
-class Anchors:
+class AnchorFile:
     """The file that stores one peer's checkpoints. Writes block on fsync, so use a thread."""
 
     def __init__(self, directory: Path, peer_id: str, public_key: bytes) -> None:
@@ -50,27 +50,29 @@ class Anchors:
         self.path = directory / f"anchors-{peer_id}.jsonl"
         self.public_key = public_key
         if self.path.exists():
-            pin = read_pin(self.path)
+            pin = read_pinned_key(self.path)
             if pin.public_key != public_key.hex():
                 raise AnchorError(f"the audit key of {peer_id} differs from the pinned key")
         else:
             directory.mkdir(parents=True, exist_ok=True)
-            write_durably(self.path, msgspec.json.encode(Pin(peer_id, public_key.hex())) + b"\n")
+            write_durably(
+                self.path, msgspec.json.encode(PinnedKey(peer_id, public_key.hex())) + b"\n"
+            )
         # The size up to the last complete line.
         self._size = self.path.read_bytes().rfind(b"\n") + 1
         self.last: Checkpoint | None = None
 
-    def keep(self, head: Checkpoint) -> None:
+    def store(self, checkpoint: Checkpoint) -> None:
         """Verify a checkpoint and append it durably.
 
         Raises:
             AnchorError: The signature is invalid.
             OSError: The file cannot be written.
         """
-        if not check_checkpoint(self.public_key, head):
+        if not has_valid_signature(self.public_key, checkpoint):
             raise AnchorError("the checkpoint has an invalid signature")
-        self._append(msgspec.json.encode(head) + b"\n")
-        self.last = head
+        self._append(msgspec.json.encode(checkpoint) + b"\n")
+        self.last = checkpoint
         if self._size > MAX_FILE_BYTES:
             try:
                 self._thin_out()
@@ -92,41 +94,41 @@ class Anchors:
         Truncating or rewriting the log also invalidates the newest checkpoints, so those are
         enough.
         """
-        pin, heads = read_anchors(self.path)
-        half = len(heads) // 2
-        kept = heads[:half:2] + heads[half:]
-        write_durably(self.path, msgspec.json.Encoder().encode_lines([pin, *kept]))
+        pin, checkpoints = read_anchors(self.path)
+        half = len(checkpoints) // 2
+        retained = checkpoints[:half:2] + checkpoints[half:]
+        write_durably(self.path, msgspec.json.Encoder().encode_lines([pin, *retained]))
 
 
-def read_pin(path: Path) -> Pin:
+def read_pinned_key(path: Path) -> PinnedKey:
     """Read the pinned key of an anchors file, or raise `AnchorError`."""
     with path.open("rb") as f:
         try:
-            return msgspec.json.decode(f.readline(), type=Pin)
+            return msgspec.json.decode(f.readline(), type=PinnedKey)
         except (msgspec.MsgspecError, UnicodeDecodeError):
             raise AnchorError(f"{path} does not begin with a public key") from None
 
 
-def read_anchors(path: Path) -> tuple[Pin, list[Checkpoint]]:
+def read_anchors(path: Path) -> tuple[PinnedKey, list[Checkpoint]]:
     """Read and verify an anchors file, or raise `AnchorError`.
 
     An incomplete last line is ignored, because a crash can leave one.
     """
-    pin = read_pin(path)
+    pin = read_pinned_key(path)
     lines = path.read_bytes().split(b"\n")
-    return pin, check_checkpoints(pin, lines[1:-1])
+    return pin, parse_checkpoints(pin, lines[1:-1])
 
 
-def check_checkpoints(pin: Pin, lines: Iterable[bytes]) -> list[Checkpoint]:
+def parse_checkpoints(pin: PinnedKey, lines: Iterable[bytes]) -> list[Checkpoint]:
     """Parse checkpoints from JSON lines and verify their signatures, or raise `AnchorError`."""
     key = bytes.fromhex(pin.public_key)
-    heads = []
+    checkpoints = []
     for number, line in enumerate(lines, 2):
         try:
-            head = msgspec.json.decode(line, type=Checkpoint)
+            checkpoint = msgspec.json.decode(line, type=Checkpoint)
         except (msgspec.MsgspecError, UnicodeDecodeError):
             raise AnchorError(f"line {number} is not a checkpoint") from None
-        if not check_checkpoint(key, head):
+        if not has_valid_signature(key, checkpoint):
             raise AnchorError(f"line {number} is not signed by {pin.node}")
-        heads.append(head)
-    return heads
+        checkpoints.append(checkpoint)
+    return checkpoints

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from secure_store.core.audit import StartMarker, normalize_line, parse_line
-from secure_store.storage.audit_files import older_numbers, segment_name, segments
+from secure_store.storage.audit_files import segment_numbers, segment_path, segments
 from secure_store.vendor.nodekit.system.files import (
     copy_mode_and_owner,
     sync,
@@ -23,24 +23,24 @@ from secure_store.vendor.nodekit.system.files import (
     write_durably,
 )
 
-_CHUNK = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
-def begin_path(log: Path) -> Path:
+def start_marker_path(log: Path) -> Path:
     """Return the path of a log's start marker."""
     return log.with_name(f"{log.name}.begin")
 
 
-def read_begin(log: Path) -> StartMarker | None:
+def read_start_marker(log: Path) -> StartMarker | None:
     """Return a log's start marker without verifying it, or None if it is missing or malformed."""
     try:
-        return msgspec.json.decode(begin_path(log).read_bytes(), type=StartMarker)
+        return msgspec.json.decode(start_marker_path(log).read_bytes(), type=StartMarker)
     except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError):
         return None  # Without a marker, the log must start at entry 1.
 
 
 def archive(
-    log: Path, folder: Path, key: bytes, *, up_to_seq: int, why: str
+    log: Path, directory: Path, key: bytes, *, up_to_seq: int, reason: str
 ) -> tuple[int, int] | None:
     """Move complete segments to `directory`, and write a start marker for the remaining log.
 
@@ -51,41 +51,43 @@ def archive(
         The first remaining sequence number and the number of moved segments, or None if there was
         nothing to do.
     """
-    seen: list[tuple[Path, int, bytes]] = []
+    candidates: list[tuple[Path, int, bytes]] = []
     for segment in segments(log):
-        first = _first(segment)
-        if first is None or (seen and first[0] - 1 > up_to_seq):
+        first = _read_first_line(segment)
+        if first is None or (candidates and first[0] - 1 > up_to_seq):
             break
-        seen.append((segment, *first))
-    if not seen:
+        candidates.append((segment, *first))
+    if not candidates:
         return None
-    *going, (_, seq, line) = seen
-    begin = read_begin(log)
-    if not going and (seq == 1 or (begin is not None and begin.seq == seq)):
+    *to_move, (_, seq, line) = candidates
+    marker = read_start_marker(log)
+    if not to_move and (seq == 1 or (marker is not None and marker.seq == seq)):
         return None
-    if going:
-        _copy_all(log, [segment for segment, _, _ in going], folder)
-    begin = StartMarker(seq, hashlib.sha256(line).hexdigest(), why).with_mac(key)
-    write_durably(begin_path(log), msgspec.json.encode(begin), like=log)
-    for segment, _, _ in going:
+    if to_move:
+        _copy_segments(log, [segment for segment, _, _ in to_move], directory)
+    marker = StartMarker(seq, hashlib.sha256(line).hexdigest(), reason).with_mac(key)
+    write_durably(start_marker_path(log), msgspec.json.encode(marker), like=log)
+    for segment, _, _ in to_move:
         unlink(segment)
     sync_directory(log.parent)
-    return seq, len(going)
+    return seq, len(to_move)
 
 
-def _copy_all(log: Path, going: list[Path], folder: Path) -> None:
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    target = folder / log.name
-    if not segments(target) and begin_path(log).exists():
-        write_durably(begin_path(target), begin_path(log).read_bytes())
-    kept = {_first(each) for each in segments(target)}
-    for segment in going:
-        if _first(segment) not in kept:  # An interrupted run may have copied it already.
-            _copy(segment, segment_name(target, max(older_numbers(target), default=0) + 1))
-    sync_directory(folder)
+def _copy_segments(log: Path, to_move: list[Path], directory: Path) -> None:
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    target = directory / log.name
+    if not segments(target) and start_marker_path(log).exists():
+        write_durably(start_marker_path(target), start_marker_path(log).read_bytes())
+    archived = {_read_first_line(existing) for existing in segments(target)}
+    for segment in to_move:
+        if (
+            _read_first_line(segment) not in archived
+        ):  # An interrupted run may have copied it already.
+            _copy_file(segment, segment_path(target, max(segment_numbers(target), default=0) + 1))
+    sync_directory(directory)
 
 
-def _first(segment: Path) -> tuple[int, bytes] | None:
+def _read_first_line(segment: Path) -> tuple[int, bytes] | None:
     """Return the sequence number and raw line of a segment's first entry, if it is valid."""
     with segment.open("rb") as f:
         raw = normalize_line(f.readline())
@@ -93,12 +95,12 @@ def _first(segment: Path) -> tuple[int, bytes] | None:
     return None if parsed is None else (parsed[0].seq, raw)
 
 
-def _copy(source: Path, target: Path) -> None:
-    scratch = target.with_name(f".{target.name}.new")
-    with source.open("rb") as f, scratch.open("wb") as out:
+def _copy_file(source: Path, target: Path) -> None:
+    temp_path = target.with_name(f".{target.name}.new")
+    with source.open("rb") as f, temp_path.open("wb") as out:
         copy_mode_and_owner(out.fileno(), os.fstat(f.fileno()))
-        while piece := f.read(_CHUNK):
-            out.write(piece)
+        while chunk := f.read(_CHUNK_BYTES):
+            out.write(chunk)
         out.flush()
         sync(out.fileno())
-    scratch.replace(target)
+    temp_path.replace(target)

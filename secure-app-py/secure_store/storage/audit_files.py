@@ -48,12 +48,12 @@ class Sink:
         self.mutex = threading.Lock()
         self._segment_bytes = segment_bytes
         self._fd = -1
-        self._good = 0  # Durable size of the current segment.
+        self._durable_bytes = 0  # Durable size of the current segment.
         self._unsynced = bytearray()  # The data after the durable part.
-        self._written = 0  # How much of `_unsynced` has been passed to the OS.
-        self._dirty = False  # Whether the file may contain garbage after the durable part.
+        self._written_bytes = 0  # How much of `_unsynced` has been passed to the OS.
+        self._needs_truncate = False  # Whether the file may contain garbage after the durable part.
         self.failure: str | None = None
-        self.lost: deque[str] = deque()  # Incidents that have not been reported yet.
+        self.losses: deque[str] = deque()  # Incidents that have not been reported yet.
 
     def open(self) -> None:
         """Open the current segment for appending."""
@@ -61,7 +61,7 @@ class Sink:
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         self._fd = os.open(self.path, flags | getattr(os, "O_BINARY", 0), 0o600)
         sync(self._fd)  # A killed process may have left data in the page cache.
-        self._good = os.fstat(self._fd).st_size
+        self._durable_bytes = os.fstat(self._fd).st_size
         sync_directory(self.path.parent)
 
     def close(self) -> None:
@@ -79,85 +79,85 @@ class Sink:
         try:
             if self._fd < 0:
                 self.open()
-            if self._dirty and not self._renewed():
-                os.ftruncate(self._fd, self._good)
-                self._dirty = False
+            if self._needs_truncate and not self._reopen_if_lost():
+                os.ftruncate(self._fd, self._durable_bytes)
+                self._needs_truncate = False
             if self._is_full(0):
                 sync(self._fd)
-                self._settle(self._written)
+                self._mark_durable(self._written_bytes)
                 self.rotate()
             with memoryview(self._unsynced) as view:
-                while self._written < len(view):
-                    self._written += os.write(self._fd, view[self._written :])
+                while self._written_bytes < len(view):
+                    self._written_bytes += os.write(self._fd, view[self._written_bytes :])
         except OSError as e:
-            self._failed(e)
+            self._record_failure(e)
             return False
         self.failure = None
         return True
 
-    def takes_now(self, size: int) -> bool:
+    def can_append_directly(self, size: int) -> bool:
         """Return whether `size` bytes can be appended without a repair or a rotation."""
-        sound = self._fd >= 0 and self.failure is None and not self._dirty
-        return sound and self._written == len(self._unsynced) and not self._is_full(size)
+        is_healthy = self._fd >= 0 and self.failure is None and not self._needs_truncate
+        return is_healthy and self._written_bytes == len(self._unsynced) and not self._is_full(size)
 
-    def _is_full(self, more: int) -> bool:
-        size = self._good + len(self._unsynced) + more
-        return self._good > 0 and size > self._segment_bytes
+    def _is_full(self, extra_bytes: int) -> bool:
+        size = self._durable_bytes + len(self._unsynced) + extra_bytes
+        return self._durable_bytes > 0 and size > self._segment_bytes
 
     def sync(self) -> bool:
         """Make the data appended so far durable. Return whether that succeeded."""
-        is_there = False
-        while not is_there:
+        is_intact = False
+        while not is_intact:
             with self.mutex:
-                fd, written = self._fd, self._written
+                fd, written = self._fd, self._written_bytes
             try:
                 if written:
                     sync(fd)
                 with self.mutex:
-                    is_there = not self._renewed()
-                    if is_there:
-                        self._settle(written)
+                    is_intact = not self._reopen_if_lost()
+                    if is_intact:
+                        self._mark_durable(written)
                     elif not self.append(b""):
                         return False
             except OSError as e:
                 with self.mutex:
-                    self._failed(e)
+                    self._record_failure(e)
                 return False
         return True
 
-    def _renewed(self) -> bool:
+    def _reopen_if_lost(self) -> bool:
         """Switch to a new file if ours was deleted, replaced or truncated, and return True if so.
 
         Whatever is left at the path is preserved as an older segment.
         """
-        ours = os.fstat(self._fd)
+        open_stat = os.fstat(self._fd)
         try:
-            there = self.path.stat()
+            path_stat = self.path.stat()
         except FileNotFoundError:
-            there = None
-        if there is None:
-            what = "is gone"
-        elif (there.st_dev, there.st_ino) != (ours.st_dev, ours.st_ino):
-            what = "was replaced"
-        elif ours.st_size < self._good + self._written:
-            what = "was cut"
+            path_stat = None
+        if path_stat is None:
+            problem = "is gone"
+        elif (path_stat.st_dev, path_stat.st_ino) != (open_stat.st_dev, open_stat.st_ino):
+            problem = "was replaced"
+        elif open_stat.st_size < self._durable_bytes + self._written_bytes:
+            problem = "was cut"
         else:
             return False
-        self.lost.append(f"{self.path} {what}")
-        self._good = self._written = 0
-        self._dirty = False
+        self.losses.append(f"{self.path} {problem}")
+        self._durable_bytes = self._written_bytes = 0
+        self._needs_truncate = False
         self.rotate()
         return True
 
-    def _settle(self, written: int) -> None:
-        self._good += written
+    def _mark_durable(self, written: int) -> None:
+        self._durable_bytes += written
         del self._unsynced[:written]
-        self._written -= written
+        self._written_bytes -= written
 
-    def _failed(self, e: OSError) -> None:
+    def _record_failure(self, e: OSError) -> None:
         self.failure = f"{self.path}: {e.strerror or e}"
-        self._dirty = True
-        self._written = 0
+        self._needs_truncate = True
+        self._written_bytes = 0
 
     @property
     def backlog_bytes(self) -> int:
@@ -166,29 +166,31 @@ class Sink:
 
     def rotate(self) -> None:
         """Start a new file with the same owner and mode. A nonempty old file becomes a segment."""
-        like = os.fstat(self._fd)
+        previous_stat = os.fstat(self._fd)
         self.close()
         if self.path.exists() and self.path.stat().st_size:
-            rename(self.path, segment_name(self.path, max(older_numbers(self.path), default=0) + 1))
+            rename(
+                self.path, segment_path(self.path, max(segment_numbers(self.path), default=0) + 1)
+            )
         self.open()
-        copy_mode_and_owner(self._fd, like)
+        copy_mode_and_owner(self._fd, previous_stat)
 
 
-def segment_name(path: Path, number: int) -> Path:
+def segment_path(path: Path, number: int) -> Path:
     """Return the path of an older segment, such as `audit.log.000001`."""
     return path.with_name(f"{path.name}.{number:06d}")
 
 
-def older_numbers(path: Path) -> list[int]:
+def segment_numbers(path: Path) -> list[int]:
     """Return the numbers of a sink's older segments, oldest first."""
     pattern = re.compile(re.escape(path.name) + r"\.(\d{6,})")
-    found = (pattern.fullmatch(p.name) for p in path.parent.glob(path.name + ".*"))
-    return sorted(int(m[1]) for m in found if m)
+    matches = (pattern.fullmatch(p.name) for p in path.parent.glob(path.name + ".*"))
+    return sorted(int(m[1]) for m in matches if m)
 
 
 def segments(path: Path) -> list[Path]:
     """Return all files of a sink, oldest first."""
-    older = [segment_name(path, number) for number in older_numbers(path)]
+    older = [segment_path(path, number) for number in segment_numbers(path)]
     return [*older, path] if path.exists() else older
 
 
@@ -204,20 +206,20 @@ def raw_lines(path: Path) -> Iterator[bytes]:
                 yield from f
 
 
-class End:
+class LogTail:
     """The end of a sink: its last complete entry and any incomplete line after it."""
 
-    def __init__(self, line: AuditLine | None, torn: bytes, *, fits: bool) -> None:
+    def __init__(self, line: AuditLine | None, torn: bytes, *, is_chain_valid: bool) -> None:
         self.seq = line.seq if line is not None else 0
         self.mac = bytes.fromhex(line.mac) if line is not None else FIRST_MAC
         self.torn = torn
-        self.fits = fits  # Whether the last MAC matches the previous line.
+        self.is_chain_valid = is_chain_valid  # Whether the last MAC matches the previous line.
 
 
-def read_end(path: Path, key: bytes) -> End:
+def read_tail(path: Path, key: bytes) -> LogTail:
     """Read and check the last lines of a sink. Use `verify` to check the whole log."""
     torn = b""
-    whole: list[bytes] = []
+    complete_lines: list[bytes] = []
     for segment in reversed(segments(path)):
         with segment.open("rb") as f:
             size = f.seek(0, os.SEEK_END)
@@ -225,32 +227,32 @@ def read_end(path: Path, key: bytes) -> End:
             *lines, rest = f.read().split(b"\n")
         if segment == path:
             torn = rest
-        whole = [line + b"\n" for line in lines] + whole
-        if len(whole) >= 2:
+        complete_lines = [line + b"\n" for line in lines] + complete_lines
+        if len(complete_lines) >= 2:
             break
-    fits = True
-    while whole:
-        last = parse_line(whole.pop())
+    is_chain_valid = True
+    while complete_lines:
+        last = parse_line(complete_lines.pop())
         if last is None:  # The line was tampered with. Continue from the last valid one.
-            fits = False
+            is_chain_valid = False
             continue
-        before = parse_line(whole[-1]) if whole else None
-        previous = bytes.fromhex(before[0].mac) if before is not None else FIRST_MAC
-        fits = fits and compute_mac(key, previous, last[1]).hex() == last[0].mac
-        return End(last[0], torn, fits=fits)
-    return End(None, torn, fits=fits)
+        previous_line = parse_line(complete_lines[-1]) if complete_lines else None
+        previous = bytes.fromhex(previous_line[0].mac) if previous_line is not None else FIRST_MAC
+        is_chain_valid = is_chain_valid and compute_mac(key, previous, last[1]).hex() == last[0].mac
+        return LogTail(last[0], torn, is_chain_valid=is_chain_valid)
+    return LogTail(None, torn, is_chain_valid=is_chain_valid)
 
 
-def set_torn_aside(path: Path, torn: bytes) -> None:
+def remove_torn_line(path: Path, torn: bytes) -> None:
     """Truncate an incomplete last line, and save its bytes in a separate file."""
-    keep = path.stat().st_size - len(torn)
-    aside = path.with_name(f"{path.name}.torn-{keep}")
-    with aside.open("wb") as f:
+    new_size = path.stat().st_size - len(torn)
+    saved_path = path.with_name(f"{path.name}.torn-{new_size}")
+    with saved_path.open("wb") as f:
         f.write(torn)
         f.flush()
         sync(f.fileno())
     with path.open("r+b") as f:
-        f.truncate(keep)
+        f.truncate(new_size)
         sync(f.fileno())
     sync_directory(path.parent)
 
@@ -302,17 +304,17 @@ def _offset_before(f: BinaryIO, after_seq: int) -> int:
         middle = (low + high) // 2
         f.seek(middle)
         f.readline()  # Skip the rest of the current line.
-        begin = f.tell()
+        line_start = f.tell()
         parsed = parse_line(f.readline())
-        if parsed is not None and parsed[0].seq <= after_seq and begin < high:
-            low = begin
+        if parsed is not None and parsed[0].seq <= after_seq and line_start < high:
+            low = line_start
         else:
             high = middle
     return low
 
 
 def search_entries(
-    path: Path, text: str, before: int, limit: int, most: int
+    path: Path, text: str, before: int, limit: int, max_scanned: int
 ) -> tuple[list[bytes], int | None]:
     """Search the `max_scanned` entries before entry `before` for `text`, ignoring case.
 
@@ -320,14 +322,14 @@ def search_entries(
         Up to `limit` matching lines, newest first, and the value of `before` for the next page,
         which is None if there are no older entries.
     """
-    sought, start = text.lower(), max(0, before - 1 - most)
-    found: deque[tuple[int, bytes]] = deque(maxlen=limit)
+    needle, start = text.lower(), max(0, before - 1 - max_scanned)
+    matches: deque[tuple[int, bytes]] = deque(maxlen=limit)
     is_empty = True
     for line, raw in entries_after(path, start):
         if line.seq >= before:
             break
         is_empty = False
-        said = (
+        fields = (
             line.ts,
             line.who,
             line.action,
@@ -338,11 +340,11 @@ def search_entries(
             line.detail,
             line.request_id,
         )
-        if sought in " ".join(said).lower():
-            found.append((line.seq, raw[:-1]))
-    lines = [raw for _, raw in reversed(found)]
-    if len(found) == limit:
-        return lines, found[0][0]
+        if needle in " ".join(fields).lower():
+            matches.append((line.seq, raw[:-1]))
+    lines = [raw for _, raw in reversed(matches)]
+    if len(matches) == limit:
+        return lines, matches[0][0]
     return lines, None if is_empty or start == 0 else start + 1
 
 

@@ -35,23 +35,23 @@ from secure_store.core.audit import AuditEntry, Checkpoint, LineEncoder
 from secure_store.storage.audit_files import (
     Sink,
     entries_after,
-    read_end,
-    set_torn_aside,
+    read_tail,
+    remove_torn_line,
 )
-from secure_store.storage.audit_worker import End, Haste, Worker
+from secure_store.storage.audit_worker import ChainEnd, FlushUrgency, SinkWorker
 from secure_store.storage.keyring import Keyring
 
-WATCH_S = 0.1
-MAX_WAITING = 50_000
+WATCHDOG_INTERVAL_S = 0.1
+MAX_UNWRITTEN_ENTRIES = 50_000
 MAX_BACKLOG_BYTES = 16 << 20
-HUNG_AFTER = 7  # The disk counts as hung after this many checks without progress.
-COPY_LINES = 10_000
+MAX_STALLED_CHECKS = 7  # The disk counts as hung after this many checks without progress.
+COPY_BATCH_LINES = 10_000
 # After entries were lost, skip more sequence numbers than can be used between two saved watermarks
 # (see node/audit_outbox.py), so that no signed number is reused.
-UNSEEN_LINES = 100_000
+SEQ_SKIP_AFTER_LOSS = 100_000
 
 
-class AuditUnavailable(Exception):
+class AuditUnavailableError(Exception):
     """No sink can be written, so the request must be rejected."""
 
 
@@ -82,31 +82,31 @@ class AuditLog:
         self._node_id = node_id
         self._log_id = log_id
         self._key = keyring.audit_mac_key
-        self._chainer = LineEncoder(self._key)
+        self._encoder = LineEncoder(self._key)
         self._signer = keyring.signer
         self._path = paths[0]
         self._on_state = on_state
         self._on_lost = on_lost
-        self.torn = 0
+        self.torn_bytes = 0
         self.missing = ""
         """A description of the entries that were lost since the last run, if any."""
-        self.misfit = False
+        self.has_broken_chain = False
         sinks = [Sink(path) for path in paths]
-        self._last = self._end = self._recover(sinks, known_seq)
-        self._written_seq = self._end[0]
-        self._workers = [Worker(sink, self._end, self._on_progress) for sink in sinks]
+        self._last = self._durable_end = self._recover(sinks, known_seq)
+        self._written_seq = self._durable_end[0]
+        self._workers = [SinkWorker(sink, self._durable_end, self._on_progress) for sink in sinks]
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._reads: list[tuple[str, str, str, str, str, int]] = []  # Not chained yet.
-        self._for_disk: deque[tuple[int, asyncio.Future[None]]] = deque()
-        self._for_file: deque[tuple[int, asyncio.Future[None]]] = deque()
-        self._stalled = 0  # Consecutive watchdog checks without progress.
+        self._pending_reads: list[tuple[str, str, str, str, str, int]] = []  # Not chained yet.
+        self._fsync_waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
+        self._write_waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
+        self._stalled_checks = 0  # Consecutive watchdog checks without progress.
         self._failure: str | None = None
-        self._refused = 0
-        self._watching: asyncio.TimerHandle | None = None
-        self._signed = Checkpoint(log_id, "", node_id, -1)
-        self._second: tuple[int, str] = (-1, "")
+        self._rejected_count = 0
+        self._watchdog: asyncio.TimerHandle | None = None
+        self._checkpoint = Checkpoint(log_id, "", node_id, -1)
+        self._cached_second: tuple[int, str] = (-1, "")
 
-    def _recover(self, sinks: list[Sink], known_seq: int) -> End:
+    def _recover(self, sinks: list[Sink], known_seq: int) -> ChainEnd:
         """Repair torn and shorter sinks, and return the end of the longest one.
 
         If entries up to `known_seq` are missing, start new files and skip ahead to sequence numbers
@@ -117,25 +117,29 @@ class AuditLog:
             if sink.path.exists() and not sink.path.is_file():
                 raise ConfigError(f"audit file {sink.path}: not a regular file")
         try:
-            ends = [read_end(sink.path, self._key) for sink in sinks]
-            for sink, end in zip(sinks, ends, strict=True):
-                if end.torn:
-                    set_torn_aside(sink.path, end.torn)
-                    self.torn += len(end.torn)
-                self.misfit = self.misfit or not end.fits
-            best = max(range(len(ends)), key=lambda i: ends[i].seq)
-            for sink, end in zip(sinks, ends, strict=True):
+            tails = [read_tail(sink.path, self._key) for sink in sinks]
+            for sink, tail in zip(sinks, tails, strict=True):
+                if tail.torn:
+                    remove_torn_line(sink.path, tail.torn)
+                    self.torn_bytes += len(tail.torn)
+                self.has_broken_chain = self.has_broken_chain or not tail.is_chain_valid
+            longest = max(range(len(tails)), key=lambda i: tails[i].seq)
+            for sink, tail in zip(sinks, tails, strict=True):
                 sink.open()
-                if end.seq < ends[best].seq:
-                    _copy((raw for _, raw in entries_after(sinks[best].path, end.seq)), sink)
-            if ends[best].seq < known_seq:
-                self.missing = f"it ended with entry {ends[best].seq}, and {known_seq} was written"
+                if tail.seq < tails[longest].seq:
+                    _copy_lines(
+                        (raw for _, raw in entries_after(sinks[longest].path, tail.seq)), sink
+                    )
+            if tails[longest].seq < known_seq:
+                self.missing = (
+                    f"it ended with entry {tails[longest].seq}, and {known_seq} was written"
+                )
                 for sink in sinks:
                     sink.rotate()
-                return known_seq + UNSEEN_LINES, ends[best].mac
+                return known_seq + SEQ_SKIP_AFTER_LOSS, tails[longest].mac
         except OSError as e:
             raise ConfigError(f"audit file {e.filename}: {e.strerror or e}") from None
-        return ends[best].seq, ends[best].mac
+        return tails[longest].seq, tails[longest].mac
 
     def start(self) -> None:
         """Start the writer threads."""
@@ -146,12 +150,12 @@ class AuditLog:
     @property
     def seq(self) -> int:
         """The sequence number of the last durable entry."""
-        return self._end[0]
+        return self._durable_end[0]
 
     @property
-    def noted_seq(self) -> int:
+    def last_seq(self) -> int:
         """The sequence number of the last entry, whether or not it is durable."""
-        if self._reads:
+        if self._pending_reads:
             self._chain_reads()
         return self._last[0]
 
@@ -160,28 +164,28 @@ class AuditLog:
         """The total number of fsyncs of all sinks."""
         return sum(worker.fsyncs for worker in self._workers)
 
-    def look(self) -> None:
+    def check_files(self) -> None:
         """Request an immediate sync, which also detects deleted or rotated files."""
         for worker in self._workers:
-            worker.hurry(Haste.SYNCED)
+            worker.raise_urgency(FlushUrgency.SYNCED)
 
     def stop(self) -> None:
         """Write pending entries and stop the threads. This blocks, so call it in an executor."""
         self._chain_reads()
         for worker in self._workers:
             worker.stop()
-        until = time.monotonic() + 2.0
+        deadline = time.monotonic() + 2.0
         for worker in self._workers:
-            worker.thread.join(max(0.0, until - time.monotonic()))
+            worker.thread.join(max(0.0, deadline - time.monotonic()))
 
     def records_since(self, seq: int) -> set[tuple[int, str, str]]:
         """Return (record, request ID, timestamp) for each write that is logged after entry `seq`."""
-        found = (line for line, _ in entries_after(self._path, seq))
-        return {(line.record, line.request_id, line.ts) for line in found if line.record}
+        lines = (line for line, _ in entries_after(self._path, seq))
+        return {(line.record, line.request_id, line.ts) for line in lines if line.record}
 
     # Adding entries
 
-    def unavailable(self) -> str | None:
+    def unavailable_reason(self) -> str | None:
         """Return the reason why requests must be rejected now, or None.
 
         A disk counts as hung after 0.7 s without progress. That time is measured in watchdog
@@ -189,10 +193,10 @@ class AuditLog:
         """
         if self._failure is not None:
             return self._failure
-        waiting = self._last[0] - self._written_seq
-        return "too many lines are waiting" if waiting > MAX_WAITING else None
+        unwritten = self._last[0] - self._written_seq
+        return "too many lines are waiting" if unwritten > MAX_UNWRITTEN_ENTRIES else None
 
-    def note(
+    def append(
         self,
         action: str,
         *,
@@ -212,7 +216,7 @@ class AuditLog:
 
         Call `flush` after appending the entries of decided writes.
         """
-        if self._reads:
+        if self._pending_reads:
             self._chain_reads()  # Preserve the order of requests.
         seq = self._last[0] + 1
         entry = AuditEntry(
@@ -227,33 +231,35 @@ class AuditLog:
             request_id=request_id,
             seq=seq,
             status=status,
-            ts=self.stamp(at_ms),
+            ts=self.format_timestamp(at_ms),
             who=who,
         )
-        line, mac = self._chainer.encode(self._last[1], entry)
+        line, mac = self._encoder.encode(self._last[1], entry)
         self._last = end = (seq, mac)
-        self._look_after()
-        haste = Haste.SYNCED if urgent else Haste.BATCHED
+        self._start_watchdog()
+        urgency = FlushUrgency.SYNCED if urgent else FlushUrgency.BATCHED
         for worker in self._workers:
-            worker.put(line, end, haste)
-        return self._wait(self._for_disk, seq) if urgent else None
+            worker.put(line, end, urgency)
+        return self._add_waiter(self._fsync_waiters, seq) if urgent else None
 
-    def note_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
+    def append_read(self, action: str, addr: str, request_id: str, who: str, key: str) -> None:
         """Append the entry of a successful read.
 
         For speed, reads are chained together at the end of the event loop iteration, or before any
         other entry.
         """
-        if not self._reads and self._loop is not None:
+        if not self._pending_reads and self._loop is not None:
             self._loop.call_soon(self._chain_reads)
-        self._reads.append((action, addr, request_id, who, key, time.time_ns() // 1_000_000))
+        self._pending_reads.append(
+            (action, addr, request_id, who, key, time.time_ns() // 1_000_000)
+        )
 
     def _chain_reads(self) -> None:
-        reads, self._reads = self._reads, []
+        reads, self._pending_reads = self._pending_reads, []
         if not reads:
             return
         seq, mac = self._last
-        chain, node = self._chainer.encode, self._node_id
+        encode, node = self._encoder.encode, self._node_id
         lines: list[bytes] = []
         for action, addr, request_id, who, key, at_ms in reads:
             seq += 1
@@ -266,45 +272,45 @@ class AuditLog:
                 request_id=request_id,
                 seq=seq,
                 status=200,
-                ts=self.stamp(at_ms),
+                ts=self.format_timestamp(at_ms),
                 who=who,
             )
-            line, mac = chain(mac, entry)
+            line, mac = encode(mac, entry)
             lines.append(line)
         self._last = end = (seq, mac)
-        self._look_after()
+        self._start_watchdog()
         for worker in self._workers:
-            worker.put(b"".join(lines), end, Haste.BATCHED)
+            worker.put(b"".join(lines), end, FlushUrgency.BATCHED)
 
-    def _look_after(self) -> None:
-        if self._watching is None and self._loop is not None:
-            self._watching = self._loop.call_later(WATCH_S, self._watch)
+    def _start_watchdog(self) -> None:
+        if self._watchdog is None and self._loop is not None:
+            self._watchdog = self._loop.call_later(WATCHDOG_INTERVAL_S, self._check_for_hang)
 
-    def written(self, seq: int) -> asyncio.Future[None] | None:
+    def wait_written(self, seq: int) -> asyncio.Future[None] | None:
         """Return a future that completes when the OS has entry `seq`, or None if it already has."""
-        return None if seq <= self._written_seq else self._wait(self._for_file, seq)
+        return None if seq <= self._written_seq else self._add_waiter(self._write_waiters, seq)
 
-    def write_out(self) -> None:
+    def flush(self) -> None:
         """Pass all entries to the OS, directly if a sink allows it and otherwise in the threads."""
         if self._loop is None:
             return
-        if self._reads:
+        if self._pending_reads:
             self._chain_reads()
         for worker in self._workers:
-            if worker.write_now():
+            if worker.try_write_directly():
                 self._written_seq = max(self._written_seq, worker.written[0])
                 return
         for worker in self._workers:
-            worker.hurry(Haste.WRITTEN)
+            worker.raise_urgency(FlushUrgency.WRITTEN)
 
-    def refuse(self) -> None:
+    def count_rejection(self) -> None:
         """Count a request that was rejected because the log is unavailable.
 
         No entry is buffered for it, so memory stays bounded during an outage.
         """
-        self._refused += 1
+        self._rejected_count += 1
 
-    def _wait(
+    def _add_waiter(
         self, queue: deque[tuple[int, asyncio.Future[None]]], seq: int
     ) -> asyncio.Future[None] | None:
         if self._loop is None:
@@ -313,88 +319,92 @@ class AuditLog:
         queue.append((seq, future))
         return future
 
-    def stamp(self, at_ms: int | None) -> str:
+    def format_timestamp(self, at_ms: int | None) -> str:
         """Format UTC milliseconds for an entry. None means now."""
         ms = time.time_ns() // 1_000_000 if at_ms is None else at_ms
         second = ms // 1000
-        if self._second[0] != second:
+        if self._cached_second[0] != second:
             text = datetime.fromtimestamp(second, UTC).strftime("%Y-%m-%dT%H:%M:%S")
-            self._second = (second, text)
-        return f"{self._second[1]}.{ms % 1000:03d}Z"
+            self._cached_second = (second, text)
+        return f"{self._cached_second[1]}.{ms % 1000:03d}Z"
 
     def signed_checkpoint(self) -> Checkpoint:
         """Return a signed checkpoint of the last durable entry.
 
         It is cached until the log grows.
         """
-        seq, mac = self._end
-        if self._signed.seq != seq:
-            head = Checkpoint(self._log_id, mac.hex(), self._node_id, seq)
-            signature = self._signer.sign(head.signed_text()).hex()
-            self._signed = msgspec.structs.replace(head, signature=signature)
-        return self._signed
+        seq, mac = self._durable_end
+        if self._checkpoint.seq != seq:
+            checkpoint = Checkpoint(self._log_id, mac.hex(), self._node_id, seq)
+            signature = self._signer.sign(checkpoint.signed_text()).hex()
+            self._checkpoint = msgspec.structs.replace(checkpoint, signature=signature)
+        return self._checkpoint
 
     # Progress reports from the writer threads
 
-    def _on_progress(self, worker: Worker) -> None:
+    def _on_progress(self, worker: SinkWorker) -> None:
         """Schedule `_update_progress` on the event loop. This runs in a writer thread."""
         if self._loop is not None and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._progress)
+            self._loop.call_soon_threadsafe(self._update_progress)
 
-    def _progress(self) -> None:
+    def _update_progress(self) -> None:
         """Wake up waiters, detect failure or recovery, and abandon sinks that are too far behind."""
         for worker in self._workers:
-            while worker.sink.lost:
-                self._on_lost(worker.sink.lost.popleft())
-        live = [w for w in self._workers if not w.given_up]
+            while worker.sink.losses:
+                self._on_lost(worker.sink.losses.popleft())
+        active = [w for w in self._workers if not w.abandoned]
         durable = max((w.durable for w in self._workers), key=lambda end: end[0])
         written_seq = max(w.written[0] for w in self._workers)
-        if durable[0] > self._end[0] or written_seq > self._written_seq:
-            self._stalled = 0
-        self._end = durable
+        if durable[0] > self._durable_end[0] or written_seq > self._written_seq:
+            self._stalled_checks = 0
+        self._durable_end = durable
         self._written_seq = max(written_seq, durable[0])
-        _done(self._for_disk, durable[0])
-        _done(self._for_file, self._written_seq)
-        failures = [w.failure for w in live if w.failure is not None]
-        if len(failures) == len(live):
+        _resolve_waiters(self._fsync_waiters, durable[0])
+        _resolve_waiters(self._write_waiters, self._written_seq)
+        failures = [w.failure for w in active if w.failure is not None]
+        if len(failures) == len(active):
             self._fail("; ".join(failures))
         elif self._failure is not None and self.seq == self._last[0]:
             self._failure = None
             self._on_state(None)
-            self._tell_refused()
-        ahead = [w for w in live if w.durable[0] == durable[0] and w.failure is None]
-        for behind in live:
-            if behind not in ahead and ahead and behind.backlog_bytes > MAX_BACKLOG_BYTES:
-                behind.give_up()
+            self._log_rejections()
+        up_to_date = [w for w in active if w.durable[0] == durable[0] and w.failure is None]
+        for candidate in active:
+            if (
+                candidate not in up_to_date
+                and up_to_date
+                and candidate.backlog_bytes > MAX_BACKLOG_BYTES
+            ):
+                candidate.abandon()
 
     def _fail(self, failure: str) -> None:
         if self._failure is None:
             self._failure = failure
             self._on_state(failure)
-        self._refuse_waiting()
+        self._fail_waiters()
 
-    def _refuse_waiting(self) -> None:
-        for queue in (self._for_disk, self._for_file):
+    def _fail_waiters(self) -> None:
+        for queue in (self._fsync_waiters, self._write_waiters):
             while queue:
                 _, future = queue.popleft()
                 if not future.done():
-                    future.set_exception(AuditUnavailable("no audit sink can be written"))
+                    future.set_exception(AuditUnavailableError("no audit sink can be written"))
 
-    def _watch(self) -> None:
+    def _check_for_hang(self) -> None:
         """Fail the log if pending entries make no progress, so that requests do not hang."""
-        self._watching = None
-        if self._end[0] == self._last[0] or self._loop is None:
-            self._stalled = 0
+        self._watchdog = None
+        if self._durable_end[0] == self._last[0] or self._loop is None:
+            self._stalled_checks = 0
             return
-        self._stalled += 1
-        if self._stalled >= HUNG_AFTER:
+        self._stalled_checks += 1
+        if self._stalled_checks >= MAX_STALLED_CHECKS:
             self._fail("the audit disk hangs")
-        self._watching = self._loop.call_later(WATCH_S, self._watch)
+        self._watchdog = self._loop.call_later(WATCHDOG_INTERVAL_S, self._check_for_hang)
 
-    def _tell_refused(self) -> None:
-        if self._refused:
-            refused, self._refused = self._refused, 0
-            self.note(
+    def _log_rejections(self) -> None:
+        if self._rejected_count:
+            refused, self._rejected_count = self._rejected_count, 0
+            self.append(
                 "audit.refused",
                 addr="",
                 outcome="system",
@@ -405,15 +415,15 @@ class AuditLog:
             )
 
 
-def _done(queue: deque[tuple[int, asyncio.Future[None]]], seq: int) -> None:
+def _resolve_waiters(queue: deque[tuple[int, asyncio.Future[None]]], seq: int) -> None:
     while queue and queue[0][0] <= seq:
         future = queue.popleft()[1]
         if not future.done():
             future.set_result(None)
 
 
-def _copy(lines: Iterator[bytes], sink: Sink) -> None:
+def _copy_lines(lines: Iterator[bytes], sink: Sink) -> None:
     """Append lines to a sink durably, or raise `ConfigError`."""
-    while page := list(islice(lines, COPY_LINES)):
-        if not (sink.append(b"".join(page)) and sink.sync()):
+    while batch := list(islice(lines, COPY_BATCH_LINES)):
+        if not (sink.append(b"".join(batch)) and sink.sync()):
             raise ConfigError(f"audit file {sink.failure}")

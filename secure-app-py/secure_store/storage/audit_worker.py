@@ -9,13 +9,13 @@ from enum import IntEnum
 
 from secure_store.storage.audit_files import Sink
 
-BATCH_S = 0.1
-RETRY_S = 0.2
-PATIENCE_S = 0.005  # After a direct write this slow, the thread handles the next writes.
-THREAD_DOES = 100
+BATCH_INTERVAL_S = 0.1
+RETRY_INTERVAL_S = 0.2
+SLOW_WRITE_S = 0.005  # After a direct write this slow, the thread handles the next writes.
+WRITES_AFTER_SLOW = 100
 
 
-class Haste(IntEnum):
+class FlushUrgency(IntEnum):
     """How soon a line must reach the disk: with the next batch, in the OS now, or fsynced now."""
 
     BATCHED = 0
@@ -23,74 +23,80 @@ class Haste(IntEnum):
     SYNCED = 2
 
 
-End = tuple[int, bytes]  # The sequence number and MAC of a line.
+ChainEnd = tuple[int, bytes]  # The sequence number and MAC of a line.
 
 
-class Worker:
+class SinkWorker:
     """The thread that writes one sink.
 
     The public methods are for the event loop. `on_progress` is called in the thread after each
     write.
     """
 
-    def __init__(self, sink: Sink, end: End, on_progress: Callable[[Worker], None]) -> None:
+    def __init__(
+        self, sink: Sink, end: ChainEnd, on_progress: Callable[[SinkWorker], None]
+    ) -> None:
         self.sink = sink
-        self.written: End = end  # Replaced atomically, so the loop needs no lock.
-        self.durable: End = end
+        self.written: ChainEnd = end  # Replaced atomically, so the loop needs no lock.
+        self.durable: ChainEnd = end
         self.failure: str | None = None
-        self.given_up = False
+        self.abandoned = False
         self.fsyncs = 0
         self._on_progress = on_progress
         self._lock = threading.Condition()
         self._lines: list[bytes] = []
         self._bytes = 0
         self._last = end
-        self._haste = Haste.BATCHED
-        self._due: float | None = None  # Monotonic time by which to fsync.
+        self._urgency = FlushUrgency.BATCHED
+        self._sync_deadline: float | None = None  # Monotonic time by which to fsync.
         self._stopping = False
-        self._slow_for = 0
+        self._direct_writes_to_skip = 0
         self.thread = threading.Thread(target=self._run, name="audit", daemon=True)
 
-    def put(self, line: bytes, end: End, haste: Haste) -> None:
+    def put(self, line: bytes, end: ChainEnd, urgency: FlushUrgency) -> None:
         """Queue encoded lines. `end` identifies the last of them."""
         with self._lock:
             self._lines.append(line)
             self._bytes += len(line)
             self._last = end
-            if self._due is None:
-                self._due = time.monotonic() + BATCH_S
+            if self._sync_deadline is None:
+                self._sync_deadline = time.monotonic() + BATCH_INTERVAL_S
                 self._lock.notify()
-            if haste > self._haste:
-                self._haste = haste
+            if urgency > self._urgency:
+                self._urgency = urgency
                 self._lock.notify()
 
-    def write_now(self) -> bool:
+    def try_write_directly(self) -> bool:
         """Pass all queued lines to the OS without waking the thread. Return whether that worked."""
-        if self.given_up or self._slow_for or not self.sink.mutex.acquire(blocking=False):
-            self._slow_for = max(0, self._slow_for - 1)
+        if (
+            self.abandoned
+            or self._direct_writes_to_skip
+            or not self.sink.mutex.acquire(blocking=False)
+        ):
+            self._direct_writes_to_skip = max(0, self._direct_writes_to_skip - 1)
             return False
         try:
-            if not self.sink.takes_now(self._bytes):
+            if not self.sink.can_append_directly(self._bytes):
                 return False
-            data, last = self._all()
-            began = time.monotonic()
+            data, last = self._take_lines()
+            started_at = time.monotonic()
             if not self.sink.append(data):
                 return False  # The thread retries and reports the failure.
             self.written = last
-            if time.monotonic() - began > PATIENCE_S:
-                self._slow_for = THREAD_DOES
+            if time.monotonic() - started_at > SLOW_WRITE_S:
+                self._direct_writes_to_skip = WRITES_AFTER_SLOW
         finally:
             self.sink.mutex.release()
         return True
 
-    def hurry(self, haste: Haste) -> None:
+    def raise_urgency(self, urgency: FlushUrgency) -> None:
         """Raise the urgency of the queued lines."""
         with self._lock:
-            if haste > self._haste:
-                self._haste = haste
+            if urgency > self._urgency:
+                self._urgency = urgency
                 self._lock.notify()
 
-    def _all(self) -> tuple[bytes, End]:
+    def _take_lines(self) -> tuple[bytes, ChainEnd]:
         with self._lock:
             lines, self._lines, self._bytes = self._lines, [], 0
             return b"".join(lines), self._last
@@ -100,10 +106,10 @@ class Worker:
         """The number of bytes that are queued or not yet durable."""
         return self._bytes + self.sink.backlog_bytes
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Stop writing to a sink that is too far behind. The next start repairs it."""
         with self._lock:
-            self.given_up = True
+            self.abandoned = True
             self._lines.clear()
             self._lock.notify()
 
@@ -114,49 +120,51 @@ class Worker:
             self._lock.notify()
 
     def _run(self) -> None:
-        while (sync := self._next()) is not None:
+        while (needs_sync := self._wait_for_work()) is not None:
             with self.sink.mutex:  # Keep direct writes from overtaking these lines.
-                data, last = self._all()
-                done = self.sink.append(data)
-                if done:
+                data, last = self._take_lines()
+                succeeded = self.sink.append(data)
+                if succeeded:
                     self.written = last
-            if done:
-                if not sync:
+            if succeeded:
+                if not needs_sync:
                     self._report(None)
                     continue
-                done = self.sink.sync()
+                succeeded = self.sink.sync()
                 self.fsyncs += 1
-            if done:
+            if succeeded:
                 self.durable = last
-                self._settled()
+                self._reset_sync_deadline()
                 self._report(None)
                 continue
             self._report(self.sink.failure)
             if self._stopping:
                 return
-            time.sleep(RETRY_S)
+            time.sleep(RETRY_INTERVAL_S)
             with self._lock:
-                self._haste = Haste.SYNCED  # Retry, including any new lines.
+                self._urgency = FlushUrgency.SYNCED  # Retry, including any new lines.
 
-    def _next(self) -> bool | None:
+    def _wait_for_work(self) -> bool | None:
         """Wait for work. Return whether to fsync, or None if the thread should exit."""
         with self._lock:
-            while not (self._stopping or self.given_up or self._haste):
-                left_s = None if self._due is None else self._due - time.monotonic()
-                if left_s is not None and left_s <= 0:
+            while not (self._stopping or self.abandoned or self._urgency):
+                remaining_s = (
+                    None if self._sync_deadline is None else self._sync_deadline - time.monotonic()
+                )
+                if remaining_s is not None and remaining_s <= 0:
                     break
-                self._lock.wait(left_s)
-            if self.given_up or (self._stopping and self._due is None):
+                self._lock.wait(remaining_s)
+            if self.abandoned or (self._stopping and self._sync_deadline is None):
                 return None
-            overdue = self._due is not None and self._due <= time.monotonic()
-            sync = self._haste is Haste.SYNCED or overdue or self._stopping
-            self._haste = Haste.BATCHED
-            return sync
+            overdue = self._sync_deadline is not None and self._sync_deadline <= time.monotonic()
+            needs_sync = self._urgency is FlushUrgency.SYNCED or overdue or self._stopping
+            self._urgency = FlushUrgency.BATCHED
+            return needs_sync
 
-    def _settled(self) -> None:
+    def _reset_sync_deadline(self) -> None:
         with self._lock:
-            behind = self._last != self.durable
-            self._due = time.monotonic() + BATCH_S if behind else None
+            has_pending = self._last != self.durable
+            self._sync_deadline = time.monotonic() + BATCH_INTERVAL_S if has_pending else None
 
     def _report(self, failure: str | None) -> None:
         self.failure = failure

@@ -9,14 +9,14 @@ from collections.abc import Callable, Sequence
 
 from secure_store.core.changes import PutValue
 from secure_store.storage.database import Database
-from secure_store.storage.state_tables import Decided
+from secure_store.storage.state_tables import DecidedRecord
 
 # The backlog is applied as soon as it reaches any of these three limits.
-FOLD_AFTER_S = 0.5
-FOLD_RECORDS = 1_024
-FOLD_BYTES = 8 << 20
-SLICE_RECORDS = 128
-SLICE_BYTES = 512 << 10
+MAX_DELAY_S = 0.5
+MAX_RECORDS = 1_024
+MAX_BYTES = 8 << 20
+BATCH_RECORDS = 128
+BATCH_BYTES = 512 << 10
 _ENTRY_BYTES = 300  # Estimated write-ahead log usage per changed row.
 
 
@@ -27,26 +27,26 @@ class Backlog:
         self._database = database
         self._now_ms = now_ms
         self._lock = threading.Lock()
-        self._waiting: deque[tuple[Decided, int]] = deque()  # (record, size in bytes)
+        self._queue: deque[tuple[DecidedRecord, int]] = deque()  # (record, size in bytes)
         self._bytes = 0
         self._since_s = 0.0  # Monotonic time from which the delay is counted.
-        self._due = 0  # How many records are due but not applied yet.
-        self._slice: list[Decided] = []  # Removed from the queue, but not committed yet.
-        self._slice_bytes = 0
+        self._due_count = 0  # How many records are due but not applied yet.
+        self._batch: list[DecidedRecord] = []  # Removed from the queue, but not committed yet.
+        self._batch_bytes = 0
         self._tokens = database.load_tokens()
         self.applied_seq = database.applied().seq
 
     def __bool__(self) -> bool:
-        return bool(self._waiting or self._slice)
+        return bool(self._queue or self._batch)
 
-    def put(self, decided: Sequence[Decided]) -> None:
+    def put(self, decided: Sequence[DecidedRecord]) -> None:
         """Queue decided records."""
         with self._lock:
-            if not self._waiting:
+            if not self._queue:
                 self._since_s = time.monotonic()
-            for each in decided:
-                size = sum(len(c.value) for c in each.changes if isinstance(c, PutValue))
-                self._waiting.append((each, size))
+            for record in decided:
+                size = sum(len(c.value) for c in record.changes if isinstance(c, PutValue))
+                self._queue.append((record, size))
                 self._bytes += size
 
     def due_in_s(self) -> float | None:
@@ -56,50 +56,50 @@ class Backlog:
         the next limit.
         """
         with self._lock:
-            if not self._waiting:
+            if not self._queue:
                 return None
-            left_s = self._since_s + FOLD_AFTER_S - time.monotonic()
-            is_full = len(self._waiting) >= FOLD_RECORDS or self._bytes >= FOLD_BYTES
-            if self._due == 0 and (left_s <= 0 or is_full):
-                self._due = len(self._waiting)
-            return 0.0 if self._due else left_s
+            remaining_s = self._since_s + MAX_DELAY_S - time.monotonic()
+            is_full = len(self._queue) >= MAX_RECORDS or self._bytes >= MAX_BYTES
+            if self._due_count == 0 and (remaining_s <= 0 or is_full):
+                self._due_count = len(self._queue)
+            return 0.0 if self._due_count else remaining_s
 
-    def fold(self) -> int:
+    def apply_batch(self) -> int:
         """Apply the next batch in the caller's transaction, and estimate the bytes written.
 
         Call `confirm_batch` after the commit. Otherwise the next call applies the same batch again.
         """
-        if self._slice:
+        if self._batch:
             # Discard the effects of the failed attempt.
             self._tokens = self._database.load_tokens()
         else:
-            self._take_slice()
-        self._database.fold(self._slice, self._tokens, self._now_ms())
-        return 2 * self._slice_bytes + len(self._slice) * _ENTRY_BYTES
+            self._take_batch()
+        self._database.apply_decided(self._batch, self._tokens, self._now_ms())
+        return 2 * self._batch_bytes + len(self._batch) * _ENTRY_BYTES
 
-    def folded(self) -> None:
+    def confirm_batch(self) -> None:
         """Record that the current batch has been committed."""
-        if self._slice:
-            self.applied_seq, self._slice = self._slice[-1].position.seq, []
+        if self._batch:
+            self.applied_seq, self._batch = self._batch[-1].position.seq, []
 
-    def _take_slice(self) -> None:
+    def _take_batch(self) -> None:
         with self._lock:
-            taken: list[Decided] = []
+            batch: list[DecidedRecord] = []
             size = 0
-            while self._waiting and len(taken) < SLICE_RECORDS and size < SLICE_BYTES:
-                each, bytes_ = self._waiting.popleft()
-                taken.append(each)
-                size += bytes_
+            while self._queue and len(batch) < BATCH_RECORDS and size < BATCH_BYTES:
+                record, record_size = self._queue.popleft()
+                batch.append(record)
+                size += record_size
             self._bytes -= size
-            self._due = max(0, self._due - len(taken))
+            self._due_count = max(0, self._due_count - len(batch))
             self._since_s = time.monotonic()
-        self._slice = [each for each in taken if each.position.seq > self.applied_seq]
-        self._slice_bytes = size
+        self._batch = [record for record in batch if record.position.seq > self.applied_seq]
+        self._batch_bytes = size
 
-    def replaced(self, seq: int) -> None:
+    def reset(self, seq: int) -> None:
         """Discard the backlog, because a snapshot up to record `seq` has replaced the tables."""
         with self._lock:
-            self._waiting.clear()
-            self._bytes = self._due = 0
-        self.applied_seq, self._slice = seq, []
+            self._queue.clear()
+            self._bytes = self._due_count = 0
+        self.applied_seq, self._batch = seq, []
         self._tokens = self._database.load_tokens()

@@ -33,8 +33,8 @@ from secure_store.core.audit import AuditWatermark
 from secure_store.core.effects import DurableState
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.messages import Role
-from secure_store.storage.audit_files import read_end
-from secure_store.storage.data_dir import RESTORING, Identity
+from secure_store.storage.audit_files import read_tail
+from secure_store.storage.data_dir import RESTORE_TEMP_DIR, Identity
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
 from secure_store.vendor.nodekit.system.files import (
@@ -50,9 +50,9 @@ MAC_BYTES = 32
 MAX_MANIFEST_BYTES = 64 << 10
 MAX_KEYRING_BYTES = 1 << 20
 PARTS = ("keyring.json", "store.db")
-_CHUNK = 1 << 20
+_CHUNK_BYTES = 1 << 20
 # SQLite errors that concern the destination, since nothing else is written.
-_NOT_WRITTEN = ("SQLITE_FULL", "SQLITE_CANTOPEN", "SQLITE_READONLY", "SQLITE_IOERR_WRITE")
+_OUTPUT_ERRORS = ("SQLITE_FULL", "SQLITE_CANTOPEN", "SQLITE_READONLY", "SQLITE_IOERR_WRITE")
 
 
 class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -85,7 +85,7 @@ class BackupError(Exception):
 # Creating a backup
 
 
-def create(data_dir: Path, keyring_of: Keyring, out: Path, *, node: str, made_at: str) -> Manifest:
+def create(data_dir: Path, keyring: Keyring, out: Path, *, node: str, made_at: str) -> Manifest:
     """Atomically write a backup of `data_dir` to the new file `out`, with mode 0600.
 
     The node may be running.
@@ -96,39 +96,41 @@ def create(data_dir: Path, keyring_of: Keyring, out: Path, *, node: str, made_at
     if out.exists():
         raise BackupError(f"{out} already exists and will not be overwritten")
     copy = out.with_name(f".{out.name}.{os.getpid()}.db")
-    scratch = out.with_name(f".{out.name}.{os.getpid()}.new")
+    temp_path = out.with_name(f".{out.name}.{os.getpid()}.new")
     try:
-        manifest, keyring_file = _copy(data_dir, keyring_of, copy, node=node, made_at=made_at)
-        fd = os.open(scratch, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
+        manifest, keyring_file = _copy_database(data_dir, keyring, copy, node=node, made_at=made_at)
+        fd = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(fd, "wb") as f:
-            make_private(scratch)  # Windows ignores the mode passed to os.open().
-            mac = hmac.new(keyring_of.derive(b"backup"), digestmod="sha256")
+            make_private(temp_path)  # Windows ignores the mode passed to os.open().
+            mac = hmac.new(keyring.derive(b"backup"), digestmod="sha256")
             text = msgspec.json.encode(manifest)
-            for piece in (MAGIC, len(text).to_bytes(4, "big"), text, keyring_file):
-                f.write(piece)
-                mac.update(piece)
+            for chunk in (MAGIC, len(text).to_bytes(4, "big"), text, keyring_file):
+                f.write(chunk)
+                mac.update(chunk)
             with copy.open("rb") as source:
-                while piece := source.read(_CHUNK):
-                    f.write(piece)
-                    mac.update(piece)
+                while chunk := source.read(_CHUNK_BYTES):
+                    f.write(chunk)
+                    mac.update(chunk)
             f.write(mac.digest())
             f.flush()
             sync(f.fileno())
-        replace(scratch, out)
+        replace(temp_path, out)
         sync_directory(out.parent)
     except OSError as e:
-        is_outs = not e.filename or Path(e.filename).parent == out.parent
-        raise BackupError(f"{out.parent if is_outs else e.filename}: {e.strerror}") from None
+        is_output_error = not e.filename or Path(e.filename).parent == out.parent
+        raise BackupError(
+            f"{out.parent if is_output_error else e.filename}: {e.strerror}"
+        ) from None
     except (sqlite3.Error, CorruptDataError) as e:
-        is_outs = getattr(e, "sqlite_errorname", "") in _NOT_WRITTEN
-        raise BackupError(f"{out.parent if is_outs else data_dir}: {e}") from None
+        is_output_error = getattr(e, "sqlite_errorname", "") in _OUTPUT_ERRORS
+        raise BackupError(f"{out.parent if is_output_error else data_dir}: {e}") from None
     finally:
         copy.unlink(missing_ok=True)
-        scratch.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)
     return manifest
 
 
-def _copy(
+def _copy_database(
     data_dir: Path, keyring: Keyring, copy: Path, *, node: str, made_at: str
 ) -> tuple[Manifest, bytes]:
     """Copy and verify the database. Return the manifest and the contents of the keyring file."""
@@ -149,7 +151,7 @@ def _copy(
         raise BackupError(
             f"{data_dir}: this node's data is about to be replaced; back up the other node"
         )
-    end = read_end(data_dir / "audit" / "audit.log", keyring.audit_mac_key)
+    audit_tail = read_tail(data_dir / "audit" / "audit.log", keyring.audit_mac_key)
     parts = (
         Part(PARTS[0], len(keyring_file), hashlib.sha256(keyring_file).hexdigest()),
         Part(PARTS[1], copy.stat().st_size, _sha256(copy)),
@@ -162,8 +164,8 @@ def _copy(
         last.seq,
         last.hash.hex(),
         keys,
-        end.seq,
-        end.mac.hex(),
+        audit_tail.seq,
+        audit_tail.mac.hex(),
         parts,
     )
     return manifest, keyring_file
@@ -177,7 +179,7 @@ def _sha256(path: Path) -> str:
 # Verifying and restoring a backup
 
 
-def verify(path: Path, master: bytes, into: Path) -> tuple[Manifest, Keyring]:
+def verify(path: Path, master: bytes, directory: Path) -> tuple[Manifest, Keyring]:
     """Unpack a backup into an empty directory, and verify the HMAC and every row.
 
     Raises:
@@ -185,33 +187,35 @@ def verify(path: Path, master: bytes, into: Path) -> tuple[Manifest, Keyring]:
         OSError: A file cannot be read or written.
     """
     with path.open("rb") as f:
-        manifest, head = _read_manifest(f, path)
+        manifest, header = _read_manifest(f, path)
         sizes = [part.size for part in manifest.parts]
-        if len(head) + sum(sizes) + MAC_BYTES != path.stat().st_size:
+        if len(header) + sum(sizes) + MAC_BYTES != path.stat().st_size:
             raise BackupError(f"{path} is truncated or has trailing data")
         keyring_file = f.read(sizes[0])
-        (into / PARTS[0]).write_bytes(keyring_file)
+        (directory / PARTS[0]).write_bytes(keyring_file)
         try:
-            keyring = Keyring.open_or_make(into / PARTS[0], master)
+            keyring = Keyring.open_or_create(directory / PARTS[0], master)
         except ConfigError as e:
-            raise BackupError(f"{path}: {str(e).removeprefix(f'{into / PARTS[0]}: ')}") from None
+            raise BackupError(
+                f"{path}: {str(e).removeprefix(f'{directory / PARTS[0]}: ')}"
+            ) from None
         mac = hmac.new(keyring.derive(b"backup"), digestmod="sha256")
-        mac.update(head)
+        mac.update(header)
         mac.update(keyring_file)
         digest = hashlib.sha256()
-        left = sizes[1]
-        with (into / PARTS[1]).open("wb") as out:
-            while left and (piece := f.read(min(_CHUNK, left))):
-                left -= len(piece)
-                mac.update(piece)
-                digest.update(piece)
-                out.write(piece)
+        remaining = sizes[1]
+        with (directory / PARTS[1]).open("wb") as out:
+            while remaining and (chunk := f.read(min(_CHUNK_BYTES, remaining))):
+                remaining -= len(chunk)
+                mac.update(chunk)
+                digest.update(chunk)
+                out.write(chunk)
         if not hmac.compare_digest(mac.digest(), f.read()):
             raise BackupError(f"{path} is corrupt: the MAC does not match")
     hashes = [hashlib.sha256(keyring_file).hexdigest(), digest.hexdigest()]
     if hashes != [part.sha256 for part in manifest.parts]:
         raise BackupError(f"{path} is corrupt: a part does not match the manifest")
-    _check_database(into / PARTS[1], keyring, manifest, path)
+    _check_database(directory / PARTS[1], keyring, manifest, path)
     return manifest, keyring
 
 
@@ -223,9 +227,9 @@ def read_manifest(path: Path) -> Manifest:
 
 def _read_manifest(f: BinaryIO, path: Path) -> tuple[Manifest, bytes]:
     """Return the manifest and all bytes of the file up to its end."""
-    head = f.read(len(MAGIC) + 4)
-    size = int.from_bytes(head[len(MAGIC) :], "big")
-    if head[: len(MAGIC)] != MAGIC or len(head) != len(MAGIC) + 4 or size > MAX_MANIFEST_BYTES:
+    header = f.read(len(MAGIC) + 4)
+    size = int.from_bytes(header[len(MAGIC) :], "big")
+    if header[: len(MAGIC)] != MAGIC or len(header) != len(MAGIC) + 4 or size > MAX_MANIFEST_BYTES:
         raise BackupError(f"{path} is not a secure store backup")
     text = f.read(size)
     try:
@@ -237,7 +241,7 @@ def _read_manifest(f: BinaryIO, path: Path) -> tuple[Manifest, bytes]:
         raise BackupError(f"{path} is corrupt: the manifest lists unexpected parts")
     if sizes[0] > MAX_KEYRING_BYTES:
         raise BackupError(f"{path} is corrupt: the keyring is too large")
-    return manifest, head + text
+    return manifest, header + text
 
 
 def _check_database(database_path: Path, keyring: Keyring, manifest: Manifest, path: Path) -> None:
@@ -252,8 +256,8 @@ def _check_database(database_path: Path, keyring: Keyring, manifest: Manifest, p
         database.close()
     if problems:
         raise BackupError(f"{path} is corrupt: {problems[0]}")
-    named = (manifest.cluster_id, manifest.epoch, manifest.seq, manifest.record_hash)
-    if named != (durable.cluster_id, durable.epoch, last.seq, last.hash.hex()):
+    expected = (manifest.cluster_id, manifest.epoch, manifest.seq, manifest.record_hash)
+    if expected != (durable.cluster_id, durable.epoch, last.seq, last.hash.hex()):
         raise BackupError(f"{path} is corrupt: the log position does not match the manifest")
 
 
@@ -277,33 +281,39 @@ def restore(
         BackupError: The backup is invalid or `data_dir` is not empty.
         OSError: A file cannot be read or written.
     """
-    is_there = data_dir.exists()
-    if is_there and any(each.name != "lost+found" for each in data_dir.iterdir()):
+    dir_exists = data_dir.exists()
+    if dir_exists and any(path_entry.name != "lost+found" for path_entry in data_dir.iterdir()):
         raise BackupError(f"{data_dir} is not empty and will not be overwritten")
     data_dir.parent.mkdir(parents=True, exist_ok=True)
-    scratch = data_dir / RESTORING if is_there else data_dir.with_name(f".{data_dir.name}.restore")
-    scratch.mkdir(mode=0o700)
+    temp_path = (
+        data_dir / RESTORE_TEMP_DIR
+        if dir_exists
+        else data_dir.with_name(f".{data_dir.name}.restore")
+    )
+    temp_path.mkdir(mode=0o700)
     try:
-        manifest, keyring = verify(path, master, scratch)
+        manifest, keyring = verify(path, master, temp_path)
         try:
-            _reincarnate(scratch, keyring, fresh_cluster_id, keep_tokens=keep_tokens, now_ms=now_ms)
+            _start_new_cluster(
+                temp_path, keyring, fresh_cluster_id, keep_tokens=keep_tokens, now_ms=now_ms
+            )
         except (sqlite3.Error, CorruptDataError) as e:
             raise BackupError(f"{path}: {e}") from None
         identity = Identity("secure_store", node)
-        write_durably(scratch / "identity.json", msgspec.json.encode(identity))
-        write_durably(scratch / "restored.json", msgspec.json.encode(manifest))
-        if is_there:
-            _move_out(scratch, data_dir)
+        write_durably(temp_path / "identity.json", msgspec.json.encode(identity))
+        write_durably(temp_path / "restored.json", msgspec.json.encode(manifest))
+        if dir_exists:
+            _move_into_data_dir(temp_path, data_dir)
         else:
-            replace(scratch, data_dir)
+            replace(temp_path, data_dir)
         sync_directory(data_dir.parent)
     finally:
-        if scratch.exists():
-            shutil.rmtree(scratch)
+        if temp_path.exists():
+            shutil.rmtree(temp_path)
     return manifest
 
 
-def _move_out(scratch: Path, data_dir: Path) -> None:
+def _move_into_data_dir(temp_path: Path, data_dir: Path) -> None:
     """Move the restored files into `data_dir` and, if running as root, give them its owner.
 
     A node does not start while the temporary directory exists, so it never sees a partial restore.
@@ -311,42 +321,45 @@ def _move_out(scratch: Path, data_dir: Path) -> None:
     owner = data_dir.stat()
     moved: list[Path] = []
     try:
-        for each in sorted(scratch.iterdir()):
+        for path_entry in sorted(temp_path.iterdir()):
             if sys.platform != "win32" and os.geteuid() == 0:
-                os.chown(each, owner.st_uid, owner.st_gid)
-            moved.append(each.rename(data_dir / each.name))
+                os.chown(path_entry, owner.st_uid, owner.st_gid)
+            moved.append(path_entry.rename(data_dir / path_entry.name))
         sync_directory(data_dir)
     except OSError:
-        for each in moved:
-            each.unlink()
+        for path_entry in moved:
+            path_entry.unlink()
         raise
 
 
-def _reincarnate(
-    folder: Path, keyring: Keyring, cluster_id: str, *, keep_tokens: bool, now_ms: int
+def _start_new_cluster(
+    directory: Path, keyring: Keyring, cluster_id: str, *, keep_tokens: bool, now_ms: int
 ) -> None:
     """Apply the rest of the log, then make the store the primary of a new cluster."""
-    with closing(Database(folder / PARTS[1], keyring, writable=True)) as database:
-        was, position = database.load_state(), database.last()
+    with closing(Database(directory / PARTS[1], keyring, writable=True)) as database:
+        old_state, position = database.load_state(), database.last()
         database.begin()
         tail = database.read_log(database.applied().seq, 1 << 62, 1 << 62)
         if tail is None:
             raise CorruptDataError("the log has a gap")
-        database.apply(tail, database.load_tokens(), now_ms)
+        database.apply_records(tail, database.load_tokens(), now_ms)
         if not keep_tokens:
             database.drop_tokens()
         database.drop_log(position)
-        database.save_told(AuditWatermark(position.seq, 0))
+        database.save_watermark(AuditWatermark(position.seq, 0))
         database.save_state(
             DurableState(
-                role=Role.PRIMARY, cluster_id=cluster_id, epoch=was.epoch + 1, mode=was.mode
+                role=Role.PRIMARY,
+                cluster_id=cluster_id,
+                epoch=old_state.epoch + 1,
+                mode=old_state.mode,
             )
         )
         database.commit()
     keyring.renew_audit_keys()
-    with closing(Database(folder / PARTS[1], keyring, writable=True)) as database:
+    with closing(Database(directory / PARTS[1], keyring, writable=True)) as database:
         database.begin()
-        database.recount()
+        database.rebuild_summary()
         database.commit()
         database.begin_read()
         if problems := list(database.inspect()):

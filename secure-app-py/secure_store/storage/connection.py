@@ -46,15 +46,15 @@ CREATE INDEX IF NOT EXISTS remembered_expiry ON remembered (expires_ms);
 CREATE TABLE IF NOT EXISTS due (due_ms INTEGER, key TEXT, PRIMARY KEY (due_ms, key)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS staged (id INTEGER PRIMARY KEY, sealed BLOB NOT NULL);
 """
-HEAD_BYTES = ID_BYTES + NONCE_BYTES  # The prefix of a ciphertext that the row hash covers.
-HEAD = f"substr(sealed, 1, {HEAD_BYTES})"
-MARK_BYTES = 16
-_TALLY = "tally"
+HEADER_BYTES = ID_BYTES + NONCE_BYTES  # The prefix of a ciphertext that the row hash covers.
+HEADER_SQL = f"substr(sealed, 1, {HEADER_BYTES})"
+ROW_HASH_BYTES = 16
+_SUMMARY_ROW = "tally"
 
 encode = msgspec.msgpack.Encoder().encode
 
 
-class Tally(msgspec.Struct, frozen=True, array_like=True):
+class IntegritySummary(msgspec.Struct, frozen=True, array_like=True):
     """A summary of the database's contents as of the last commit.
 
     Attributes:
@@ -64,46 +64,46 @@ class Tally(msgspec.Struct, frozen=True, array_like=True):
         log_rows: The number of log records. The log has no gaps, so this determines its start.
     """
 
-    marks: bytes
+    set_hash: bytes
     rows: int
     log_end: Position
     log_rows: int
 
 
-_decode_tally = msgspec.msgpack.Decoder(Tally).decode
+_decode_summary = msgspec.msgpack.Decoder(IntegritySummary).decode
 
 
-def meta_name(name: str) -> bytes:
+def meta_aad(name: str) -> bytes:
     """Return the associated data of a row in `meta`."""
     return b"meta\0" + name.encode()
 
 
-def log_name(seq: int) -> bytes:
+def log_aad(seq: int) -> bytes:
     """Return the associated data of a log record."""
     return b"log\0%d" % seq
 
 
-def key_name(key: str) -> bytes:
+def key_aad(key: str) -> bytes:
     """Return the associated data of a row in `keys`."""
     return b"key\0" + key.encode()
 
 
-def value_name(key: str, version: int) -> bytes:
+def value_aad(key: str, version: int) -> bytes:
     """Return the associated data of a row in `vals`."""
     return b"value\0%d\0" % version + key.encode()
 
 
-def named(table: str, name: str) -> bytes:
+def named_row_aad(table: str, name: str) -> bytes:
     """Return the associated data of a row in `tokens`, `policies` or `remembered`."""
     return table.encode() + b"\0" + name.encode()
 
 
-def expiring(name: str, expires_ms: int) -> bytes:
+def response_row_id(name: str, expires_ms: int) -> bytes:
     """Return the identity to hash for a cached response. It includes the expiry time."""
-    return named("remembered", name) + b"\0%d" % expires_ms
+    return named_row_aad("remembered", name) + b"\0%d" % expires_ms
 
 
-def due_name(key: str, due_ms: int) -> bytes:
+def due_row_id(key: str, due_ms: int) -> bytes:
     """Return the identity to hash for a row in `due`, which has no encrypted part."""
     return b"due\0%d\0" % due_ms + key.encode()
 
@@ -115,8 +115,8 @@ class Connection:
         self.path = path
         self.keyring = keyring
         # Copying a keyed hash object is cheaper than keying a new one.
-        self._marking = hashlib.blake2b(key=keyring.derive(b"rows"), digest_size=MARK_BYTES)
-        self._marks = 0
+        self._row_hasher = hashlib.blake2b(key=keyring.derive(b"rows"), digest_size=ROW_HASH_BYTES)
+        self._set_hash = 0
         self._rows = 0
         self._log_end = ORIGIN
         self._log_rows = 0
@@ -133,15 +133,15 @@ class Connection:
                 # On macOS, fsync does not flush the drive's cache.
                 self.db.execute("PRAGMA fullfsync = ON")
                 self.db.execute("PRAGMA wal_autocheckpoint = 0")
-                found = self.db.execute("PRAGMA user_version").fetchone()[0]
-                if found not in (0, SCHEMA_VERSION):
+                version = self.db.execute("PRAGMA user_version").fetchone()[0]
+                if version not in (0, SCHEMA_VERSION):
                     raise ConfigError(
-                        f"{path} has schema version {found}, but this release requires "
+                        f"{path} has schema version {version}, but this release requires "
                         f"{SCHEMA_VERSION}"
                     )
                 self.db.executescript(_SCHEMA)
                 self.db.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
-                self._grow_wal()
+                self._preallocate_wal()
             else:
                 self.db.execute("PRAGMA query_only = ON")
         except sqlite3.Error as e:
@@ -151,7 +151,7 @@ class Connection:
         """Close the connection."""
         self.db.close()
 
-    def _grow_wal(self) -> None:
+    def _preallocate_wal(self) -> None:
         """Grow the write-ahead log to its working size.
 
         Commits are faster if they overwrite existing blocks, because the file system need not
@@ -171,7 +171,7 @@ class Connection:
         """Start a write transaction. Raise `CorruptDataError` if the summary is unreadable."""
         self.db.execute("BEGIN IMMEDIATE")
         if not self._loaded:
-            self._load_tally()
+            self._load_summary()
 
     def begin_read(self) -> None:
         """Start a read transaction, which sees one consistent view until `end_read`."""
@@ -184,10 +184,10 @@ class Connection:
     def commit(self) -> None:
         """Store the updated summary and commit. By default, the commit is durable on return."""
         if self._changed:
-            marks = self._marks.to_bytes(MARK_BYTES, "big")
-            tally = Tally(marks, self._rows, self._log_end, self._log_rows)
-            sealed = self.keyring.seal(meta_name(_TALLY), encode(tally))
-            self.db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_TALLY, sealed))
+            set_hash = self._set_hash.to_bytes(ROW_HASH_BYTES, "big")
+            summary = IntegritySummary(set_hash, self._rows, self._log_end, self._log_rows)
+            ciphertext = self.keyring.encrypt(meta_aad(_SUMMARY_ROW), encode(summary))
+            self.db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_SUMMARY_ROW, ciphertext))
             self._changed = False
         self.db.execute("COMMIT")
 
@@ -198,13 +198,13 @@ class Connection:
             self.db.execute("ROLLBACK")
 
     @contextmanager
-    def transaction(self, *, is_synced: bool = True) -> Iterator[None]:
+    def transaction(self, *, fsync: bool = True) -> Iterator[None]:
         """Run the block in a write transaction.
 
         Without `fsync`, the transaction becomes durable with the next synced commit. A power
         failure before then loses it as a whole.
         """
-        if not is_synced:
+        if not fsync:
             self.db.execute("PRAGMA synchronous = NORMAL")
         try:
             self.begin()
@@ -214,14 +214,14 @@ class Connection:
             self.rollback()
             raise
         finally:
-            if not is_synced:
+            if not fsync:
                 self.db.execute("PRAGMA synchronous = FULL")
 
     def checkpoint(self) -> None:
         """Checkpoint the write-ahead log now, so that a client's commit does not have to."""
         self.db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
-    def claim(self) -> None:
+    def force_sync(self) -> None:
         """Commit once, to make durable whatever a killed process left in the page cache.
 
         The node calls this at startup, because it will acknowledge the data that it reads.
@@ -232,77 +232,81 @@ class Connection:
 
     # The integrity summary
 
-    def mark(self, name: bytes, sealed: bytes) -> int:
+    def row_hash(self, name: bytes, ciphertext: bytes) -> int:
         """Return a row's contribution to the set hash."""
-        digest = self._marking.copy()
-        digest.update(sealed[:HEAD_BYTES] + name)
+        digest = self._row_hasher.copy()
+        digest.update(ciphertext[:HEADER_BYTES] + name)
         return int.from_bytes(digest.digest(), "big")
 
-    def came(self, name: bytes, sealed: bytes) -> None:
+    def track_insert(self, name: bytes, ciphertext: bytes) -> None:
         """Add a row to the summary."""
-        self._marks ^= self.mark(name, sealed)
+        self._set_hash ^= self.row_hash(name, ciphertext)
         self._rows += 1
         self._changed = True
 
-    def went(self, name: bytes, sealed: bytes) -> None:
+    def track_delete(self, name: bytes, ciphertext: bytes) -> None:
         """Remove a deleted or replaced row from the summary. The ciphertext's header is enough."""
-        self._marks ^= self.mark(name, sealed)
+        self._set_hash ^= self.row_hash(name, ciphertext)
         self._rows -= 1
         self._changed = True
 
-    def log_grew(self, position: Position, rows: int) -> None:
+    def track_log_change(self, position: Position, rows: int) -> None:
         """Record the log's new end and the change in its number of rows, which may be negative."""
         self._log_end = position
         self._log_rows += rows
         self._changed = True
 
-    def log_emptied(self, position: Position) -> None:
+    def track_log_cleared(self, position: Position) -> None:
         """Record that the log is empty and ends at `position`."""
-        self.log_grew(position, -self._log_rows)
+        self.track_log_change(position, -self._log_rows)
 
-    def empty_tally(self) -> None:
+    def reset_summary(self) -> None:
         """Reset the set hash so that it covers only the rows of `meta`."""
-        self._marks = self._rows = 0
+        self._set_hash = self._rows = 0
         self._changed = True
-        for name, head in self.db.execute(f"SELECT name, {HEAD} FROM meta"):  # noqa: S608 - constant
-            if name != _TALLY:
-                self.came(meta_name(name), head)
+        for name, header in self.db.execute(f"SELECT name, {HEADER_SQL} FROM meta"):  # noqa: S608 - constant
+            if name != _SUMMARY_ROW:
+                self.track_insert(meta_aad(name), header)
 
-    def tally(self) -> Tally | None:
+    def read_summary(self) -> IntegritySummary | None:
         """Return the summary of the last commit, or None if the database is empty.
 
         Raises:
             CorruptDataError: The summary is missing or cannot be decrypted.
         """
-        row = self.db.execute("SELECT sealed FROM meta WHERE name = ?", (_TALLY,)).fetchone()
+        row = self.db.execute("SELECT sealed FROM meta WHERE name = ?", (_SUMMARY_ROW,)).fetchone()
         if row is not None:
-            return _decode_tally(self.keyring.open(meta_name(_TALLY), row[0]))
+            return _decode_summary(self.keyring.decrypt(meta_aad(_SUMMARY_ROW), row[0]))
         for table in ("meta", "log", "keys", "vals", "tokens", "policies", "remembered", "due"):
             if self.db.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone():  # noqa: S608 - constant
                 raise CorruptDataError("the integrity summary is missing")
         return None
 
-    def _load_tally(self) -> None:
-        found = self.tally()
-        if found is None:
-            self._marks, self._rows, self._log_end, self._log_rows = 0, 0, ORIGIN, 0
+    def _load_summary(self) -> None:
+        summary = self.read_summary()
+        if summary is None:
+            self._set_hash, self._rows, self._log_end, self._log_rows = 0, 0, ORIGIN, 0
         else:
-            self._marks = int.from_bytes(found.marks, "big")
-            self._rows, self._log_end, self._log_rows = found.rows, found.log_end, found.log_rows
+            self._set_hash = int.from_bytes(summary.set_hash, "big")
+            self._rows, self._log_end, self._log_rows = (
+                summary.rows,
+                summary.log_end,
+                summary.log_rows,
+            )
         self._loaded = True
 
     # The meta table
 
-    def put_meta(self, name: str, plain: bytes) -> None:
+    def put_meta(self, name: str, plaintext: bytes) -> None:
         """Encrypt and store a metadata value."""
-        old = self.db.execute(f"SELECT {HEAD} FROM meta WHERE name = ?", (name,)).fetchone()  # noqa: S608 - constant
+        old = self.db.execute(f"SELECT {HEADER_SQL} FROM meta WHERE name = ?", (name,)).fetchone()  # noqa: S608 - constant
         if old is not None:
-            self.went(meta_name(name), old[0])
-        sealed = self.keyring.seal(meta_name(name), plain)
-        self.db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (name, sealed))
-        self.came(meta_name(name), sealed)
+            self.track_delete(meta_aad(name), old[0])
+        ciphertext = self.keyring.encrypt(meta_aad(name), plaintext)
+        self.db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (name, ciphertext))
+        self.track_insert(meta_aad(name), ciphertext)
 
     def get_meta(self, name: str) -> bytes | None:
         """Return a decrypted metadata value, or None."""
         row = self.db.execute("SELECT sealed FROM meta WHERE name = ?", (name,)).fetchone()
-        return None if row is None else self.keyring.open(meta_name(name), row[0])
+        return None if row is None else self.keyring.decrypt(meta_aad(name), row[0])

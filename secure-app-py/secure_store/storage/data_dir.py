@@ -10,7 +10,7 @@ from secure_store.config import ConfigError
 from secure_store.vendor.nodekit.system import data_dir
 from secure_store.vendor.nodekit.system.data_dir import DataDir
 
-RESTORING = ".restoring"  # Exists inside a data directory while a restore is in progress.
+RESTORE_TEMP_DIR = ".restoring"  # Exists inside a data directory while a restore is in progress.
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -31,15 +31,15 @@ def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
             has been written.
     """
 
-    def refuse(stored: Identity) -> str | None:
+    def check_identity(stored: Identity) -> str | None:
         return None if stored == identity else f"belongs to {stored}, not to {identity}"
 
-    if (path / RESTORING).exists():
+    if (path / RESTORE_TEMP_DIR).exists():
         raise ConfigError(f"{path} contains an unfinished restore: empty it and restore again")
-    opened = DataDir.open(path, Identity, refuse, private=True)
-    if opened.identity is None:
-        opened.claim(identity)
-    return opened
+    directory = DataDir.open(path, Identity, check_identity, private=True)
+    if directory.identity is None:
+        directory.claim(identity)
+    return directory
 
 
 def stored_identity(path: Path) -> Identity | None:

@@ -16,29 +16,29 @@ from secure_store.core.effects import DurableState
 from secure_store.core.kv import CorruptDataError
 from secure_store.core.records import ORIGIN, Position, Record, follows
 from secure_store.storage.connection import (
-    HEAD,
-    MARK_BYTES,
-    due_name,
+    HEADER_SQL,
+    ROW_HASH_BYTES,
+    due_row_id,
     encode,
-    expiring,
-    key_name,
-    log_name,
-    meta_name,
-    named,
-    value_name,
+    key_aad,
+    log_aad,
+    meta_aad,
+    named_row_aad,
+    response_row_id,
+    value_aad,
 )
-from secure_store.storage.state_tables import FOLD_TABLES, Fold, Row
-from secure_store.storage.state_tables import Remembered as Remembered
+from secure_store.storage.state_tables import STATE_TABLES, SnapshotRow, StateTables
+from secure_store.storage.state_tables import StoredResponse as Remembered
 from secure_store.vendor.nodekit.cli import progress
 from secure_store.vendor.nodekit.system.files import replace, sync, sync_directory, write_private
 
 _decode_record = msgspec.msgpack.Decoder(Record).decode
-_decode_told = msgspec.msgpack.Decoder(AuditWatermark).decode
+_decode_watermark = msgspec.msgpack.Decoder(AuditWatermark).decode
 _decode_durable = msgspec.msgpack.Decoder(DurableState).decode
-_decode_row = msgspec.msgpack.Decoder(Row).decode
+_decode_row = msgspec.msgpack.Decoder(SnapshotRow).decode
 
 
-class Database(Fold):
+class Database(StateTables):
     """A connection that gives access to everything that a node stores."""
 
     def save_state(self, state: DurableState) -> None:
@@ -50,26 +50,26 @@ class Database(Fold):
         raw = self.get_meta("pair")
         return DurableState() if raw is None else _decode_durable(raw)
 
-    def save_told(self, told: AuditWatermark) -> None:
+    def save_watermark(self, watermark: AuditWatermark) -> None:
         """Store the audit watermark."""
-        self.put_meta("told", encode(told))
+        self.put_meta("told", encode(watermark))
 
-    def load_told(self) -> AuditWatermark:
+    def load_watermark(self) -> AuditWatermark:
         """Return the audit watermark, or the initial one for a new database."""
         raw = self.get_meta("told")
-        return AuditWatermark() if raw is None else _decode_told(raw)
+        return AuditWatermark() if raw is None else _decode_watermark(raw)
 
     # The replication log
 
     def append(self, records: tuple[Record, ...]) -> int:
         """Append records to the log, and return the number of bytes written."""
-        rows = [(r.seq, self.keyring.seal(log_name(r.seq), encode(r))) for r in records]
+        rows = [(r.seq, self.keyring.encrypt(log_aad(r.seq), encode(r))) for r in records]
         self.db.executemany("INSERT INTO log VALUES (?, ?)", rows)
-        self.log_grew(records[-1].position, len(rows))
-        return sum(len(sealed) for _, sealed in rows)
+        self.track_log_change(records[-1].position, len(rows))
+        return sum(len(ciphertext) for _, ciphertext in rows)
 
-    def _open_record(self, seq: int, sealed: bytes) -> Record:
-        return _decode_record(self.keyring.open(log_name(seq), sealed))
+    def _decrypt_record(self, seq: int, ciphertext: bytes) -> Record:
+        return _decode_record(self.keyring.decrypt(log_aad(seq), ciphertext))
 
     def read_log(self, after_seq: int, limit: int, max_bytes: int) -> tuple[Record, ...] | None:
         """Return consecutive records after `after_seq`, or None if the first was trimmed."""
@@ -78,11 +78,11 @@ class Database(Fold):
         rows = self.db.execute(
             "SELECT seq, sealed FROM log WHERE seq > ? ORDER BY seq LIMIT ?", (after_seq, limit)
         )
-        for seq, sealed in rows:
+        for seq, ciphertext in rows:
             if seq != after_seq + len(records) + 1:
                 return None if not records else tuple(records)
-            records.append(self._open_record(seq, sealed))
-            size += len(sealed)
+            records.append(self._decrypt_record(seq, ciphertext))
+            size += len(ciphertext)
             if size > max_bytes:
                 break
         rows.close()
@@ -96,14 +96,14 @@ class Database(Fold):
             return ORIGIN
         row = self.db.execute("SELECT sealed FROM log WHERE seq = ?", (seq,)).fetchone()
         if row is not None:
-            return self._open_record(seq, row[0]).position
+            return self._decrypt_record(seq, row[0]).position
         applied = self.applied()
         return applied if applied.seq == seq else None
 
     def last(self) -> Position:
         """Return the position of the last record, or of the tables if the log is empty."""
         row = self.db.execute("SELECT seq, sealed FROM log ORDER BY seq DESC LIMIT 1").fetchone()
-        return self.applied() if row is None else self._open_record(*row).position
+        return self.applied() if row is None else self._decrypt_record(*row).position
 
     def log_size(self) -> tuple[int, int, int]:
         """Return the log's first sequence number, number of records and size in bytes."""
@@ -116,7 +116,7 @@ class Database(Fold):
             "SELECT count(*), sum(length(sealed)) FROM log WHERE seq < ?", (below_seq,)
         ).fetchone()
         self.db.execute("DELETE FROM log WHERE seq < ?", (below_seq,))
-        self.log_grew(self._log_end, -count)
+        self.track_log_change(self._log_end, -count)
         return count, size or 0
 
     # Integrity checks
@@ -129,49 +129,49 @@ class Database(Fold):
         Raises:
             CorruptDataError: A row was added, removed or replaced.
         """
-        tally = self.tally()
-        marks, rows = 0, 0
+        summary = self.read_summary()
+        set_hash, rows = 0, 0
         try:
-            for name, head in self._heads():
-                marks ^= self.mark(name, head)
+            for name, header in self._iter_row_headers():
+                set_hash ^= self.row_hash(name, header)
                 rows += 1
         except (TypeError, AttributeError):  # Corruption has changed the SQLite type of a column.
             raise CorruptDataError("a stored row has the wrong type") from None
-        if tally is None:
+        if summary is None:
             return  # The database is empty.
-        if rows != tally.rows:
-            raise CorruptDataError(f"expected {tally.rows} rows, found {rows}")
-        if marks.to_bytes(MARK_BYTES, "big") != tally.marks:
+        if rows != summary.rows:
+            raise CorruptDataError(f"expected {summary.rows} rows, found {rows}")
+        if set_hash.to_bytes(ROW_HASH_BYTES, "big") != summary.set_hash:
             raise CorruptDataError("stored rows have been replaced")
-        begins = tally.log_end.seq - tally.log_rows + 1
-        found = [seq for (seq,) in self.db.execute("SELECT seq FROM log ORDER BY seq")]
-        if found != list(range(begins, tally.log_end.seq + 1)):
+        first_seq = summary.log_end.seq - summary.log_rows + 1
+        stored_seqs = [seq for (seq,) in self.db.execute("SELECT seq FROM log ORDER BY seq")]
+        if stored_seqs != list(range(first_seq, summary.log_end.seq + 1)):
             raise CorruptDataError(
-                f"expected {tally.log_rows} log records starting at record {begins}"
+                f"expected {summary.log_rows} log records starting at record {first_seq}"
             )
-        if self.last() != tally.log_end:
-            raise CorruptDataError(f"expected the log to end at record {tally.log_end.seq}")
+        if self.last() != summary.log_end:
+            raise CorruptDataError(f"expected the log to end at record {summary.log_end.seq}")
 
-    def _heads(self) -> Iterator[tuple[bytes, bytes]]:
+    def _iter_row_headers(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the identity and ciphertext header of every row that the set hash covers."""
-        for name, head in self.db.execute(f"SELECT name, {HEAD} FROM meta"):  # noqa: S608 - constant
+        for name, header in self.db.execute(f"SELECT name, {HEADER_SQL} FROM meta"):  # noqa: S608 - constant
             if name != "tally":
-                yield meta_name(name), head
-        for key, head in self.db.execute(f"SELECT key, {HEAD} FROM keys"):  # noqa: S608 - constant
-            yield key_name(key), head
+                yield meta_aad(name), header
+        for key, header in self.db.execute(f"SELECT key, {HEADER_SQL} FROM keys"):  # noqa: S608 - constant
+            yield key_aad(key), header
         # Go through the index that reads use, so that corruption of the index is detected too.
-        values = f"SELECT key, version, {HEAD} FROM vals INDEXED BY sqlite_autoindex_vals_1 "  # noqa: S608 - constant
-        for key, version, head in self.db.execute(values + "ORDER BY key, version"):
-            yield value_name(key, version), head
+        values = f"SELECT key, version, {HEADER_SQL} FROM vals INDEXED BY sqlite_autoindex_vals_1 "  # noqa: S608 - constant
+        for key, version, header in self.db.execute(values + "ORDER BY key, version"):
+            yield value_aad(key, version), header
         for table in ("tokens", "policies"):
-            for name, head in self.db.execute(f"SELECT name, {HEAD} FROM {table}"):  # noqa: S608 - constants
-                yield named(table, name), head
+            for name, header in self.db.execute(f"SELECT name, {HEADER_SQL} FROM {table}"):  # noqa: S608 - constants
+                yield named_row_aad(table, name), header
         for due_ms, key in self.db.execute("SELECT due_ms, key FROM due"):
-            yield due_name(key, due_ms), b""
-        for name, expires_ms, head in self.db.execute(
-            f"SELECT name, expires_ms, {HEAD} FROM remembered"  # noqa: S608 - constant
+            yield due_row_id(key, due_ms), b""
+        for name, expires_ms, header in self.db.execute(
+            f"SELECT name, expires_ms, {HEADER_SQL} FROM remembered"  # noqa: S608 - constant
         ):
-            yield expiring(name, expires_ms), head
+            yield response_row_id(name, expires_ms), header
 
     def inspect(self) -> Iterator[str]:
         """Decrypt and verify all stored data, and yield a description of each problem.
@@ -189,9 +189,9 @@ class Database(Fold):
             self.check_rows()
         except (CorruptDataError, msgspec.MsgspecError) as e:
             yield f"stored rows: {e}"
-        for seq, sealed in self.db.execute("SELECT seq, sealed FROM log ORDER BY seq"):
+        for seq, ciphertext in self.db.execute("SELECT seq, sealed FROM log ORDER BY seq"):
             try:
-                record = self._open_record(seq, sealed)
+                record = self._decrypt_record(seq, ciphertext)
             except (CorruptDataError, msgspec.MsgspecError) as e:
                 yield f"log record {seq}: {e}"
                 last = None
@@ -223,23 +223,25 @@ class Database(Fold):
         """
         token_key = self.token_key()
         if token_key is not None:
-            yield encode(Row("token_key", "", 0, token_key))
-        for key, sealed in self.db.execute("SELECT key, sealed FROM keys ORDER BY key"):
-            yield encode(Row("keys", key, 0, self.keyring.open(key_name(key), sealed)))
-        for key, version, sealed in self.db.execute(
+            yield encode(SnapshotRow("token_key", "", 0, token_key))
+        for key, ciphertext in self.db.execute("SELECT key, sealed FROM keys ORDER BY key"):
+            yield encode(
+                SnapshotRow("keys", key, 0, self.keyring.decrypt(key_aad(key), ciphertext))
+            )
+        for key, version, ciphertext in self.db.execute(
             "SELECT key, version, sealed FROM vals ORDER BY id"
         ):
-            plain = self.keyring.open(value_name(key, version), sealed)
-            yield encode(Row("vals", key, version, plain))
+            plaintext = self.keyring.decrypt(value_aad(key, version), ciphertext)
+            yield encode(SnapshotRow("vals", key, version, plaintext))
         for table in ("tokens", "policies"):
             rows = self.db.execute(f"SELECT name, sealed FROM {table} ORDER BY name")  # noqa: S608 - constant
-            for name, sealed in rows:
-                plain = self.keyring.open(named(table, name), sealed)
-                yield encode(Row(table, name, 0, plain))
+            for name, ciphertext in rows:
+                plaintext = self.keyring.decrypt(named_row_aad(table, name), ciphertext)
+                yield encode(SnapshotRow(table, name, 0, plaintext))
         rows = self.db.execute("SELECT name, expires_ms, sealed FROM remembered ORDER BY name")
-        for name, expires_ms, sealed in rows:
-            plain = self.keyring.open(named("remembered", name), sealed)
-            yield encode(Row("remembered", name, expires_ms, plain))
+        for name, expires_ms, ciphertext in rows:
+            plaintext = self.keyring.decrypt(named_row_aad("remembered", name), ciphertext)
+            yield encode(SnapshotRow("remembered", name, expires_ms, plaintext))
 
     def stage(self, rows: tuple[bytes, ...], *, first: bool) -> None:
         """Store rows of an incoming snapshot. If `first`, discard previously staged rows."""
@@ -247,21 +249,21 @@ class Database(Fold):
             self.db.execute("DELETE FROM staged")
         self.db.executemany(
             "INSERT INTO staged (sealed) VALUES (?)",
-            [(self.keyring.seal(b"staged", row),) for row in rows],
+            [(self.keyring.encrypt(b"staged", row),) for row in rows],
         )
 
     def install(self, position: Position, state: DurableState) -> None:
         """Replace the log and the state tables with the staged snapshot, taken at `position`."""
         self.db.execute("DELETE FROM log")
-        for table in FOLD_TABLES:
+        for table in STATE_TABLES:
             self.db.execute(f"DELETE FROM {table}")  # noqa: S608 - constant
-        self.empty_tally()
-        for (sealed,) in self.db.execute("SELECT sealed FROM staged ORDER BY id").fetchall():
-            self.install_row(_decode_row(self.keyring.open(b"staged", sealed)))
+        self.reset_summary()
+        for (ciphertext,) in self.db.execute("SELECT sealed FROM staged ORDER BY id").fetchall():
+            self.install_row(_decode_row(self.keyring.decrypt(b"staged", ciphertext)))
         self.db.execute("DELETE FROM staged")
         self.put_meta("applied", encode(position))
-        self.log_emptied(position)
-        self.save_told(AuditWatermark(position.seq, self.load_told().line))
+        self.track_log_cleared(position)
+        self.save_watermark(AuditWatermark(position.seq, self.load_watermark().line))
         self.save_state(state)
 
     # Backup and restore
@@ -270,37 +272,37 @@ class Database(Fold):
         """Delete all log records, and mark the tables as being at `position`."""
         self.db.execute("DELETE FROM log")
         self.put_meta("applied", encode(position))
-        self.log_emptied(position)
+        self.track_log_cleared(position)
 
     def drop_tokens(self) -> None:
         """Delete all tokens and cached responses."""
         for table in ("tokens", "remembered"):
             self.db.execute(f"DELETE FROM {table}")  # noqa: S608 - constants
-        self.recount()
+        self.rebuild_summary()
 
-    def recount(self) -> None:
+    def rebuild_summary(self) -> None:
         """Recompute the integrity summary. The caller must have verified the rows."""
-        self.empty_tally()
-        for name, head in self._heads():
+        self.reset_summary()
+        for name, header in self._iter_row_headers():
             if not name.startswith(b"meta\0"):
-                self.came(name, head)
+                self.track_insert(name, header)
 
     def copy_to(self, path: Path) -> None:
         """Atomically write a durable, consistent copy of the database to `path`.
 
         The copy is encrypted with this node's keys. Call this outside of any transaction.
         """
-        scratch = path.with_name(path.name + ".new")
-        scratch.unlink(missing_ok=True)
+        temp_path = path.with_name(path.name + ".new")
+        temp_path.unlink(missing_ok=True)
         try:
-            write_private(scratch, b"")  # SQLite fills an empty file and keeps its mode.
+            write_private(temp_path, b"")  # SQLite fills an empty file and keeps its mode.
             # VACUUM INTO needs this, but changes nothing.
             self.db.execute("PRAGMA query_only = OFF")
-            self.db.execute("VACUUM INTO ?", (str(scratch),))
-            with scratch.open("rb+") as f:
+            self.db.execute("VACUUM INTO ?", (str(temp_path),))
+            with temp_path.open("rb+") as f:
                 sync(f.fileno())
-            replace(scratch, path)
+            replace(temp_path, path)
         except (sqlite3.Error, OSError):
-            scratch.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
             raise
         sync_directory(path.parent)

@@ -18,37 +18,42 @@ from shutil import disk_usage
 log = logging.getLogger(__name__)
 
 RESERVE_BYTES = 128 << 20  # At most a quarter of the disk.
-LOOK_S = 0.05
+CHECK_INTERVAL_S = 0.05
 
 
-class Space:
+class DiskReserve:
     """A cached check of free disk space. Use it only on the event loop."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._looked_s = -inf
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._checked_at_s = -inf
         self._is_full = False
 
     def is_full(self, now_s: float, *, is_primary: bool) -> bool:
         """Return whether free space is below the reserve. The result is cached briefly."""
-        if now_s - self._looked_s >= LOOK_S:
-            self._looked_s = now_s
-            self._look(1 if is_primary else 0.5)
+        if now_s - self._checked_at_s >= CHECK_INTERVAL_S:
+            self._checked_at_s = now_s
+            self._check(1 if is_primary else 0.5)
         return self._is_full
 
-    def _look(self, share: float) -> None:
+    def _check(self, reserve_fraction: float) -> None:
         try:
-            total, _, free = disk_usage(self._folder)
+            total, _, free = disk_usage(self._directory)
         except OSError as e:  # Do not reject writes for this. A failed disk also fails the commit.
-            log.debug("cannot determine the free space in %s: %s", self._folder, e)
+            log.debug("cannot determine the free space in %s: %s", self._directory, e)
             return
-        was_full, self._is_full = self._is_full, free < share * min(RESERVE_BYTES, total // 4)
+        was_full, self._is_full = (
+            self._is_full,
+            free < reserve_fraction * min(RESERVE_BYTES, total // 4),
+        )
         if self._is_full != was_full:
-            what = "rejected" if self._is_full else "accepted again"
-            log.warning("%s has %d MiB free: new values are %s", self._folder, free >> 20, what)
+            action = "rejected" if self._is_full else "accepted again"
+            log.warning(
+                "%s has %d MiB free: new values are %s", self._directory, free >> 20, action
+            )
 
 
-def is_lack_of_room(error: Exception) -> bool:
+def is_disk_full_error(error: Exception) -> bool:
     """Return whether a write failed because the disk is full.
 
     A failed fsync never matches, because SQLite reports it with a different error code.

@@ -54,11 +54,11 @@ log = logging.getLogger(__name__)
 KEY_BYTES = 32
 NONCE_BYTES = 12
 ID_BYTES = 4
-NONCES = 256  # How many nonces to fetch from the OS at once.
+NONCE_POOL_SIZE = 256  # How many nonces to fetch from the OS at once.
 OVERHEAD_BYTES = ID_BYTES + NONCE_BYTES + 16
 
 
-class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _KeyringFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     data_keys: dict[str, bytes]
     audit_mac: bytes
     audit_sign: bytes
@@ -71,15 +71,15 @@ class Keyring:
     start, because a reader may still use an older view of the database.
     """
 
-    def __init__(self, path: Path, master: bytes, file: _File) -> None:
+    def __init__(self, path: Path, master: bytes, file: _KeyringFile) -> None:
         self._path = path
         self._master = AESGCM(master)
         self._lock = threading.Lock()
-        self._raw = {int(i): self._unwrap(f"data/{i}", w) for i, w in file.data_keys.items()}
-        if not self._raw:
+        self._data_keys = {int(i): self._unwrap(f"data/{i}", w) for i, w in file.data_keys.items()}
+        if not self._data_keys:
             raise CorruptDataError("the keyring contains no data key")
-        self._ciphers = {i: AESGCM(raw) for i, raw in self._raw.items()}
-        self._active = max(self._ciphers)
+        self._ciphers = {i: AESGCM(raw) for i, raw in self._data_keys.items()}
+        self._active_id = max(self._ciphers)
         self._nonces: deque[bytes] = deque()  # popleft() is atomic, so no nonce is used twice.
         self.audit_mac_key = self._unwrap("audit_mac", file.audit_mac)
         self._sign_seed = self._unwrap("audit_sign", file.audit_sign)
@@ -88,14 +88,14 @@ class Keyring:
     @property
     def active_key(self) -> int:
         """The ID of the data key that encrypts new rows."""
-        return self._active
+        return self._active_id
 
-    def seal(self, name: bytes, plain: bytes) -> bytes:
+    def encrypt(self, aad: bytes, plaintext: bytes) -> bytes:
         """Encrypt with the active data key, and bind the ciphertext to `aad`."""
-        active = self._active  # Read it once, because another thread may rotate the key.
-        number = active.to_bytes(ID_BYTES, "big")
+        active_id = self._active_id  # Read it once, because another thread may rotate the key.
+        key_id = active_id.to_bytes(ID_BYTES, "big")
         nonce = self._nonce()
-        return number + nonce + self._ciphers[active].encrypt(nonce, plain, number + name)
+        return key_id + nonce + self._ciphers[active_id].encrypt(nonce, plaintext, key_id + aad)
 
     def _nonce(self) -> bytes:
         """Return a random nonce from a pool. A system call per nonce would double the cost."""
@@ -103,21 +103,21 @@ class Keyring:
             try:
                 return self._nonces.popleft()
             except IndexError:
-                drawn = os.urandom(NONCES * NONCE_BYTES)
-                starts = range(0, len(drawn), NONCE_BYTES)
-                self._nonces.extend(drawn[at : at + NONCE_BYTES] for at in starts)
+                random_bytes = os.urandom(NONCE_POOL_SIZE * NONCE_BYTES)
+                starts = range(0, len(random_bytes), NONCE_BYTES)
+                self._nonces.extend(random_bytes[start : start + NONCE_BYTES] for start in starts)
 
-    def open(self, name: bytes, sealed: bytes) -> bytes:
+    def decrypt(self, aad: bytes, ciphertext: bytes) -> bytes:
         """Decrypt data that was encrypted with the same `aad`, or raise `CorruptDataError`."""
-        if not isinstance(sealed, bytes):  # Corruption can change a column's SQLite type.
+        if not isinstance(ciphertext, bytes):  # Corruption can change a column's SQLite type.
             raise CorruptDataError("stored data has the wrong type")
-        number = sealed[:ID_BYTES]
-        cipher = self._ciphers.get(int.from_bytes(number, "big"))
-        nonce = sealed[ID_BYTES : ID_BYTES + NONCE_BYTES]
-        if cipher is None or len(sealed) < OVERHEAD_BYTES:
+        key_id = ciphertext[:ID_BYTES]
+        cipher = self._ciphers.get(int.from_bytes(key_id, "big"))
+        nonce = ciphertext[ID_BYTES : ID_BYTES + NONCE_BYTES]
+        if cipher is None or len(ciphertext) < OVERHEAD_BYTES:
             raise CorruptDataError("stored data is encrypted with an unknown key")
         try:
-            return cipher.decrypt(nonce, sealed[ID_BYTES + NONCE_BYTES :], number + name)
+            return cipher.decrypt(nonce, ciphertext[ID_BYTES + NONCE_BYTES :], key_id + aad)
         except InvalidTag:
             raise CorruptDataError(
                 "cannot decrypt stored data: it is corrupt or was modified"
@@ -133,27 +133,27 @@ class Keyring:
         If `master` is given, all keys are rewrapped with it. An error leaves the keyring unchanged.
         """
         with self._lock:
-            number = self._active + 1
+            key_id = self._active_id + 1
             raw = os.urandom(KEY_BYTES)
-            self._write({**self._raw, number: raw}, master)
-            self._ciphers[number] = AESGCM(raw)
-            self._active = number
-        return number
+            self._write({**self._data_keys, key_id: raw}, master)
+            self._ciphers[key_id] = AESGCM(raw)
+            self._active_id = key_id
+        return key_id
 
     @property
-    def numbers(self) -> list[int]:
+    def key_ids(self) -> list[int]:
         """The IDs of all data keys in the keyring, in ascending order."""
-        return sorted(self._raw)
+        return sorted(self._data_keys)
 
     def retire(self, below: int) -> None:
         """Remove the data keys with IDs less than `below`. No row may still use them."""
         with self._lock:
-            self._write({number: raw for number, raw in self._raw.items() if number >= below})
+            self._write({key_id: raw for key_id, raw in self._data_keys.items() if key_id >= below})
 
     def rewrap(self, master: bytes) -> None:
         """Wrap all keys with another master key."""
         with self._lock:
-            self._write(self._raw, master)
+            self._write(self._data_keys, master)
 
     def renew_audit_keys(self) -> None:
         """Generate new audit keys, so that a restored node does not sign as the original node.
@@ -163,12 +163,12 @@ class Keyring:
         with self._lock:
             self.audit_mac_key, self._sign_seed = os.urandom(KEY_BYTES), os.urandom(KEY_BYTES)
             self.signer = Ed25519PrivateKey.from_private_bytes(self._sign_seed)
-            self._write(self._raw)
+            self._write(self._data_keys)
 
     def is_wrapped_by(self, master: bytes) -> bool:
         """Return whether this master key opens the keyring file."""
         try:
-            Keyring.open_or_make(self._path, master)
+            Keyring.open_or_create(self._path, master)
         except ConfigError:
             return False
         return True
@@ -176,13 +176,13 @@ class Keyring:
     def _write(self, data_keys: dict[int, bytes], master: bytes | None = None) -> None:
         """Write the keyring file, then adopt the given keys in memory."""
         cipher = self._master if master is None else AESGCM(master)
-        file = _File(
+        file = _KeyringFile(
             {str(i): _wrap(cipher, f"data/{i}", raw) for i, raw in data_keys.items()},
             _wrap(cipher, "audit_mac", self.audit_mac_key),
             _wrap(cipher, "audit_sign", self._sign_seed),
         )
         write_durably(self._path, msgspec.json.encode(file))
-        self._raw, self._master = data_keys, cipher
+        self._data_keys, self._master = data_keys, cipher
 
     def _unwrap(self, name: str, wrapped: bytes) -> bytes:
         try:
@@ -191,25 +191,25 @@ class Keyring:
             raise CorruptDataError(f"the master key cannot decrypt {name!r}") from None
 
     @classmethod
-    def open_or_make(cls, path: Path, master: bytes) -> Keyring:
+    def open_or_create(cls, path: Path, master: bytes) -> Keyring:
         """Open the keyring at `path`, or create it. Raise `ConfigError` if it cannot be opened."""
         try:
             raw = path.read_bytes()
         except FileNotFoundError:
-            return cls._make(path, master)
+            return cls._create(path, master)
         try:
-            return cls(path, master, msgspec.json.decode(raw, type=_File))
+            return cls(path, master, msgspec.json.decode(raw, type=_KeyringFile))
         except (msgspec.MsgspecError, UnicodeDecodeError, ValueError) as e:
             raise ConfigError(f"{path} is corrupt: {e}") from None
         except CorruptDataError as e:
             raise ConfigError(f"{path}: {e}") from None
 
     @classmethod
-    def _make(cls, path: Path, master: bytes) -> Keyring:
+    def _create(cls, path: Path, master: bytes) -> Keyring:
         cipher = AESGCM(master)
         names = ("data/1", "audit_mac", "audit_sign")
         data, mac, sign = (_wrap(cipher, name, os.urandom(KEY_BYTES)) for name in names)
-        file = _File({"1": data}, mac, sign)
+        file = _KeyringFile({"1": data}, mac, sign)
         write_durably(path, msgspec.json.encode(file))
         return cls(path, master, file)
 
@@ -247,23 +247,23 @@ def read_master_key(path: Path) -> bytes:
 def make_master_key(path: Path) -> bytes:
     """Generate a master key and write it durably to a new file with mode 0600."""
     key = os.urandom(KEY_BYTES)
-    write_private(path, _as_text(key))
+    write_private(path, _encode_key(key))
     return key
 
 
-def _as_text(key: bytes) -> bytes:
+def _encode_key(key: bytes) -> bytes:
     return base64.b64encode(key) + b"\n"
 
 
-def beside(path: Path, suffix: str) -> Path:
+def append_suffix(path: Path, suffix: str) -> Path:
     """Return `path` with `suffix` appended, such as `master.key.next`."""
     return path.with_name(path.name + suffix)
 
 
 def old_suffixes(path: Path) -> list[str]:
     """Return the suffixes of the old master key files that exist, such as `.old` and `.old.1`."""
-    found = path.parent.glob(glob.escape(path.name) + ".old*")
-    return sorted(each.name.removeprefix(path.name) for each in found)
+    paths = path.parent.glob(glob.escape(path.name) + ".old*")
+    return sorted(old_path.name.removeprefix(path.name) for old_path in paths)
 
 
 def open_keyring(keyring_path: Path, master_path: Path, *, finish: bool) -> Keyring:
@@ -275,31 +275,33 @@ def open_keyring(keyring_path: Path, master_path: Path, *, finish: bool) -> Keyr
         ConfigError: No master key file opens the keyring, or a file is not accessible.
     """
     try:
-        keyring, suffix = _opened(keyring_path, master_path)
+        keyring, suffix = _open_with_any_master(keyring_path, master_path)
         if finish and suffix == ".next":  # An earlier release can leave this state.
-            _set_aside(master_path)
-            write_durably(master_path, beside(master_path, suffix).read_bytes(), is_secret=True)
+            _save_previous_master(master_path)
+            write_durably(
+                master_path, append_suffix(master_path, suffix).read_bytes(), is_secret=True
+            )
         elif finish and suffix:
             keyring.rewrap(read_master_key(master_path))
-        if finish and beside(master_path, ".was").exists():
-            _tidy(master_path)
+        if finish and append_suffix(master_path, ".was").exists():
+            _archive_previous_master(master_path)
     except OSError as e:
         raise ConfigError(f"{e.filename or keyring_path}: {e.strerror or e}") from None
     return keyring
 
 
-def _opened(keyring_path: Path, master_path: Path) -> tuple[Keyring, str]:
+def _open_with_any_master(keyring_path: Path, master_path: Path) -> tuple[Keyring, str]:
     """Return the keyring and the suffix of the master key file that opens it ("" for none)."""
     try:
-        return Keyring.open_or_make(keyring_path, read_master_key(master_path)), ""
+        return Keyring.open_or_create(keyring_path, read_master_key(master_path)), ""
     except ConfigError:
         if not (master_path.exists() and keyring_path.exists()):
             raise
         for suffix in (".next", ".was", *old_suffixes(master_path)):
-            other = beside(master_path, suffix)
-            if other.exists():
+            candidate = append_suffix(master_path, suffix)
+            if candidate.exists():
                 try:
-                    return Keyring.open_or_make(keyring_path, read_master_key(other)), suffix
+                    return Keyring.open_or_create(keyring_path, read_master_key(candidate)), suffix
                 except ConfigError:
                     continue
         raise
@@ -312,51 +314,54 @@ def replace_master(keyring: Keyring, master_path: Path) -> int:
     The old one is kept as `<master key>.old`. If this raises `ConfigError` or `OSError`, nothing
     has changed.
     """
-    present = read_master_key(master_path)
-    if not keyring.is_wrapped_by(present):  # Another node has already rotated the shared file.
-        return keyring.rotate(present)
-    following = beside(master_path, ".next")
-    key = read_master_key(following) if following.exists() else os.urandom(KEY_BYTES)
-    _set_aside(master_path)
+    current_key = read_master_key(master_path)
+    if not keyring.is_wrapped_by(current_key):  # Another node has already rotated the shared file.
+        return keyring.rotate(current_key)
+    next_path = append_suffix(master_path, ".next")
+    key = read_master_key(next_path) if next_path.exists() else os.urandom(KEY_BYTES)
+    _save_previous_master(master_path)
     try:
-        write_durably(master_path, _as_text(key), is_secret=True)
-        number = keyring.rotate(key)
+        write_durably(master_path, _encode_key(key), is_secret=True)
+        key_id = keyring.rotate(key)
     except OSError:
-        if keyring.is_wrapped_by(present):  # False if only the directory sync failed.
-            _put_back(master_path)
+        if keyring.is_wrapped_by(current_key):  # False if only the directory sync failed.
+            _restore_previous_master(master_path)
         raise
     try:
-        _tidy(master_path)
+        _archive_previous_master(master_path)
     except OSError as e:  # The rotation succeeded, and the next start cleans up.
         log.warning("cannot rename the old master key file: %s", e)
-    return number
+    return key_id
 
 
-def _set_aside(master_path: Path) -> None:
+def _save_previous_master(master_path: Path) -> None:
     write_durably(
-        beside(master_path, ".was"), master_path.read_bytes(), like=master_path, is_secret=True
+        append_suffix(master_path, ".was"),
+        master_path.read_bytes(),
+        like=master_path,
+        is_secret=True,
     )
 
 
-def _put_back(master_path: Path) -> None:
+def _restore_previous_master(master_path: Path) -> None:
     """Put the old master key back with a rename, which also works on a full disk."""
-    was = beside(master_path, ".was")
-    if was.read_bytes() == master_path.read_bytes():
-        unlink(was)
+    previous_path = append_suffix(master_path, ".was")
+    if previous_path.read_bytes() == master_path.read_bytes():
+        unlink(previous_path)
     else:
-        replace(was, master_path)
+        replace(previous_path, master_path)
 
 
-def _tidy(master_path: Path) -> None:
+def _archive_previous_master(master_path: Path) -> None:
     """Rename the `.was` file to `.old`, after the keyring has been rewrapped."""
-    was = beside(master_path, ".was")
-    if was.read_bytes() == master_path.read_bytes():  # The key was never replaced.
-        unlink(was)
+    previous_path = append_suffix(master_path, ".was")
+    if previous_path.read_bytes() == master_path.read_bytes():  # The key was never replaced.
+        unlink(previous_path)
     else:
-        old = beside(master_path, ".old")
+        old = append_suffix(master_path, ".old")
         if old.exists():
-            names = (beside(old, f".{number}") for number in itertools.count(1))
+            names = (append_suffix(old, f".{number}") for number in itertools.count(1))
             replace(old, next(name for name in names if not name.exists()))
-        replace(was, old)
-        unlink(beside(master_path, ".next"), missing_ok=True)
+        replace(previous_path, old)
+        unlink(append_suffix(master_path, ".next"), missing_ok=True)
     sync_directory(master_path.parent)

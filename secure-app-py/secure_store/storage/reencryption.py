@@ -15,19 +15,19 @@ from typing import Any
 from secure_store.config import typed
 from secure_store.core.kv import CorruptDataError
 from secure_store.storage.connection import (
-    HEAD,
-    expiring,
-    key_name,
-    log_name,
-    meta_name,
-    named,
-    value_name,
+    HEADER_SQL,
+    key_aad,
+    log_aad,
+    meta_aad,
+    named_row_aad,
+    response_row_id,
+    value_aad,
 )
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import ID_BYTES, Keyring
 
-SLICE_ROWS = 512  # Rows examined per batch.
-SLICE_BYTES = 256 << 10  # Bytes re-encrypted per batch.
+BATCH_ROWS = 512  # Rows examined per batch.
+BATCH_BYTES = 256 << 10  # Bytes re-encrypted per batch.
 
 
 class _Table:
@@ -41,84 +41,96 @@ class _Table:
         self,
         table: str,
         columns: str,
-        seal_name: Callable[..., bytes],
-        mark_name: Callable[..., bytes] | None,
+        aad: Callable[..., bytes],
+        row_id: Callable[..., bytes] | None,
     ) -> None:
         self.order = columns.split(",")[0]
-        self.page = (
-            f"SELECT {columns}, {HEAD} FROM {table} WHERE {self.order} > ? "  # noqa: S608 - constants
-            f"ORDER BY {self.order} LIMIT {SLICE_ROWS}"
+        self.page_sql = (
+            f"SELECT {columns}, {HEADER_SQL} FROM {table} WHERE {self.order} > ? "  # noqa: S608 - constants
+            f"ORDER BY {self.order} LIMIT {BATCH_ROWS}"
         )
-        self.read = f"SELECT sealed FROM {table} WHERE {self.order} = ?"  # noqa: S608 - constants
-        self.write = f"UPDATE {table} SET sealed = ? WHERE {self.order} = ?"  # noqa: S608 - constants
-        self.seal_name = seal_name
-        self.mark_name = mark_name
+        self.read_sql = f"SELECT sealed FROM {table} WHERE {self.order} = ?"  # noqa: S608 - constants
+        self.write_sql = f"UPDATE {table} SET sealed = ? WHERE {self.order} = ?"  # noqa: S608 - constants
+        self.aad = aad
+        self.row_id = row_id
         self.before_first: Any = -(1 << 63) if self.order in ("seq", "id") else ""
 
 
-def _of(table: str) -> Callable[[str], bytes]:
-    return lambda name: named(table, name)
+def _named_aad(table: str) -> Callable[[str], bytes]:
+    return lambda name: named_row_aad(table, name)
 
 
 _TABLES = (
-    _Table("meta", "name", meta_name, meta_name),
-    _Table("log", "seq", log_name, None),
-    _Table("keys", "key", key_name, key_name),
+    _Table("meta", "name", meta_aad, meta_aad),
+    _Table("log", "seq", log_aad, None),
+    _Table("keys", "key", key_aad, key_aad),
     _Table(
         "vals",
         "id, key, version",
-        lambda _, k, v: value_name(k, v),
-        lambda _, k, v: value_name(k, v),
+        lambda _, k, v: value_aad(k, v),
+        lambda _, k, v: value_aad(k, v),
     ),
-    _Table("tokens", "name", _of("tokens"), _of("tokens")),
-    _Table("policies", "name", _of("policies"), _of("policies")),
-    _Table("remembered", "name, expires_ms", lambda name, _: named("remembered", name), expiring),
+    _Table("tokens", "name", _named_aad("tokens"), _named_aad("tokens")),
+    _Table("policies", "name", _named_aad("policies"), _named_aad("policies")),
+    _Table(
+        "remembered",
+        "name, expires_ms",
+        lambda name, _: named_row_aad("remembered", name),
+        response_row_id,
+    ),
     _Table("staged", "id", lambda _: b"staged", None),
 )
 
 
-class Reseal:
+class ReencryptionJob:
     """One pass over all tables. `target` is the ID of the newest data key at its start."""
 
     def __init__(self, target: int) -> None:
         self.target = target
-        self.resealed = 0
-        self.damaged = 0
-        self._at = 0
+        self.reencrypted_rows = 0
+        self.corrupt_rows = 0
+        self._table_index = 0
         self._after = _TABLES[0].before_first
-        self._before = self._at, self._after, 0, 0
+        self._saved_progress = self._table_index, self._after, 0, 0
 
-    def slice(self, database: Database) -> bool:
+    def run_batch(self, database: Database) -> bool:
         """Re-encrypt the next rows in the caller's transaction. Return True when the pass is done.
 
         Rows that cannot be decrypted are counted and skipped, and their data key must be kept.
         """
-        self._before = self._at, self._after, self.resealed, self.damaged
-        table = _TABLES[self._at]
-        rows = database.db.execute(table.page, (self._after,)).fetchall()
+        self._saved_progress = (
+            self._table_index,
+            self._after,
+            self.reencrypted_rows,
+            self.corrupt_rows,
+        )
+        table = _TABLES[self._table_index]
+        rows = database.db.execute(table.page_sql, (self._after,)).fetchall()
         size = 0
-        for *identity, head in rows:
+        for *identity, header in rows:
             self._after = identity[0]
-            if int.from_bytes(head[:ID_BYTES], "big") >= self.target:
+            if int.from_bytes(header[:ID_BYTES], "big") >= self.target:
                 continue
-            size += self._one(database, table, identity, head)
-            if size >= SLICE_BYTES:
+            size += self._reencrypt_row(database, table, identity, header)
+            if size >= BATCH_BYTES:
                 return False
-        if len(rows) < SLICE_ROWS:
-            self._at += 1
-            if self._at == len(_TABLES):
+        if len(rows) < BATCH_ROWS:
+            self._table_index += 1
+            if self._table_index == len(_TABLES):
                 return True
-            self._after = _TABLES[self._at].before_first
+            self._after = _TABLES[self._table_index].before_first
         return False
 
     def undo(self) -> None:
         """Rewind to the start of the last batch, because its transaction was rolled back."""
-        self._at, self._after, self.resealed, self.damaged = self._before
+        self._table_index, self._after, self.reencrypted_rows, self.corrupt_rows = (
+            self._saved_progress
+        )
 
     def retire(self, keyring: Keyring, data_dir: Path) -> str:
         """Retire the old data keys. Return the reason if they must be kept, or else ""."""
-        if self.damaged:
-            return f"{self.damaged} rows cannot be decrypted: run {typed('doctor')}"
+        if self.corrupt_rows:
+            return f"{self.corrupt_rows} rows cannot be decrypted: run {typed('doctor')}"
         if any(data_dir.glob("quarantine-*.db")):
             return "there are quarantined copies"
         try:
@@ -127,17 +139,21 @@ class Reseal:
             return str(e)
         return ""
 
-    def _one(self, database: Database, table: _Table, identity: list[Any], head: bytes) -> int:
-        (sealed,) = database.db.execute(table.read, identity[:1]).fetchone()
-        name = table.seal_name(*identity)
+    def _reencrypt_row(
+        self, database: Database, table: _Table, identity: list[Any], header: bytes
+    ) -> int:
+        (ciphertext,) = database.db.execute(table.read_sql, identity[:1]).fetchone()
+        aad = table.aad(*identity)
         try:
-            anew = database.keyring.seal(name, database.keyring.open(name, sealed))
+            new_ciphertext = database.keyring.encrypt(
+                aad, database.keyring.decrypt(aad, ciphertext)
+            )
         except CorruptDataError:
-            self.damaged += 1
+            self.corrupt_rows += 1
             return 0
-        database.db.execute(table.write, (anew, identity[0]))
-        if table.mark_name is not None and identity[0] != "tally":
-            database.went(table.mark_name(*identity), head)
-            database.came(table.mark_name(*identity), anew)
-        self.resealed += 1
-        return len(anew)
+        database.db.execute(table.write_sql, (new_ciphertext, identity[0]))
+        if table.row_id is not None and identity[0] != "tally":
+            database.track_delete(table.row_id(*identity), header)
+            database.track_insert(table.row_id(*identity), new_ciphertext)
+        self.reencrypted_rows += 1
+        return len(new_ciphertext)

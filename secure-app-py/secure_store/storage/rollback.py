@@ -17,7 +17,7 @@ from secure_store.storage.audit_files import newest_record
 from secure_store.storage.database import Database
 
 
-def told_beyond(database: Database, audit_files: Iterable[Path], key: bytes) -> str:
+def detect_rollback(database: Database, audit_files: Iterable[Path], key: bytes) -> str:
     """Return a description of the rollback, or "" if the database is as new as the audit log.
 
     Only entries after the stored watermark are examined. The node may be running, provided that no
@@ -26,12 +26,12 @@ def told_beyond(database: Database, audit_files: Iterable[Path], key: bytes) -> 
     Raises:
         ConfigError: An audit file cannot be read.
     """
-    told = database.load_told()
+    watermark = database.load_watermark()
     for path in audit_files:
         if not path.is_file():
             continue  # The file does not exist yet, or is a pipe, which would block.
         try:
-            epoch, record, entry = newest_record(path, key, told.line)
+            epoch, record, entry = newest_record(path, key, watermark.line)
         except OSError as e:
             raise ConfigError(f"audit file {e.filename}: {e.strerror or e}") from None
         last = database.last()

@@ -30,25 +30,25 @@ from secure_store.core.kv import CorruptDataError, KeyState
 from secure_store.core.records import ORIGIN, Position, Record
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.connection import (
-    HEAD,
+    HEADER_SQL,
     Connection,
-    due_name,
+    due_row_id,
     encode,
-    expiring,
-    key_name,
-    named,
-    value_name,
+    key_aad,
+    named_row_aad,
+    response_row_id,
+    value_aad,
 )
 
 OtherChange = PutToken | RevokeToken | UseToken | PutPolicy | CacheResponse | AuditInfo | Genesis
-FOLD_TABLES = ("keys", "vals", "tokens", "policies", "remembered", "due")
+STATE_TABLES = ("keys", "vals", "tokens", "policies", "remembered", "due")
 
 _decode_state = msgspec.msgpack.Decoder(KeyState).decode
 _decode_ms = msgspec.msgpack.Decoder(int).decode
 _decode_position = msgspec.msgpack.Decoder(Position).decode
 
 
-class Remembered(msgspec.Struct, frozen=True, array_like=True):
+class StoredResponse(msgspec.Struct, frozen=True, array_like=True):
     """A cached response to a request with an idempotency key."""
 
     request_hash: bytes
@@ -58,12 +58,14 @@ class Remembered(msgspec.Struct, frozen=True, array_like=True):
     expires_ms: int
 
     @classmethod
-    def of(cls, said: CacheResponse) -> Remembered:
+    def from_change(cls, change: CacheResponse) -> StoredResponse:
         """Build the stored form of a `CacheResponse` change."""
-        return cls(said.request_hash, said.status, said.body, said.version, said.expires_ms)
+        return cls(
+            change.request_hash, change.status, change.body, change.version, change.expires_ms
+        )
 
 
-class Row(msgspec.Struct, frozen=True, array_like=True):
+class SnapshotRow(msgspec.Struct, frozen=True, array_like=True):
     """One row of a snapshot. The payload is plaintext, protected only by mutual TLS."""
 
     table: str
@@ -72,26 +74,28 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
     payload: bytes
 
 
-class Decided(NamedTuple):
+class DecidedRecord(NamedTuple):
     """The decoded changes and the position of a decided record."""
 
     changes: tuple[Change, ...]
     position: Position
 
 
-class _KeyFold:
+class _KeyUpdate:
     """The accumulated effect of a batch of changes on one key."""
 
-    __slots__ = ("before", "destroyed", "is_gone", "row", "state", "values")
+    __slots__ = ("before", "destroyed", "row", "state", "values", "was_destroyed")
 
     def __init__(self, before: KeyState | None, row: bytes) -> None:
         self.before = self.state = before
         self.row = row
         self.values: dict[int, bytes] = {}  # New values to insert.
         self.destroyed: list[int] = []  # Versions whose rows must be deleted.
-        self.is_gone = False  # Whether the whole key was destroyed, which restarts its numbering.
+        self.was_destroyed = (
+            False  # Whether the whole key was destroyed, which restarts its numbering.
+        )
 
-    def take(self, change: kv.KeyChange) -> None:
+    def add(self, change: kv.KeyChange) -> None:
         self.state = kv.apply(self.state, change)
         match change:
             case PutValue(_, version, value):
@@ -99,7 +103,7 @@ class _KeyFold:
             case Destroy(_, 0):
                 self.values.clear()
                 self.destroyed.clear()
-                self.is_gone = True
+                self.was_destroyed = True
             case Destroy(_, version):
                 if self.values.pop(version, None) is None:
                     self.destroyed.append(version)
@@ -107,7 +111,7 @@ class _KeyFold:
                 pass
 
 
-class Fold(Connection):
+class StateTables(Connection):
     """A connection that reads the state tables and applies decided records to them."""
 
     def applied(self) -> Position:
@@ -132,21 +136,21 @@ class Fold(Connection):
     def key_state(self, key: str) -> KeyState | None:
         """Return the state of a key, or None if it does not exist."""
         row = self.db.execute("SELECT sealed FROM keys WHERE key = ?", (key,)).fetchone()
-        return None if row is None else _decode_state(self.keyring.open(key_name(key), row[0]))
+        return None if row is None else _decode_state(self.keyring.decrypt(key_aad(key), row[0]))
 
     def value(self, key: str, version: int) -> bytes | None:
         """Return the JSON text of one version, or None if it is not stored."""
         row = self.db.execute(
             "SELECT sealed FROM vals WHERE key = ? AND version = ?", (key, version)
         ).fetchone()
-        return None if row is None else self.keyring.open(value_name(key, version), row[0])
+        return None if row is None else self.keyring.decrypt(value_aad(key, version), row[0])
 
     def keys_from(self, start: str, limit: int) -> list[tuple[str, KeyState]]:
         """Return up to `limit` keys from `start` on, in order, with their decrypted states."""
         rows = self.db.execute(
             "SELECT key, sealed FROM keys WHERE key >= ? ORDER BY key LIMIT ?", (start, limit)
         ).fetchall()
-        return [(k, _decode_state(self.keyring.open(key_name(k), s))) for k, s in rows]
+        return [(k, _decode_state(self.keyring.decrypt(key_aad(k), s))) for k, s in rows]
 
     def due(self, now_ms: int, limit: int) -> list[str]:
         """Return up to `limit` keys that have an expired value, earliest expiry first."""
@@ -155,40 +159,42 @@ class Fold(Connection):
         ).fetchall()
         return [key for (key,) in rows]
 
-    def remembered(self, scope_hash: bytes) -> Remembered | None:
+    def cached_response(self, scope_hash: bytes) -> StoredResponse | None:
         """Return the cached response for an idempotency scope, or None."""
         row = self.db.execute(
             "SELECT sealed FROM remembered WHERE name = ?", (scope_hash.hex(),)
         ).fetchone()
         if row is None:
             return None
-        plain = self.keyring.open(named("remembered", scope_hash.hex()), row[0])
-        return msgspec.msgpack.decode(plain, type=Remembered)
+        plaintext = self.keyring.decrypt(named_row_aad("remembered", scope_hash.hex()), row[0])
+        return msgspec.msgpack.decode(plaintext, type=StoredResponse)
 
     def load_tokens(self) -> TokenSet:
         """Load all tokens."""
         tokens = TokenSet()
-        for name, sealed in self.db.execute("SELECT name, sealed FROM tokens ORDER BY name"):
-            plain = self.keyring.open(named("tokens", name), sealed)
-            tokens.apply(msgspec.msgpack.decode(plain, type=PutToken))
+        for name, ciphertext in self.db.execute("SELECT name, sealed FROM tokens ORDER BY name"):
+            plaintext = self.keyring.decrypt(named_row_aad("tokens", name), ciphertext)
+            tokens.apply(msgspec.msgpack.decode(plaintext, type=PutToken))
         return tokens
 
     def load_policies(self) -> list[PutPolicy]:
         """Load all policies that were set through the API."""
         policies = []
-        for name, sealed in self.db.execute("SELECT name, sealed FROM policies ORDER BY name"):
-            plain = self.keyring.open(named("policies", name), sealed)
-            policies.append(msgspec.msgpack.decode(plain, type=PutPolicy))
+        for name, ciphertext in self.db.execute("SELECT name, sealed FROM policies ORDER BY name"):
+            plaintext = self.keyring.decrypt(named_row_aad("policies", name), ciphertext)
+            policies.append(msgspec.msgpack.decode(plaintext, type=PutPolicy))
         return policies
 
     # Applying records
 
-    def apply(self, records: tuple[Record, ...], tokens: TokenSet, now_ms: int) -> None:
+    def apply_records(self, records: tuple[Record, ...], tokens: TokenSet, now_ms: int) -> None:
         """Decode log records and apply them."""
-        decided = [Decided(decode_changes(r.payload), r.position) for r in records]
-        self.fold(decided, tokens, now_ms)
+        decided = [DecidedRecord(decode_changes(r.payload), r.position) for r in records]
+        self.apply_decided(decided, tokens, now_ms)
 
-    def fold(self, decided: Sequence[Decided], tokens: TokenSet, now_ms: int) -> None:
+    def apply_decided(
+        self, decided: Sequence[DecidedRecord], tokens: TokenSet, now_ms: int
+    ) -> None:
         """Apply decided records in order. Each key's row is read and written only once.
 
         Args:
@@ -196,37 +202,37 @@ class Fold(Connection):
             tokens: The writer's own copy of the token set, which is updated.
             now_ms: The agreed time, which determines the cached responses to drop.
         """
-        keys: dict[str, _KeyFold] = {}
+        keys: dict[str, _KeyUpdate] = {}
         for record in decided:
             for change in record.changes:
                 match change:
                     case PutValue() | MarkDeleted() | Destroy():
-                        folded = keys.get(change.key)
-                        if folded is None:
-                            folded = keys[change.key] = _KeyFold(*self._key_row(change.key))
-                        folded.take(change)
+                        update = keys.get(change.key)
+                        if update is None:
+                            update = keys[change.key] = _KeyUpdate(*self._key_row(change.key))
+                        update.add(change)
                     case _:
                         self._apply_change(change, tokens)
-        for key, folded in keys.items():
-            self._put_folded(key, folded)
+        for key, update in keys.items():
+            self._write_key_update(key, update)
         if decided:
             self.put_meta("applied", encode(decided[-1].position))
             self.put_meta("agreed", encode(now_ms))
-            self._drop_remembered(now_ms)
+            self._drop_expired_responses(now_ms)
 
     def _apply_change(self, change: OtherChange, tokens: TokenSet) -> None:
         match change:
             case PutToken() | UseToken() | RevokeToken():
-                for gone in tokens.apply(change):
-                    self._drop_named("tokens", gone)
+                for revoked in tokens.apply(change):
+                    self._drop_named("tokens", revoked)
                 if not isinstance(change, RevokeToken) and change.accessor in tokens.by_accessor:
                     token = encode(tokens.by_accessor[change.accessor])
                     self._put_named("tokens", change.accessor, token)
             case PutPolicy(role):
                 self._put_named("policies", role, encode(change))
             case CacheResponse(scope_hash):
-                kept = encode(Remembered.of(change))
-                self._put_remembered(scope_hash.hex(), change.expires_ms, kept)
+                encoded = encode(StoredResponse.from_change(change))
+                self._put_cached_response(scope_hash.hex(), change.expires_ms, encoded)
             case Genesis(token_key):
                 self.put_meta("token_key", token_key)
             case AuditInfo():
@@ -237,103 +243,105 @@ class Fold(Connection):
         row = self.db.execute("SELECT sealed FROM keys WHERE key = ?", (key,)).fetchone()
         if row is None:
             return None, b""
-        return _decode_state(self.keyring.open(key_name(key), row[0])), row[0]
+        return _decode_state(self.keyring.decrypt(key_aad(key), row[0])), row[0]
 
-    def _put_folded(self, key: str, folded: _KeyFold) -> None:
-        before, after = folded.before, folded.state
-        if folded.row:
-            self.went(key_name(key), folded.row)
+    def _write_key_update(self, key: str, update: _KeyUpdate) -> None:
+        before, after = update.before, update.state
+        if update.row:
+            self.track_delete(key_aad(key), update.row)
         self._put_due(key, before, after)
-        if before is not None and (folded.is_gone or after is None):
+        if before is not None and (update.was_destroyed or after is None):
             self._drop_values(key, "version >= ?", 0)
         if after is None:
             self.db.execute("DELETE FROM keys WHERE key = ?", (key,))
             return
         self._put_key(key, after)
         oldest = after.versions[0].number
-        if before is not None and not folded.is_gone:
+        if before is not None and not update.was_destroyed:
             if before.versions[0].number < oldest:
                 self._drop_values(key, "version < ?", oldest)
-            for version in folded.destroyed:
+            for version in update.destroyed:
                 self._drop_values(key, "version = ?", version)
-        for version, value in folded.values.items():
+        for version, value in update.values.items():
             if version >= oldest:
                 self._put_value(key, version, value)
 
     def _put_due(self, key: str, before: KeyState | None, after: KeyState | None) -> None:
         """Update the expiry index after a key's state has changed."""
-        was_ms = before.due_ms if before is not None else 0
+        old_due_ms = before.due_ms if before is not None else 0
         due_ms = after.due_ms if after is not None else 0
-        if was_ms == due_ms:
+        if old_due_ms == due_ms:
             return
-        if was_ms:
-            self.db.execute("DELETE FROM due WHERE due_ms = ? AND key = ?", (was_ms, key))
-            self.went(due_name(key, was_ms), b"")
+        if old_due_ms:
+            self.db.execute("DELETE FROM due WHERE due_ms = ? AND key = ?", (old_due_ms, key))
+            self.track_delete(due_row_id(key, old_due_ms), b"")
         if due_ms:
             self.db.execute("INSERT INTO due VALUES (?, ?)", (due_ms, key))
-            self.came(due_name(key, due_ms), b"")
+            self.track_insert(due_row_id(key, due_ms), b"")
 
     def _put_key(self, key: str, state: KeyState) -> None:
         """Write a key's row. If it replaces a row, the caller must call `track_delete` first."""
-        sealed = self.keyring.seal(key_name(key), encode(state))
-        self.db.execute("INSERT OR REPLACE INTO keys VALUES (?, ?)", (key, sealed))
-        self.came(key_name(key), sealed)
+        ciphertext = self.keyring.encrypt(key_aad(key), encode(state))
+        self.db.execute("INSERT OR REPLACE INTO keys VALUES (?, ?)", (key, ciphertext))
+        self.track_insert(key_aad(key), ciphertext)
 
     def _put_value(self, key: str, version: int, value: bytes) -> None:
         """Insert a value. Version numbers are never reused, so the row cannot exist yet."""
-        sealed = self.keyring.seal(value_name(key, version), value)
+        ciphertext = self.keyring.encrypt(value_aad(key, version), value)
         self.db.execute(
-            "INSERT INTO vals (key, version, sealed) VALUES (?, ?, ?)", (key, version, sealed)
+            "INSERT INTO vals (key, version, sealed) VALUES (?, ?, ?)", (key, version, ciphertext)
         )
-        self.came(value_name(key, version), sealed)
+        self.track_insert(value_aad(key, version), ciphertext)
 
-    def _drop_values(self, key: str, which: str, version: int) -> None:
+    def _drop_values(self, key: str, condition: str, version: int) -> None:
         rows = self.db.execute(
-            f"SELECT version, {HEAD} FROM vals WHERE key = ? AND {which}",  # noqa: S608 - constants
+            f"SELECT version, {HEADER_SQL} FROM vals WHERE key = ? AND {condition}",  # noqa: S608 - constants
             (key, version),
         ).fetchall()
-        for number, head in rows:
-            self.went(value_name(key, number), head)
+        for number, header in rows:
+            self.track_delete(value_aad(key, number), header)
         if rows:
-            self.db.execute(f"DELETE FROM vals WHERE key = ? AND {which}", (key, version))  # noqa: S608 - constants
+            self.db.execute(f"DELETE FROM vals WHERE key = ? AND {condition}", (key, version))  # noqa: S608 - constants
 
-    def _put_named(self, table: str, name: str, plain: bytes) -> None:
+    def _put_named(self, table: str, name: str, plaintext: bytes) -> None:
         """Insert or replace a row in `tokens` or `policies`."""
         self._drop_named(table, name)
-        sealed = self.keyring.seal(named(table, name), plain)
-        self.db.execute(f"INSERT INTO {table} VALUES (?, ?)", (name, sealed))  # noqa: S608 - constant
-        self.came(named(table, name), sealed)
+        ciphertext = self.keyring.encrypt(named_row_aad(table, name), plaintext)
+        self.db.execute(f"INSERT INTO {table} VALUES (?, ?)", (name, ciphertext))  # noqa: S608 - constant
+        self.track_insert(named_row_aad(table, name), ciphertext)
 
     def _drop_named(self, table: str, name: str) -> None:
-        old = self.db.execute(f"SELECT {HEAD} FROM {table} WHERE name = ?", (name,)).fetchone()  # noqa: S608 - constants
+        old = self.db.execute(
+            f"SELECT {HEADER_SQL} FROM {table} WHERE name = ?", (name,)
+        ).fetchone()  # noqa: S608 - constants
         if old is not None:
-            self.went(named(table, name), old[0])
+            self.track_delete(named_row_aad(table, name), old[0])
             self.db.execute(f"DELETE FROM {table} WHERE name = ?", (name,))  # noqa: S608 - constant
 
-    def _put_remembered(self, name: str, expires_ms: int, plain: bytes) -> None:
+    def _put_cached_response(self, name: str, expires_ms: int, plaintext: bytes) -> None:
         old = self.db.execute(
-            f"SELECT expires_ms, {HEAD} FROM remembered WHERE name = ?",  # noqa: S608 - constant
+            f"SELECT expires_ms, {HEADER_SQL} FROM remembered WHERE name = ?",  # noqa: S608 - constant
             (name,),
         ).fetchone()
         if old is not None:
-            self.went(expiring(name, old[0]), old[1])
-        sealed = self.keyring.seal(named("remembered", name), plain)
+            self.track_delete(response_row_id(name, old[0]), old[1])
+        ciphertext = self.keyring.encrypt(named_row_aad("remembered", name), plaintext)
         self.db.execute(
-            "INSERT OR REPLACE INTO remembered VALUES (?, ?, ?)", (name, expires_ms, sealed)
+            "INSERT OR REPLACE INTO remembered VALUES (?, ?, ?)", (name, expires_ms, ciphertext)
         )
-        self.came(expiring(name, expires_ms), sealed)
+        self.track_insert(response_row_id(name, expires_ms), ciphertext)
 
-    def _drop_remembered(self, now_ms: int) -> None:
+    def _drop_expired_responses(self, now_ms: int) -> None:
         rows = self.db.execute(
-            f"SELECT name, expires_ms, {HEAD} FROM remembered WHERE expires_ms < ?",  # noqa: S608 - constant
+            f"SELECT name, expires_ms, {HEADER_SQL} FROM remembered WHERE expires_ms < ?",  # noqa: S608 - constant
             (now_ms,),
         ).fetchall()
-        for name, expires_ms, head in rows:
-            self.went(expiring(name, expires_ms), head)
+        for name, expires_ms, header in rows:
+            self.track_delete(response_row_id(name, expires_ms), header)
         if rows:
             self.db.execute("DELETE FROM remembered WHERE expires_ms < ?", (now_ms,))
 
-    def install_row(self, row: Row) -> None:
+    def install_row(self, row: SnapshotRow) -> None:
         """Insert a snapshot row into the emptied tables."""
         match row.table:
             case "token_key":
@@ -347,6 +355,6 @@ class Fold(Connection):
             case "tokens" | "policies":
                 self._put_named(row.table, row.name, row.payload)
             case "remembered":
-                self._put_remembered(row.name, row.number, row.payload)
+                self._put_cached_response(row.name, row.number, row.payload)
             case _:
                 raise CorruptDataError("a snapshot row refers to an unknown table")

@@ -40,36 +40,36 @@ def load_tokens(config: Config) -> dict[bytes, Principal]:
     tokens: dict[bytes, Principal] = {}
     names: set[str] = set()
     for entry in entries:
-        what = f"--tokens_file: {path}: token {entry.name!r}"
+        label = f"--tokens_file: {path}: token {entry.name!r}"
         try:
             for role in entry.roles:
                 check_role_name(role)
             hashed = bytes.fromhex(entry.sha256) if entry.sha256 else b""
         except (PolicyError, ValueError) as e:
-            raise ConfigError(f"{what}: {e}") from None
+            raise ConfigError(f"{label}: {e}") from None
         if bool(entry.token) == bool(entry.sha256) or not entry.name.isprintable():
             raise ConfigError(
-                f"{what}: requires a printable name and exactly one of token and sha256"
+                f"{label}: requires a printable name and exactly one of token and sha256"
             )
         if entry.name in names:  # The audit log and revocations identify a token by its name.
-            raise ConfigError(f"{what}: the name is given twice")
+            raise ConfigError(f"{label}: the name is given twice")
         names.add(entry.name)
         if entry.token:
             if len(entry.token) < 22:
-                raise ConfigError(f"{what}: a token needs at least 22 characters (128 bits)")
+                raise ConfigError(f"{label}: a token needs at least 22 characters (128 bits)")
             _check_private(path)
             hashed = plain_hash(entry.token)
         if len(hashed) != 32 or hashed in tokens:
-            raise ConfigError(f"{what}: sha256 is not 64 hex digits, or is given twice")
+            raise ConfigError(f"{label}: sha256 is not 64 hex digits, or is given twice")
         if hashed in {plain_hash(t) for t in DEMO_TOKENS}:
-            raise ConfigError(f"{what}: the demo tokens are public and cannot be used here")
+            raise ConfigError(f"{label}: the demo tokens are public and cannot be used here")
         tokens[hashed] = Principal(f"file:{entry.name}", entry.roles)
     return tokens
 
 
 def read_tokens_file(path: Path) -> list[StaticToken]:
     """Parse a tokens file, or raise `ConfigError`."""
-    return _read(path, "--tokens_file", list[StaticToken])
+    return _read_json(path, "--tokens_file", list[StaticToken])
 
 
 def load_policies(config: Config) -> dict[str, tuple[Rule, ...]] | None:
@@ -77,7 +77,7 @@ def load_policies(config: Config) -> dict[str, tuple[Rule, ...]] | None:
     if config.policies_file is None:
         return None
     path = config.policies_file
-    policies = _read(path, "--policies_file", dict[str, tuple[Rule, ...]])
+    policies = _read_json(path, "--policies_file", dict[str, tuple[Rule, ...]])
     for role, rules in policies.items():
         try:
             check_role_name(role)
@@ -87,9 +87,9 @@ def load_policies(config: Config) -> dict[str, tuple[Rule, ...]] | None:
     return policies
 
 
-def _read(path: Path, flag: str, kind: type[T]) -> T:
+def _read_json(path: Path, flag: str, expected_type: type[T]) -> T:
     try:
-        return strict_json.decode(path.read_bytes(), kind)
+        return strict_json.decode(path.read_bytes(), expected_type)
     except OSError as e:
         raise ConfigError(f"{flag}: cannot read {path}: {e.strerror}") from None
     except (ValueError, RecursionError) as e:

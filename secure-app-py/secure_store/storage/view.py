@@ -36,8 +36,8 @@ from secure_store.core.records import Position
 from secure_store.storage.database import Database, Remembered
 
 CACHE_BYTES = 64 << 20
-REPLAY_RECORDS = 1024
-REPLAY_BYTES = 4 << 20
+MAX_REPLAY_RECORDS = 1024
+MAX_REPLAY_BYTES = 4 << 20
 _ENTRY_BYTES = 300  # Estimated overhead of a cache entry, excluding the key and value.
 
 
@@ -52,14 +52,14 @@ class _Overlay:
         self.states[key] = (state, seq)
         self._order.append((seq, key))
 
-    def forget(self, applied_seq: int) -> None:
+    def drop_applied(self, applied_seq: int) -> None:
         while self._order and self._order[0][0] <= applied_seq:
             seq, key = self._order.popleft()
             if key in self.states and self.states[key][1] == seq:
                 del self.states[key]
 
 
-class View:
+class StoreView:
     """The layered view of the store, with an LRU cache of values. Use it only on the event loop."""
 
     def __init__(self, database: Database, base_roles: dict[str, tuple[Rule, ...]] | None) -> None:
@@ -70,11 +70,11 @@ class View:
     def reset(self) -> None:
         """Rebuild the view from the tables, at startup or after a snapshot."""
         self._head = _Overlay()
-        self._shown = _Overlay()
+        self._visible = _Overlay()
         self._values: dict[tuple[str, int], tuple[bytes, int]] = {}
         self._values_order: deque[tuple[int, tuple[str, int]]] = deque()
-        self._remembered: dict[bytes, Remembered] = {}
-        self._remembered_order: deque[tuple[int, bytes]] = deque()
+        self._responses: dict[bytes, Remembered] = {}
+        self._responses_order: deque[tuple[int, bytes]] = deque()
         self._cache: OrderedDict[str, tuple[KeyState | None, bytes | None]] = OrderedDict()
         self._cache_bytes = 0
         self.tokens = self._database.load_tokens()
@@ -91,24 +91,24 @@ class View:
 
     def head_state(self, key: str) -> KeyState | None:
         """Return a key's state after all appended records."""
-        found = self._head.states.get(key)
-        return found[0] if found is not None else self.state(key)
+        entry = self._head.states.get(key)
+        return entry[0] if entry is not None else self.state(key)
 
     def due(self, now_ms: int, limit: int) -> list[tuple[str, int]]:
         """Return (key, version) of the expired values of up to `limit` keys, oldest first."""
-        found: list[tuple[str, int]] = []
+        expired: list[tuple[str, int]] = []
         for key in self._database.due(now_ms, limit):
             try:
                 state = self.head_state(key)
             except kv.CorruptDataError:
                 continue  # The key's versions are unknown. A read of the key reports the error.
             if state is not None:
-                found += [(key, v.number) for v in state.versions if v.is_due(now_ms)]
-        return found
+                expired += [(key, v.number) for v in state.versions if v.is_due(now_ms)]
+        return expired
 
     def head_cached_response(self, scope_hash: bytes) -> Remembered | None:
         """Return the cached response for an idempotency scope, decided or not."""
-        return self._remembered.get(scope_hash) or self._database.remembered(scope_hash)
+        return self._responses.get(scope_hash) or self._database.cached_response(scope_hash)
 
     def append(self, changes: tuple[Change, ...], seq: int) -> None:
         """Apply an appended record to the head overlay."""
@@ -119,29 +119,29 @@ class View:
                 case PutToken() | RevokeToken() | UseToken():
                     self.head_tokens.apply(change)
                 case CacheResponse():
-                    self._remembered[change.scope_hash] = Remembered.of(change)
-                    self._remembered_order.append((seq, change.scope_hash))
+                    self._responses[change.scope_hash] = Remembered.from_change(change)
+                    self._responses_order.append((seq, change.scope_hash))
                 case PutPolicy(role, rules):
                     self.head_policies.put(role, rules)
                 case _:
                     pass
 
-    def is_open(self, key: str, shown_seq: int) -> bool:
+    def has_undecided(self, key: str, visible_seq: int) -> bool:
         """Return whether an undecided record changes this key."""
-        found = self._head.states.get(key)
-        return found is not None and found[1] > shown_seq
+        entry = self._head.states.get(key)
+        return entry is not None and entry[1] > visible_seq
 
-    def is_open_under(self, prefix: str, shown_seq: int) -> bool:
+    def has_undecided_under(self, prefix: str, visible_seq: int) -> bool:
         """Return whether an undecided record changes any key with this prefix."""
         states = self._head.states.items()
-        return any(seq > shown_seq and key.startswith(prefix) for key, (_, seq) in states)
+        return any(seq > visible_seq and key.startswith(prefix) for key, (_, seq) in states)
 
     def position(self, seq: int) -> Position | None:
         """Return the position of record `seq`, or None if it was trimmed."""
         return self._database.position(seq)
 
     def decided_after(
-        self, seq: int, hash_digits: str, shown_seq: int
+        self, seq: int, hash_digits: str, visible_seq: int
     ) -> list[tuple[tuple[Change, ...], Position]] | None:
         """Return the decided records after record `seq`, so that a watch can resume.
 
@@ -149,31 +149,31 @@ class View:
         not in this history, or if the later records were trimmed or exceed the replay limits.
         """
         position = self._database.position(seq)
-        if position is None or seq > shown_seq or position.hash.hex()[:16] != hash_digits:
+        if position is None or seq > visible_seq or position.hash.hex()[:16] != hash_digits:
             return None
-        records = self._database.read_log(seq, REPLAY_RECORDS, REPLAY_BYTES)
-        if records is None or (records and records[-1].seq < shown_seq):
+        records = self._database.read_log(seq, MAX_REPLAY_RECORDS, MAX_REPLAY_BYTES)
+        if records is None or (records and records[-1].seq < visible_seq):
             return None
-        return [(decode_changes(r.payload), r.position) for r in records if r.seq <= shown_seq]
+        return [(decode_changes(r.payload), r.position) for r in records if r.seq <= visible_seq]
 
     # The visible view, for reads
 
-    def show(self, changes: tuple[Change, ...], seq: int) -> None:
+    def make_visible(self, changes: tuple[Change, ...], seq: int) -> None:
         """Apply a decided record to the visible overlay."""
         for change in changes:
             match change:
                 case PutValue() | MarkDeleted() | Destroy():
-                    planned = self._head.states.get(change.key)
-                    if planned is not None and planned[1] == seq:
-                        after = planned[0]  # This is the newest record for the key.
+                    head_entry = self._head.states.get(change.key)
+                    if head_entry is not None and head_entry[1] == seq:
+                        state = head_entry[0]  # This is the newest record for the key.
                     else:
-                        after = kv.apply(self.state(change.key), change)
-                    self._shown.put(change.key, after, seq)
+                        state = kv.apply(self.state(change.key), change)
+                    self._visible.put(change.key, state, seq)
                     self._drop_cached(change.key)
                     if isinstance(change, PutValue):
-                        name = (change.key, change.version)
-                        self._values[name] = (change.value, seq)
-                        self._values_order.append((seq, name))
+                        value_id = (change.key, change.version)
+                        self._values[value_id] = (change.value, seq)
+                        self._values_order.append((seq, value_id))
                 case PutToken() | RevokeToken() | UseToken():
                     self.tokens.apply(change)
                 case PutPolicy(role, rules):
@@ -183,33 +183,33 @@ class View:
                 case _:
                     self.token_key = change.token_key
 
-    def applied(self, seq: int) -> None:
+    def on_applied(self, seq: int) -> None:
         """Drop overlay entries up to record `seq`, which the tables now contain."""
-        self._head.forget(seq)
-        self._shown.forget(seq)
+        self._head.drop_applied(seq)
+        self._visible.drop_applied(seq)
         while self._values_order and self._values_order[0][0] <= seq:
-            at, name = self._values_order.popleft()
-            if name in self._values and self._values[name][1] == at:
-                del self._values[name]
-        while self._remembered_order and self._remembered_order[0][0] <= seq:
-            self._remembered.pop(self._remembered_order.popleft()[1], None)
+            value_seq, value_id = self._values_order.popleft()
+            if value_id in self._values and self._values[value_id][1] == value_seq:
+                del self._values[value_id]
+        while self._responses_order and self._responses_order[0][0] <= seq:
+            self._responses.pop(self._responses_order.popleft()[1], None)
 
     def state(self, key: str) -> KeyState | None:
         """Return a key's decided state. Raise `CorruptDataError` if its row is corrupt."""
-        found = self._shown.states.get(key)
-        if found is not None:
-            return found[0]
+        entry = self._visible.states.get(key)
+        if entry is not None:
+            return entry[0]
         cached = self._cache.get(key)
         return cached[0] if cached is not None else self._database.key_state(key)
 
     def value(self, key: str, version: int) -> bytes | None:
         """Return the JSON text of a decided version, or None."""
-        found = self._values.get((key, version))
-        return found[0] if found is not None else self._database.value(key, version)
+        entry = self._values.get((key, version))
+        return entry[0] if entry is not None else self._database.value(key, version)
 
     def current(self, key: str, now_ms: int) -> tuple[int, bytes] | None:
         """Return a key's current version and JSON text, or None. This is the hot path of reads."""
-        if key not in self._shown.states:
+        if key not in self._visible.states:
             cached = self._cache.get(key)
             if cached is not None:
                 state, text = cached
@@ -221,11 +221,11 @@ class View:
         if state is None or not state.newest.is_readable(now_ms):
             return None
         text = self.value(key, state.newest.number)
-        if text is not None and key not in self._shown.states:
-            self._remember(key, state, text)
+        if text is not None and key not in self._visible.states:
+            self._add_to_cache(key, state, text)
         return None if text is None else (state.newest.number, text)
 
-    def _remember(self, key: str, state: KeyState, text: bytes) -> None:
+    def _add_to_cache(self, key: str, state: KeyState, text: bytes) -> None:
         self._cache[key] = (state, text)
         self._cache_bytes += len(key) + len(text) + _ENTRY_BYTES
         while self._cache_bytes > CACHE_BYTES:
@@ -239,14 +239,14 @@ class View:
     def scan(self, prefix: str, after: str) -> Iterator[tuple[str, KeyState]]:
         """Iterate over the keys with this prefix that sort after `after`, including deleted ones."""
         start = max(prefix, after + "\0" if after else prefix)
-        newer = self._shown.states
-        shown = [
+        overlay = self._visible.states
+        visible = [
             (key, state)
-            for key in sorted(k for k in newer if k >= start and k.startswith(prefix))
-            if (state := newer[key][0]) is not None
+            for key in sorted(k for k in overlay if k >= start and k.startswith(prefix))
+            if (state := overlay[key][0]) is not None
         ]
         stored = takewhile(lambda row: row[0].startswith(prefix), self._stored_from(start))
-        return heapq.merge(shown, (row for row in stored if row[0] not in newer))
+        return heapq.merge(visible, (row for row in stored if row[0] not in overlay))
 
     def _stored_from(self, start: str) -> Iterator[tuple[str, KeyState]]:
         while page := self._database.keys_from(start, 256):

@@ -41,25 +41,25 @@ from secure_store.core.effects import (
 from secure_store.core.messages import SnapshotBegin
 from secure_store.storage.backlog import Backlog
 from secure_store.storage.database import Database
-from secure_store.storage.disk_reserve import is_lack_of_room
-from secure_store.storage.state_tables import Decided
+from secure_store.storage.disk_reserve import is_disk_full_error
+from secure_store.storage.state_tables import DecidedRecord
 
 log = logging.getLogger(__name__)
 
 # The largest batch that the event loop commits inline.
-OWN_BYTES = 256 << 10
+MAX_INLINE_BYTES = 256 << 10
 # If the average inline commit takes longer than this, the thread does the next commits before the
 # loop tries again. The primary's limit is lower, because it must also accept requests.
-PATIENCE_PRIMARY_S = 0.0007
-PATIENCE_REPLICA_S = 0.003
-THREAD_DOES = 100
-_WEIGHT = 1 / 16  # Weight of the latest commit in the moving average.
+SLOW_COMMIT_PRIMARY_S = 0.0007
+SLOW_COMMIT_REPLICA_S = 0.003
+THREAD_COMMITS_AFTER_SLOW = 100
+_EWMA_WEIGHT = 1 / 16  # Weight of the latest commit in the moving average.
 JOB_PAUSE_S = 0.02
-RETRY_S = 0.5
-LOG_RECORDS = 20_000
-LOG_BYTES = 64 << 20
+DISK_FULL_RETRY_S = 0.5
+MAX_LOG_RECORDS = 20_000
+MAX_LOG_BYTES = 64 << 20
 TRIM_RECORDS = 512
-MARK_LINES = 5_000  # Save the audit watermark separately after this many entries.
+WATERMARK_INTERVAL_LINES = 5_000  # Save the audit watermark separately after this many entries.
 PAGE_BYTES = 4096
 CHECKPOINT_BYTES = 3 << 20  # Checkpoint after this much WAL data. See connection.WAL_BYTES.
 
@@ -99,32 +99,32 @@ class Writer:
         self._failed = False
         self.is_full = False  # Whether the thread is waiting for disk space.
         # The next inline commit and its size.
-        self._own: list[PersistOp] = []
-        self._own_bytes = 0
-        self._patience_s = PATIENCE_PRIMARY_S
-        self._mean_s = 0.0
-        self._slow_for = 0  # Nonzero after the disk was slow.
-        self._given = 0  # Submissions that the thread has not reported back yet.
+        self._inline_ops: list[PersistOp] = []
+        self._inline_bytes = 0
+        self._slow_commit_s = SLOW_COMMIT_PRIMARY_S
+        self._mean_commit_s = 0.0
+        self._thread_commits_left = 0  # Nonzero after the disk was slow.
+        self._unreported = 0  # Submissions that the thread has not reported back yet.
         # Shared with the thread and guarded by `_wake`. Work is done in submission order.
         self._wake = threading.Condition()
         self._queue: list[PersistOp] = []
-        self._chores: list[Callable[[], None]] = []
-        self._pieces = 0
+        self._tasks: list[Callable[[], None]] = []
+        self._submissions = 0
         self._stopping = False
         self._job: _Job | None = None
         self._job_at_s = 0.0
         # Owned by the thread while it has work, and by the event loop otherwise.
         self._backlog = Backlog(database, now_ms)
         self._log_first, self._log_count, self._log_bytes = database.log_size()
-        self._told = self._told_wished = database.load_told()
+        self._watermark = self._pending_watermark = database.load_watermark()
         self._installs = 0
-        self._marking = False
-        self._wal_room = CHECKPOINT_BYTES
+        self._saving_watermark = False
+        self._wal_bytes_left = CHECKPOINT_BYTES
         self.commits = 0
-        self.own_commits = 0
-        self._folding: asyncio.Handle | None = None
-        self._folding_soon = False
-        self._thread_folds = False
+        self.inline_commits = 0
+        self._apply_handle: asyncio.Handle | None = None
+        self._apply_is_immediate = False
+        self._thread_is_applying = False
         self._thread = threading.Thread(target=self._run, name="writer", daemon=True)
 
     def start(self) -> None:
@@ -138,22 +138,22 @@ class Writer:
         """Queue persist operations. They are committed in order."""
         if self._failed:
             return
-        self._patience_s = PATIENCE_PRIMARY_S if is_primary else PATIENCE_REPLICA_S
+        self._slow_commit_s = SLOW_COMMIT_PRIMARY_S if is_primary else SLOW_COMMIT_REPLICA_S
         for op in ops:
-            self._own_bytes += _size(op)
-        is_first = not self._own
-        self._own.extend(ops)
-        if not self._may_commit(ops):
-            self._give()
+            self._inline_bytes += _payload_size(op)
+        is_first = not self._inline_ops
+        self._inline_ops.extend(ops)
+        if not self._can_commit_inline(ops):
+            self._submit()
         elif is_first:
-            self._loop.call_soon(self._commit_own)
+            self._loop.call_soon(self._commit_inline)
 
-    def apply(self, decided: Sequence[Decided]) -> None:
+    def apply(self, decided: Sequence[DecidedRecord]) -> None:
         """Queue decided records to be applied to the state tables later."""
         self._backlog.put(decided)
-        self._fold_later()
+        self._schedule_apply()
 
-    def note_told(self, told: AuditWatermark, installs: int) -> None:
+    def update_watermark(self, watermark: AuditWatermark, installs: int) -> None:
         """Save the audit watermark with the next batch of applied records.
 
         `installs` is the number of snapshot installations that the caller has seen. The watermark
@@ -161,12 +161,14 @@ class Writer:
         """
         with self._wake:
             if installs == self._installs:
-                self._told_wished = told
-        if told.line - self._told.line > MARK_LINES and not (self._marking or self._failed):
-            self._marking = True  # With only reads, there is no batch to save it with.
-            self._give(self._mark)
+                self._pending_watermark = watermark
+        if watermark.line - self._watermark.line > WATERMARK_INTERVAL_LINES and not (
+            self._saving_watermark or self._failed
+        ):
+            self._saving_watermark = True  # With only reads, there is no batch to save it with.
+            self._submit(self._commit_watermark)
 
-    def background(
+    def start_job(
         self,
         job: Callable[[Database], bool],
         on_done: Callable[[], None] | None = None,
@@ -182,13 +184,13 @@ class Writer:
         with self._wake:
             self._job, self._job_at_s = _Job(job, on_done, undo), 0.0
             self._wake.notify()
-        self._give()  # From now on, the thread owns the database.
+        self._submit()  # From now on, the thread owns the database.
 
     async def stop(self) -> None:
         """Write everything that is queued, then stop the thread."""
-        if self._folding is not None:
-            self._folding.cancel()
-        self._give()
+        if self._apply_handle is not None:
+            self._apply_handle.cancel()
+        self._submit()
         with self._wake:
             self._stopping = True
             self._wake.notify()
@@ -196,195 +198,215 @@ class Writer:
 
     # Code that runs on the event loop
 
-    def _is_mine(self) -> bool:
+    def _loop_owns_database(self) -> bool:
         """Return whether the thread is idle, so that the event loop may use the database."""
-        return not (self._given or self._job is not None or self._stopping)
+        return not (self._unreported or self._job is not None or self._stopping)
 
-    def _may_commit(self, ops: Sequence[PersistOp]) -> bool:
+    def _can_commit_inline(self, ops: Sequence[PersistOp]) -> bool:
         return (
-            self._is_mine()
-            and not self._slow_for
-            and self._own_bytes <= OWN_BYTES
+            self._loop_owns_database()
+            and not self._thread_commits_left
+            and self._inline_bytes <= MAX_INLINE_BYTES
             and all(isinstance(op, AppendLog | SaveState) for op in ops)
         )
 
-    def _give(self, *chores: Callable[[], None]) -> None:
+    def _submit(self, *tasks: Callable[[], None]) -> None:
         """Submit the pending inline operations and `tasks` to the thread."""
-        ops, self._own, self._own_bytes = self._own, [], 0
-        if self._failed or not (ops or chores):
+        ops, self._inline_ops, self._inline_bytes = self._inline_ops, [], 0
+        if self._failed or not (ops or tasks):
             return
-        self._given += 1
+        self._unreported += 1
         with self._wake:
             self._queue.extend(ops)
-            self._chores.extend(chores)
-            self._pieces += 1
+            self._tasks.extend(tasks)
+            self._submissions += 1
             self._wake.notify()
 
-    def _commit_own(self) -> None:
-        if not self._own or self._failed:
+    def _commit_inline(self) -> None:
+        if not self._inline_ops or self._failed:
             return  # The batch was submitted to the thread, or the disk has failed.
-        ops, self._own, self._own_bytes = self._own, [], 0
-        began_s = time.perf_counter()
+        ops, self._inline_ops, self._inline_bytes = self._inline_ops, [], 0
+        started_s = time.perf_counter()
         try:
-            if not self._fits(partial(self._write, ops)):
-                self._own = ops
-                self._give()
+            if not self._try_transaction(partial(self._write, ops)):
+                self._inline_ops = ops
+                self._submit()
                 return
         except Exception as e:  # noqa: BLE001 - any failure must stop the node
             self._fail(e)
             return
-        self.own_commits += 1
-        self._mean_s += (time.perf_counter() - began_s - self._mean_s) * _WEIGHT
-        if self._mean_s > self._patience_s:
-            self._slow_for, self._mean_s = THREAD_DOES, self._patience_s / 2
+        self.inline_commits += 1
+        self._mean_commit_s += (
+            time.perf_counter() - started_s - self._mean_commit_s
+        ) * _EWMA_WEIGHT
+        if self._mean_commit_s > self._slow_commit_s:
+            self._thread_commits_left, self._mean_commit_s = (
+                THREAD_COMMITS_AFTER_SLOW,
+                self._slow_commit_s / 2,
+            )
         self._on_durable(ops[-1].number, self._backlog.applied_seq)
-        self._check_room()
+        self._checkpoint_if_needed()
 
-    def _fold_own(self) -> None:
+    def _apply_inline(self) -> None:
         """Apply one batch of the backlog, and schedule the next one."""
-        self._folding = None
-        if self._own:
-            self._commit_own()  # Commits take priority, because clients wait for them.
+        self._apply_handle = None
+        if self._inline_ops:
+            self._commit_inline()  # Commits take priority, because clients wait for them.
         if self._failed or self._backlog.due_in_s() != 0:
-            self._fold_later()
+            self._schedule_apply()
             return
         try:
-            if not self._is_mine() or self._slow_for or not self._fits(self._fold_slice):
-                self._thread_folds = True
-                self._give(self._fold_slice)
+            if (
+                not self._loop_owns_database()
+                or self._thread_commits_left
+                or not self._try_transaction(self._apply_batch)
+            ):
+                self._thread_is_applying = True
+                self._submit(self._apply_batch)
                 return
         except Exception as e:  # noqa: BLE001 - any failure must stop the node
             self._fail(e)
             return
         self._on_durable(0, self._backlog.applied_seq)
-        self._check_room()
-        self._fold_later()
+        self._checkpoint_if_needed()
+        self._schedule_apply()
 
-    def _fold_later(self) -> None:
+    def _schedule_apply(self) -> None:
         """Schedule the next batch of the backlog for the time when it is due."""
-        if self._failed or self._thread_folds or self._stopping:
+        if self._failed or self._thread_is_applying or self._stopping:
             return
-        after_s = self._backlog.due_in_s()
-        if self._folding is not None:
-            if after_s or self._folding_soon:
+        delay_s = self._backlog.due_in_s()
+        if self._apply_handle is not None:
+            if delay_s or self._apply_is_immediate:
                 return
-            self._folding.cancel()
-        self._folding_soon = after_s == 0
-        if after_s is None:
-            self._folding = None
-        elif after_s:
-            self._folding = self._loop.call_later(after_s, self._fold_own)
+            self._apply_handle.cancel()
+        self._apply_is_immediate = delay_s == 0
+        if delay_s is None:
+            self._apply_handle = None
+        elif delay_s:
+            self._apply_handle = self._loop.call_later(delay_s, self._apply_inline)
         else:
-            self._folding = self._loop.call_soon(self._fold_own)
+            self._apply_handle = self._loop.call_soon(self._apply_inline)
 
-    def _check_room(self) -> None:
-        if self._wal_room < 0:
-            self._wal_room = CHECKPOINT_BYTES
-            self._give(self._database.checkpoint)
+    def _checkpoint_if_needed(self) -> None:
+        if self._wal_bytes_left < 0:
+            self._wal_bytes_left = CHECKPOINT_BYTES
+            self._submit(self._database.checkpoint)
 
     def _fail(self, error: Exception) -> None:
         if not self._failed:
             self._failed = True
             self._on_failed(f"cannot write to the database: {error}")
 
-    def _thread_did(self, pieces: int, number: int, applied_seq: int) -> None:
+    def _on_thread_progress(self, submissions: int, number: int, applied_seq: int) -> None:
         """Handle a report of completed submissions and of commits up to operation `number`."""
-        self._given -= pieces
+        self._unreported -= submissions
         self._on_durable(number, applied_seq)
         if number:
-            self._slow_for = max(0, self._slow_for - 1)
-            self._check_room()
-        if not self._given:
-            self._thread_folds = False
-            self._fold_later()
+            self._thread_commits_left = max(0, self._thread_commits_left - 1)
+            self._checkpoint_if_needed()
+        if not self._unreported:
+            self._thread_is_applying = False
+            self._schedule_apply()
 
     # Code that runs on the writer thread
 
     def _run(self) -> None:
         try:
-            while (work := self._take()) is not None:
-                ops, chores, pieces = work
+            while (work := self._wait_for_work()) is not None:
+                ops, tasks, submissions = work
                 for op in ops:
                     if isinstance(op, InstallSnapshot):
-                        self._insist(partial(self._set_aside, op.begin))
+                        self._retry_until_space(partial(self._quarantine, op.begin))
                 if ops:
-                    self._insist(partial(self._write, ops))
-                    done = 0 if chores else pieces  # Without tasks, one wake-up reports everything.
-                    self._tell(self._thread_did, done, ops[-1].number, self._backlog.applied_seq)
-                    pieces -= done
-                for chore in chores:
-                    self._insist(chore)
-                if pieces:
-                    self._tell(self._thread_did, pieces, 0, self._backlog.applied_seq)
+                    self._retry_until_space(partial(self._write, ops))
+                    reported = (
+                        0 if tasks else submissions
+                    )  # Without tasks, one wake-up reports everything.
+                    self._call_on_loop(
+                        self._on_thread_progress,
+                        reported,
+                        ops[-1].number,
+                        self._backlog.applied_seq,
+                    )
+                    submissions -= reported
+                for task in tasks:
+                    self._retry_until_space(task)
+                if submissions:
+                    self._call_on_loop(
+                        self._on_thread_progress, submissions, 0, self._backlog.applied_seq
+                    )
                 if self._job is not None and time.monotonic() >= self._job_at_s:
-                    self._insist(partial(self._step, self._job))
-            while not self._failed and (self._backlog or self._told != self._told_wished):
-                self._fold_slice()
+                    self._retry_until_space(partial(self._run_job_step, self._job))
+            while not self._failed and (
+                self._backlog or self._watermark != self._pending_watermark
+            ):
+                self._apply_batch()
         except Exception as e:  # noqa: BLE001 - any failure must stop the node
-            self._tell(self._fail, e)
+            self._call_on_loop(self._fail, e)
 
-    def _insist(self, work: Callable[[], None]) -> None:
+    def _retry_until_space(self, work: Callable[[], None]) -> None:
         """Run `work`, retrying while the disk is full. Raise `OSError` if the node stops first."""
-        while not self._fits(work):
+        while not self._try_transaction(work):
             if not self.is_full:
                 self.is_full = True
                 log.error("the disk is full: writes are paused until space is available")
             if self._stopping:
                 raise OSError("the disk is full")
-            time.sleep(RETRY_S)
+            time.sleep(DISK_FULL_RETRY_S)
         if self.is_full:
             self.is_full = False
             log.warning("disk space is available again: writes have resumed")
 
-    def _tell(self, call: Callable[..., None], *arguments: object) -> None:
+    def _call_on_loop(self, callback: Callable[..., None], *arguments: object) -> None:
         if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(call, *arguments)
+            self._loop.call_soon_threadsafe(callback, *arguments)
 
-    def _take(self) -> tuple[list[PersistOp], list[Callable[[], None]], int] | None:
+    def _wait_for_work(self) -> tuple[list[PersistOp], list[Callable[[], None]], int] | None:
         """Wait for submitted work, or return None to stop.
 
         The result is empty if only the background job is due.
         """
         with self._wake:
-            while not (self._pieces or self._stopping):
+            while not (self._submissions or self._stopping):
                 wait_s = None
                 if self._job is not None:
                     wait_s = self._job_at_s - time.monotonic()
                     if wait_s <= 0:
                         break
                 self._wake.wait(wait_s)
-            if self._stopping and not self._pieces:
+            if self._stopping and not self._submissions:
                 return None
-            work = self._queue, self._chores, self._pieces
-            self._queue, self._chores, self._pieces = [], [], 0
+            work = self._queue, self._tasks, self._submissions
+            self._queue, self._tasks, self._submissions = [], [], 0
             return work
 
-    def _step(self, job: _Job) -> None:
+    def _run_job_step(self, job: _Job) -> None:
         try:
             with self._database.transaction():
-                through = job.step(self._database)
+                is_finished = job.step(self._database)
         except (sqlite3.Error, OSError):
             job.undo()
             raise
-        done = None
+        on_done = None
         with self._wake:
             self._job_at_s = time.monotonic() + JOB_PAUSE_S
-            if through and self._job is job:
-                done, self._job = job.on_done, None
-        if done is not None:
-            done()
+            if is_finished and self._job is job:
+                on_done, self._job = job.on_done, None
+        if on_done is not None:
+            on_done()
 
     # Code that runs on whichever thread owns the database
 
-    def _fits(self, work: Callable[[], None]) -> bool:
+    def _try_transaction(self, work: Callable[[], None]) -> bool:
         """Run a transaction. Return False, with nothing changed, if the disk is full."""
-        before = self._log_first, self._log_count, self._log_bytes, self._told
+        saved = self._log_first, self._log_count, self._log_bytes, self._watermark
         try:
             work()
         except (sqlite3.Error, OSError) as e:
-            if not is_lack_of_room(e):
+            if not is_disk_full_error(e):
                 raise
-            self._log_first, self._log_count, self._log_bytes, self._told = before
+            self._log_first, self._log_count, self._log_bytes, self._watermark = saved
             return False
         return True
 
@@ -396,17 +418,17 @@ class Writer:
         self.commits += 1
         for op in ops:
             if isinstance(op, InstallSnapshot):
-                self._backlog.replaced(op.begin.position.seq)
+                self._backlog.reset(op.begin.position.seq)
                 with self._wake:
                     self._installs += 1
-                    self._told = self._told_wished = self._database.load_told()
+                    self._watermark = self._pending_watermark = self._database.load_watermark()
 
     def _persist(self, op: PersistOp) -> None:
-        self._wal_room -= 2 * PAGE_BYTES
+        self._wal_bytes_left -= 2 * PAGE_BYTES
         match op:
             case AppendLog(_, records):
                 size = self._database.append(records)
-                self._wal_room -= size
+                self._wal_bytes_left -= size
                 self._log_bytes += size
                 self._log_count += len(records)
                 self._log_first = self._log_first or records[0].seq
@@ -414,37 +436,37 @@ class Writer:
                 self._database.save_state(state)
             case StageRows(_, rows, first):
                 self._database.stage(rows, first=first)
-                self._wal_room -= sum(map(len, rows))
+                self._wal_bytes_left -= sum(map(len, rows))
             case InstallSnapshot(_, begin, state):
                 self._database.install(begin.position, state)
                 self._log_first, self._log_count, self._log_bytes = 0, 0, 0
-                self._wal_room = -1
+                self._wal_bytes_left = -1
 
-    def _mark(self) -> None:
-        with self._database.transaction(is_synced=False):
-            self._save_told()
-        self._marking = False
+    def _commit_watermark(self) -> None:
+        with self._database.transaction(fsync=False):
+            self._save_watermark()
+        self._saving_watermark = False
 
-    def _save_told(self) -> None:
-        told = self._told_wished
-        if told != self._told:
-            self._database.save_told(told)
-            self._told = told
+    def _save_watermark(self) -> None:
+        watermark = self._pending_watermark
+        if watermark != self._watermark:
+            self._database.save_watermark(watermark)
+            self._watermark = watermark
 
-    def _fold_slice(self) -> None:
+    def _apply_batch(self) -> None:
         """Apply one batch of the backlog. No fsync is needed, because the log has the records."""
-        with self._database.transaction(is_synced=False):
-            self._wal_room -= self._backlog.fold()
-            self._save_told()
-            self._trim()
-        self._backlog.folded()
+        with self._database.transaction(fsync=False):
+            self._wal_bytes_left -= self._backlog.apply_batch()
+            self._save_watermark()
+            self._trim_log()
+        self._backlog.confirm_batch()
 
-    def _trim(self) -> None:
+    def _trim_log(self) -> None:
         """Delete some old records if the log is too long. Keep unapplied and unaudited ones."""
-        if self._log_count <= LOG_RECORDS and self._log_bytes <= LOG_BYTES:
+        if self._log_count <= MAX_LOG_RECORDS and self._log_bytes <= MAX_LOG_BYTES:
             return
         below = min(
-            self._log_first + TRIM_RECORDS, self._backlog.applied_seq, self._told.record + 1
+            self._log_first + TRIM_RECORDS, self._backlog.applied_seq, self._watermark.record + 1
         )
         if below > self._log_first:
             count, size = self._database.trim_log(below)
@@ -452,15 +474,15 @@ class Writer:
             self._log_count -= count
             self._log_bytes -= size
 
-    def _set_aside(self, begin: SnapshotBegin) -> None:
+    def _quarantine(self, begin: SnapshotBegin) -> None:
         """Save a copy of a database that may have diverged, before a snapshot replaces it."""
         last = self._database.last()
         if not begin.set_aside or last.seq == 0:
             return
         path = self._quarantine_dir / f"quarantine-epoch{last.epoch}-seq{last.seq}.db"
         self._database.copy_to(path)
-        self._tell(self._on_quarantine, path)
+        self._call_on_loop(self._on_quarantine, path)
 
 
-def _size(op: PersistOp) -> int:
+def _payload_size(op: PersistOp) -> int:
     return sum(len(r.payload) for r in op.records) if isinstance(op, AppendLog) else 0

@@ -16,7 +16,7 @@ import pytest
 from secure_store.core.changes import KeySettings
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import open_keyring
-from secure_store.storage.view import View
+from secure_store.storage.view import StoreView
 from store_support.cluster import http_get, http_request, make_pair, run_command
 
 pytestmark = pytest.mark.cluster
@@ -80,7 +80,7 @@ def test_an_archived_audit_log_and_numbers_of_any_length_are_kept(tmp_path: Path
     folder = tmp_path / "data" / "nodeA"
     keyring = open_keyring(folder / "keyring.json", folder / "master.key", finish=False)
     with closing(Database(folder / "store.db", keyring)) as database:
-        found = View(database, None).current("numbers", 0)
+        found = StoreView(database, None).current("numbers", 0)
         assert found == (1, b"[12345678901234567.89,18446744073709551615,-0]")
 
 

@@ -34,7 +34,7 @@ def make_records(*changes, start=ORIGIN) -> tuple[Record, ...]:
 
 
 def make_database(path: Path) -> tuple[Database, Keyring]:
-    keyring = Keyring.open_or_make(path / "keyring.json", MASTER)
+    keyring = Keyring.open_or_create(path / "keyring.json", MASTER)
     database = Database(path / "store.db", keyring, writable=True)
     some = make_records(
         Genesis(b"t" * 32),
@@ -49,7 +49,7 @@ def make_database(path: Path) -> tuple[Database, Keyring]:
     )
     database.begin()
     database.append(some)
-    database.apply(some, TokenSet(), 0)
+    database.apply_records(some, TokenSet(), 0)
     database.save_state(DurableState(role=Role.PRIMARY, cluster_id="c", epoch=1))
     database.commit()
     return database, keyring

@@ -64,10 +64,10 @@ def test_a_refused_change_of_master_keys_leaves_every_file_as_it_was(
         folder.mkdir()
         master = folder / "master.key"
         make_master_key(folder / "master.key.old")
-        keyring = Keyring.open_or_make(folder / "keyring.json", make_master_key(master))
+        keyring = Keyring.open_or_create(folder / "keyring.json", make_master_key(master))
         if prepared:
             make_master_key(folder / "master.key.next")
-        sealed, before = keyring.seal(b"n", b"x"), everything(folder)
+        sealed, before = keyring.encrypt(b"n", b"x"), everything(folder)
         with failing_at(step, monkeypatch, code) as steps:
             try:
                 replace_master(keyring, master)
@@ -75,9 +75,13 @@ def test_a_refused_change_of_master_keys_leaves_every_file_as_it_was(
                 assert everything(folder) == before, f"step {step}"
         if steps[0] < step:
             break
-        assert open_keyring(folder / "keyring.json", master, finish=True).open(b"n", sealed) == b"x"
+        assert (
+            open_keyring(folder / "keyring.json", master, finish=True).decrypt(b"n", sealed) == b"x"
+        )
         assert keyring.rotate() in (2, 3), "the running node goes on"
-        assert open_keyring(folder / "keyring.json", master, finish=True).open(b"n", sealed) == b"x"
+        assert (
+            open_keyring(folder / "keyring.json", master, finish=True).decrypt(b"n", sealed) == b"x"
+        )
     else:
         pytest.fail("it never came to its end")
     assert step > 6
@@ -87,7 +91,7 @@ def test_a_mounted_master_key_is_not_replaced_and_nothing_beside_it_is_needed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master = tmp_path / "k"
-    keyring = Keyring.open_or_make(tmp_path / "keyring.json", make_master_key(master))
+    keyring = Keyring.open_or_create(tmp_path / "keyring.json", make_master_key(master))
     replace = Path.replace
 
     def mounted(self: Path, target: Path) -> Path:
@@ -107,12 +111,12 @@ def test_nodes_that_share_a_master_key_end_with_one_when_each_has_changed_it(
 ) -> None:
     master = tmp_path / "master.key"
     make_master_key(master)
-    rings = [Keyring.open_or_make(tmp_path / n, read_master_key(master)) for n in ("a", "b")]
+    rings = [Keyring.open_or_create(tmp_path / n, read_master_key(master)) for n in ("a", "b")]
     for keyring in rings:
         assert replace_master(keyring, master) == 2
     (tmp_path / "master.key.old").unlink()  # as the manual says
     for name in ("a", "b"):
-        assert open_keyring(tmp_path / name, master, finish=True).numbers == [1, 2]
+        assert open_keyring(tmp_path / name, master, finish=True).key_ids == [1, 2]
 
 
 def test_keys_that_are_missing_are_not_made_anew(tmp_path: Path) -> None:

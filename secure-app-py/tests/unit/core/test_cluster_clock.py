@@ -43,7 +43,7 @@ def test_a_clock_that_stays_ahead_is_believed_in_the_end_and_one_that_goes_back_
 def test_a_clock_that_is_wrong_at_a_write_and_at_the_next_start_is_not_believed(
     tmp_path: Path,
 ) -> None:
-    keyring = Keyring.open_or_make(tmp_path / "keyring.json", b"m" * 32)
+    keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
     wrong_ms = NOON_MS + HOUR_MS
     with closing(Database(tmp_path / "store.db", keyring, writable=True)) as database:
         time = ConservativeClock(database.agreed_ms(NOON_MS), 0)
@@ -52,7 +52,7 @@ def test_a_clock_that_is_wrong_at_a_write_and_at_the_next_start_is_not_believed(
         with database.transaction():
             database.append((record,))
             database.save_state(DurableState())
-            database.apply((record,), TokenSet(), time.update(wrong_ms, 1_000))
+            database.apply_records((record,), TokenSet(), time.update(wrong_ms, 1_000))
     with closing(Database(tmp_path / "store.db", keyring)) as database:
         again = ConservativeClock(database.agreed_ms(wrong_ms), 5)
     assert again.update(wrong_ms, 5) == NOON_MS + 1_000

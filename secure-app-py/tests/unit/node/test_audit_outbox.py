@@ -38,7 +38,7 @@ class World:
 
     def __init__(self, path: Path) -> None:
         self.path = path / "audit.log"
-        self.keyring = Keyring.open_or_make(path / "keyring.json", KEY)
+        self.keyring = Keyring.open_or_create(path / "keyring.json", KEY)
 
     def open(self) -> tuple[AuditLog, AuditOutbox]:
         audit = AuditLog("nodeA", "log", self.keyring, (self.path,), on_state=lambda _: None)
@@ -66,8 +66,8 @@ async def run(world: World, made: list[tuple[tuple, Record]]) -> AuditWatermark:
     audit, outbox = world.open()
     for changes, record in made:
         line = outbox.shown(changes, record.seq)
-        assert line == audit.noted_seq
-        if (filed := audit.written(line)) is not None:
+        assert line == audit.last_seq
+        if (filed := audit.wait_written(line)) is not None:
             await filed
     audit.stop()
     return outbox.settled()
@@ -78,7 +78,7 @@ async def test_a_line_is_in_the_file_before_it_counts_as_written(world: World) -
     audit, outbox = world.open()
     for changes, record in made:
         line = outbox.shown(changes, record.seq)
-        if (filed := audit.written(line)) is not None:
+        if (filed := audit.wait_written(line)) is not None:
             await filed
         assert world.records()[-1] == record.seq
     audit.stop()
@@ -150,7 +150,7 @@ async def test_only_what_is_durable_may_be_saved_as_told(world: World) -> None:
     audit, outbox = world.open()
     outbox.shown(*_of(made[0]))
     assert outbox.settled() == AuditWatermark()
-    durable = audit.note(
+    durable = audit.append(
         "x", addr="", outcome="denied", request_id="", status=403, who="", urgent=True
     )
     assert durable is not None
@@ -164,8 +164,8 @@ async def test_a_start_looks_at_few_lines_however_much_was_read(world: World) ->
     changes, record = history(1)[0]
     outbox.shown(changes, record.seq)
     for _ in range(MARK_LINES + 10):
-        audit.note_read("get", "127.0.0.1", "r", "me", "k")
-    durable = audit.note(
+        audit.append_read("get", "127.0.0.1", "r", "me", "k")
+    durable = audit.append(
         "x", addr="", outcome="denied", request_id="", status=403, who="", urgent=True
     )
     assert durable is not None
@@ -195,6 +195,6 @@ async def test_lines_that_wait_for_their_records_decision_are_found_by_the_next_
     assert saved.record == 4
     audit, outbox = world.open()
     assert outbox.recover(saved, [record for _, record in made], 6) == 0
-    assert outbox.settled() == AuditWatermark(6, audit.noted_seq)
+    assert outbox.settled() == AuditWatermark(6, audit.last_seq)
     audit.stop()
     assert world.records() == [1, 2, 3, 4, 5, 6]

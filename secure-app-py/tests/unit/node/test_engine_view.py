@@ -11,11 +11,11 @@ from secure_store.core.changes import CacheResponse, PutToken, PutValue
 from secure_store.core.plan import SetOp, Write
 from secure_store.node.engine import Engine
 from secure_store.storage.database import Database
-from secure_store.storage.view import View
+from secure_store.storage.view import StoreView
 from store_support.database import make_database, make_records
 
 
-def engine_of(state: Any, view: View, database: Database) -> Engine:
+def engine_of(state: Any, view: StoreView, database: Database) -> Engine:
     engine = Engine(state, Mock(on_shown=lambda *_: 0), view, lambda: database)
     engine.writer = Mock()
     return engine
@@ -23,7 +23,7 @@ def engine_of(state: Any, view: View, database: Database) -> Engine:
 
 async def test_a_write_that_cannot_be_encoded_fails_alone(tmp_path: Path) -> None:
     database, _ = make_database(tmp_path)
-    view = View(database, None)
+    view = StoreView(database, None)
     engine = engine_of(Mock(last=database.last()), view, database)
     ops = (SetOp("bad", b"1", ttl_ms=1 << 70), SetOp("good", b"1"))
     engine.waiting = Mock(asked=lambda request: Write((ops[request],), lambda _: b""))
@@ -41,7 +41,7 @@ async def test_records_that_are_decided_as_they_come_are_planned_on_all_the_same
     step that appends it, while older records of the same keys are not in the tables yet."""
     database, keyring = make_database(tmp_path)  # key "a" is there, applied
     before = database.last()
-    view = View(Database(tmp_path / "store.db", keyring), None)
+    view = StoreView(Database(tmp_path / "store.db", keyring), None)
     engine = engine_of(None, view, database)  # (keeping and showing look at the view alone)
     engine._viewed_seq = before.seq
     own = make_records(PutValue("tail", 1, b"1", 1, 0), start=before)

@@ -19,7 +19,7 @@ from secure_store.core.records import ORIGIN, Position, Record, next_record
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
-from secure_store.storage.view import View
+from secure_store.storage.view import StoreView
 from testkit.sim import seeds
 
 KEYS = ("a", "a/b", "c", "d")
@@ -35,7 +35,7 @@ class Node:
 
     def open(self) -> None:
         self.database = Database(self.path, self.keyring, writable=True)
-        self.view = View(Database(self.path, self.keyring), None)
+        self.view = StoreView(Database(self.path, self.keyring), None)
         for record in self.database.read_log(self.database.applied().seq, 1 << 30, 1 << 30) or ():
             self.see(record)
 
@@ -47,14 +47,14 @@ class Node:
     def see(self, record: Record) -> None:
         changes = decode_changes(record.payload)
         self.view.append(changes, record.seq)
-        self.view.show(changes, record.seq)
+        self.view.make_visible(changes, record.seq)
         self.waiting.append(record)
 
     def fold(self) -> None:
         if self.waiting:
             with self.database.transaction():
-                self.database.apply(tuple(self.waiting), TokenSet(), 0)
-            self.view.applied(self.waiting[-1].seq)
+                self.database.apply_records(tuple(self.waiting), TokenSet(), 0)
+            self.view.on_applied(self.waiting[-1].seq)
             self.waiting.clear()
 
     def crash(self) -> None:
@@ -155,7 +155,7 @@ class Run:
 
 
 def test_what_is_over_is_destroyed_on_both_nodes_and_nothing_else(tmp_path: Path) -> None:
-    keyring = Keyring.open_or_make(tmp_path / "keyring.json", b"m" * 32)
+    keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
     destroyed = 0
     for seed in seeds(6):
         run = Run(seed, tmp_path, keyring)
@@ -170,7 +170,7 @@ def test_what_is_over_is_destroyed_on_both_nodes_and_nothing_else(tmp_path: Path
 
 
 def test_what_a_replica_gets_by_snapshot_it_can_destroy_as_a_primary(tmp_path: Path) -> None:
-    keyring = Keyring.open_or_make(tmp_path / "keyring.json", b"m" * 32)
+    keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
     run = Run(1, tmp_path, keyring)
     assert run.write(plan.SetOp("k", b"1", None, 50))
     for node in run.nodes:
@@ -187,7 +187,7 @@ def test_what_a_replica_gets_by_snapshot_it_can_destroy_as_a_primary(tmp_path: P
 
 
 def test_an_index_row_that_was_taken_away_is_found(tmp_path: Path) -> None:
-    keyring = Keyring.open_or_make(tmp_path / "keyring.json", b"m" * 32)
+    keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
     run = Run(2, tmp_path, keyring)
     assert run.write(plan.SetOp("k", b"1", None, 50))
     node = run.nodes[0]
@@ -198,7 +198,7 @@ def test_an_index_row_that_was_taken_away_is_found(tmp_path: Path) -> None:
 
 
 def test_a_version_that_is_another_one_by_now_is_left_alone(tmp_path: Path) -> None:
-    keyring = Keyring.open_or_make(tmp_path / "keyring.json", b"m" * 32)
+    keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
     run = Run(3, tmp_path, keyring)
     assert run.write(plan.SetOp("k", b"1", None, 50))
     run.nodes[0].fold()

@@ -18,16 +18,16 @@ import pytest
 from secure_store.config import ConfigError
 from secure_store.core.audit import FIRST_MAC, AuditEntry, LineEncoder, VerifyCode, verify
 from secure_store.storage import audit_files
-from secure_store.storage.anchors import AnchorError, Anchors, read_anchors
-from secure_store.storage.audit_archive import archive, read_begin
+from secure_store.storage.anchors import AnchorError, AnchorFile, read_anchors
+from secure_store.storage.audit_archive import archive, read_start_marker
 from secure_store.storage.audit_files import Sink, raw_lines, read_entries, segments
-from secure_store.storage.audit_log import AuditLog, AuditUnavailable
+from secure_store.storage.audit_log import AuditLog, AuditUnavailableError
 from secure_store.storage.keyring import Keyring
 
 
 @pytest.fixture
 def keyring(tmp_path: Path) -> Keyring:
-    return Keyring.open_or_make(tmp_path / "keyring.json", b"m" * 32)
+    return Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
 
 
 files_can_vanish = pytest.mark.skipif(
@@ -42,7 +42,7 @@ def opened(keyring: Keyring, *paths: Path) -> AuditLog:
 
 
 def note(log: AuditLog, name: str, *, urgent: bool = True) -> asyncio.Future[None] | None:
-    return log.note(
+    return log.append(
         name,
         addr="127.0.0.1",
         outcome="allowed",
@@ -84,7 +84,7 @@ async def test_a_restart_continues_the_chain_and_sets_a_torn_line_aside(keyring,
         f.write(b'{"action":"half')
     assert verdict(keyring, path) is VerifyCode.TORN
     again = opened(keyring, path)
-    assert (again.torn, again.seq) == (15, 1)
+    assert (again.torn_bytes, again.seq) == (15, 1)
     await note(again, "two")
     again.stop()
     assert verdict(keyring, path) is VerifyCode.OK
@@ -122,12 +122,12 @@ async def test_without_a_writable_sink_requests_are_refused_and_nothing_is_lost(
         return append(self, data)
 
     monkeypatch.setattr(Sink, "append", failing)
-    with pytest.raises(AuditUnavailable):
+    with pytest.raises(AuditUnavailableError):
         await note(log, "during")
-    assert log.unavailable() == "no space left"
+    assert log.unavailable_reason() == "no space left"
     broken = False
     async with asyncio.timeout(10):
-        while log.unavailable() is not None:  # noqa: ASYNC110 - there is nothing to await
+        while log.unavailable_reason() is not None:  # noqa: ASYNC110 - there is nothing to await
             await asyncio.sleep(0.01)
     await note(log, "after")
     log.stop()
@@ -162,8 +162,8 @@ async def test_signed_heads_kept_elsewhere_expose_a_cut(keyring, tmp_path) -> No
     log = opened(keyring, path)
     await asyncio.gather(*(note(log, "x") for _ in range(5)))
     public = keyring.signer.public_key().public_bytes_raw()
-    anchors = Anchors(tmp_path / "elsewhere", "nodeA", public)
-    anchors.keep(log.signed_checkpoint())
+    anchors = AnchorFile(tmp_path / "elsewhere", "nodeA", public)
+    anchors.store(log.signed_checkpoint())
     log.stop()
     _, heads = read_anchors(anchors.path)
     assert verdict(keyring, path, *heads) is VerifyCode.OK
@@ -171,7 +171,7 @@ async def test_signed_heads_kept_elsewhere_expose_a_cut(keyring, tmp_path) -> No
     path.write_bytes(b"".join(lines[:3]))
     assert verdict(keyring, path, *heads) is VerifyCode.CUT
     with pytest.raises(AnchorError):
-        Anchors(tmp_path / "elsewhere", "nodeA", b"x" * 32)
+        AnchorFile(tmp_path / "elsewhere", "nodeA", b"x" * 32)
     raw = anchors.path.read_bytes()
     anchors.path.write_bytes(raw.replace(b'"seq":5', b'"seq":4'))
     with pytest.raises(AnchorError):
@@ -198,7 +198,7 @@ async def test_a_sink_that_hangs_does_not_hold_up_one_that_works(keyring, tmp_pa
     log.start()
     for i in range(20):
         await note(log, f"a{i}")
-        assert log.unavailable() is None
+        assert log.unavailable_reason() is None
     assert log.seq == 20
     stuck.free.set()
     log.stop()
@@ -213,17 +213,17 @@ async def test_if_every_sink_hangs_requests_are_refused_within_a_second(keyring,
     stuck = log._workers[0].sink = Hanging(path)
     log.start()
     began = time.monotonic()
-    with pytest.raises(AuditUnavailable):
+    with pytest.raises(AuditUnavailableError):
         await note(log, "denied")
     assert time.monotonic() - began < 5  # 0.7 s and what a busy machine adds
-    assert log.unavailable() == "the audit disk hangs"
-    before = log.noted_seq
+    assert log.unavailable_reason() == "the audit disk hangs"
+    before = log.last_seq
     for _ in range(1_000):
-        log.refuse()
-    assert log.noted_seq == before, "nothing grows while the disk is away"
+        log.count_rejection()
+    assert log.last_seq == before, "nothing grows while the disk is away"
     stuck.free.set()
     async with asyncio.timeout(20):
-        while log.seq != log.noted_seq or log.unavailable():  # noqa: ASYNC110 - nothing to await
+        while log.seq != log.last_seq or log.unavailable_reason():  # noqa: ASYNC110 - nothing to await
             await asyncio.sleep(0.01)
     log.stop()
     assert states == ["the audit disk hangs", None]
@@ -247,7 +247,7 @@ async def test_what_a_failed_fsync_left_in_doubt_is_written_anew(keyring, tmp_pa
     log.start()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(audit_files, "sync", fsync)
-        with pytest.raises(AuditUnavailable):
+        with pytest.raises(AuditUnavailableError):
             await note(log, "one")
         async with asyncio.timeout(20):
             while log.seq != 1:  # noqa: ASYNC110 - nothing to await
@@ -259,22 +259,24 @@ async def test_what_a_failed_fsync_left_in_doubt_is_written_anew(keyring, tmp_pa
 
 
 def record_line(log: AuditLog, number: int) -> int:
-    log.note("set", addr="", outcome="allowed", request_id="r", status=200, who="me", record=number)
-    return log.noted_seq
+    log.append(
+        "set", addr="", outcome="allowed", request_id="r", status=200, who="me", record=number
+    )
+    return log.last_seq
 
 
 async def test_lines_of_writes_are_in_the_file_before_anybody_is_told(keyring, tmp_path) -> None:
     path = tmp_path / "a.log"
     log = opened(keyring, path)
     for round_number in range(5):
-        log.note_read("get", "127.0.0.1", "r", "me", "k")
+        log.append_read("get", "127.0.0.1", "r", "me", "k")
         lines = [record_line(log, round_number * 3 + n) for n in range(3)]
-        log.write_out()
-        assert all(log.written(line) is None for line in lines), "nobody has to wait"
+        log.flush()
+        assert all(log.wait_written(line) is None for line in lines), "nobody has to wait"
         assert len(list(raw_lines(path))) == lines[-1], "reads that came before stand before"
         await asyncio.sleep(0.03)
     async with asyncio.timeout(20):
-        while log.seq != log.noted_seq:  # noqa: ASYNC110 - nothing to await
+        while log.seq != log.last_seq:  # noqa: ASYNC110 - nothing to await
             await asyncio.sleep(0.01)
     assert log.fsyncs < 5, "they are synced together"
     log.stop()
@@ -290,17 +292,17 @@ async def test_while_a_file_is_not_ready_its_thread_writes_and_the_order_holds(
     sink._segment_bytes = 4_000  # it rotates, which is the thread's
     waited = 0
     for number in range(1, 200):
-        log.note_read("get", "127.0.0.1", "r", "me", "k")
+        log.append_read("get", "127.0.0.1", "r", "me", "k")
         line = record_line(log, number)
         if number % 10 == 0:
             with sink.mutex:  # the thread is in the middle of a write
-                log.write_out()
-                assert log.written(line) is not None
+                log.flush()
+                assert log.wait_written(line) is not None
         else:
-            log.write_out()
+            log.flush()
         if number % 25 == 0:
             await note(log, "denied")
-        if (written := log.written(line)) is not None:
+        if (written := log.wait_written(line)) is not None:
             waited += 1
             async with asyncio.timeout(20):
                 await written
@@ -308,7 +310,7 @@ async def test_while_a_file_is_not_ready_its_thread_writes_and_the_order_holds(
     log.stop()
     assert len(segments(path)) > 3
     assert verdict(keyring, path) is VerifyCode.OK
-    assert len(list(raw_lines(path))) == log.noted_seq
+    assert len(list(raw_lines(path))) == log.last_seq
 
 
 async def test_a_line_appended_during_an_fsync_is_not_taken_for_durable(keyring, tmp_path) -> None:
@@ -329,8 +331,8 @@ async def test_a_line_appended_during_an_fsync_is_not_taken_for_durable(keyring,
         first = note(log, "one")
         await asyncio.to_thread(inside.wait, 20)
         line = record_line(log, 1)
-        log.write_out()
-        assert log.written(line) is None, "a fsync that hangs does not hold up a write"
+        log.flush()
+        assert log.wait_written(line) is None, "a fsync that hangs does not hold up a write"
         free.set()
         await first
     log.stop()
@@ -358,7 +360,7 @@ def test_what_is_appended_during_an_fsync_is_written_anew_if_the_next_one_fails(
         assert sink.backlog_bytes == 4, "nobody knows whether it was in time"
         patch.setattr(audit_files, "sync", failing)
         assert not sink.sync()
-    assert not sink.takes_now(1)
+    assert not sink.can_append_directly(1)
     assert sink.append(b"three\n")
     assert sink.sync()
     assert sink.path.read_bytes() == b"one\ntwo\nthree\n"
@@ -426,15 +428,15 @@ async def test_a_denial_is_in_a_file_though_somebody_took_the_log_away(
     await note(log, "denied")
     assert b'"denied"' in path.read_bytes()
     assert b"\0" not in path.read_bytes()
-    assert log.unavailable() is None
+    assert log.unavailable_reason() is None
     await asyncio.sleep(0)
     assert len(lost) == 1
     assert stat.S_IMODE(path.stat().st_mode) == 0o640
     log.stop()
     key, away = keyring.audit_mac_key, tmp_path / "away"
     assert verdict(keyring, path) in (VerifyCode.DELETE, VerifyCode.EDIT)
-    assert archive(path, away, key, up_to_seq=2, why="accepted") is not None
-    assert verify(raw_lines(path), key, (), read_begin(path)).code is VerifyCode.OK
+    assert archive(path, away, key, up_to_seq=2, reason="accepted") is not None
+    assert verify(raw_lines(path), key, (), read_start_marker(path)).code is VerifyCode.OK
 
 
 async def test_a_full_disk_and_an_emptied_file_leave_no_gap_of_nuls(keyring, tmp_path) -> None:
@@ -450,11 +452,11 @@ async def test_a_full_disk_and_an_emptied_file_leave_no_gap_of_nuls(keyring, tmp
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "write", full)
-        with pytest.raises(AuditUnavailable):
+        with pytest.raises(AuditUnavailableError):
             await note(log, "two")
         os.truncate(path, 0)  # somebody makes room
     async with asyncio.timeout(20):
-        while log.unavailable():  # noqa: ASYNC110 - nothing to await
+        while log.unavailable_reason():  # noqa: ASYNC110 - nothing to await
             await asyncio.sleep(0.01)
     log.stop()
     assert b"\0" not in path.read_bytes()
@@ -490,11 +492,13 @@ async def test_older_segments_are_moved_away_and_both_parts_are_whole(keyring, t
             await note(log, f"a{i}")
 
     def moved(up_to_seq: int = 1000) -> int:
-        done = archive(path, away, key, up_to_seq=up_to_seq, why="archived")
+        done = archive(path, away, key, up_to_seq=up_to_seq, reason="archived")
         return 0 if done is None else done[0] - 1
 
     def both() -> tuple[VerifyCode, VerifyCode]:
-        parts = [verify(raw_lines(p), key, (), read_begin(p)) for p in (path, away / "audit.log")]
+        parts = [
+            verify(raw_lines(p), key, (), read_start_marker(p)) for p in (path, away / "audit.log")
+        ]
         assert parts[0].entries == log.seq
         return parts[0].code, parts[1].code
 
@@ -513,10 +517,10 @@ async def test_older_segments_are_moved_away_and_both_parts_are_whole(keyring, t
     again = opened(keyring, path, tmp_path / "copy.log")
     await note(again, "goes on")
     again.stop()
-    assert verify(raw_lines(path), key, (), read_begin(path)).code is VerifyCode.OK
+    assert verify(raw_lines(path), key, (), read_start_marker(path)).code is VerifyCode.OK
     assert verdict(keyring, path) is VerifyCode.DELETE
     _, *lines = raw_lines(path)  # somebody deletes an entry, and says that it was moved away
-    begin = read_begin(path)
+    begin = read_start_marker(path)
     assert begin is not None
     digest = hashlib.sha256(lines[0]).hexdigest()
     forged = msgspec.structs.replace(begin, seq=begin.seq + 1, line_sha256=digest)

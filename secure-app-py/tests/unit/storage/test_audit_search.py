@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from secure_store.core.audit import FIRST_MAC, AuditEntry, LineEncoder
-from secure_store.storage.audit_files import search_entries, segment_name
+from secure_store.storage.audit_files import search_entries, segment_path
 
 LINES = 50
 
@@ -31,7 +31,7 @@ def log(tmp_path: Path) -> Path:
             who=who,
         )
         line, mac = chainer.encode(mac, entry)
-        with (segment_name(path, 1) if seq <= 20 else path).open("ab") as f:
+        with (segment_path(path, 1) if seq <= 20 else path).open("ab") as f:
             f.write(line)
     return path
 

@@ -45,7 +45,7 @@ def test_a_backup_of_a_store_in_use_holds_everything_and_nothing_in_the_clear(tm
     assert b"a secret value" not in raw
     assert b"in the log only" not in raw
     assert sorted(p.name for p in tmp_path.iterdir()) == ["a", "backup"]
-    keyring = Keyring.open_or_make(tmp_path / "a" / "keyring.json", MASTER)
+    keyring = Keyring.open_or_create(tmp_path / "a" / "keyring.json", MASTER)
     with pytest.raises(BackupError, match="overwritten"):
         create(tmp_path / "a", keyring, path, node="a", made_at="now")
 
@@ -53,8 +53,8 @@ def test_a_backup_of_a_store_in_use_holds_everything_and_nothing_in_the_clear(tm
 def test_a_restored_store_is_the_same_data_as_a_new_incarnation(tmp_path: Path) -> None:
     data, path, _ = made(tmp_path)
     put_back(path, tmp_path / "b")
-    was = Keyring.open_or_make(data / "keyring.json", MASTER)
-    keyring = Keyring.open_or_make(tmp_path / "b" / "keyring.json", MASTER)
+    was = Keyring.open_or_create(data / "keyring.json", MASTER)
+    keyring = Keyring.open_or_create(tmp_path / "b" / "keyring.json", MASTER)
     assert keyring.audit_mac_key != was.audit_mac_key, "it must not sign as the node it copies"
     database = Database(tmp_path / "b" / "store.db", keyring)
     state = database.load_state()
@@ -68,7 +68,7 @@ def test_a_restored_store_is_the_same_data_as_a_new_incarnation(tmp_path: Path) 
     assert database.token_key() == b"t" * 32
     assert list(database.inspect()) == []
     put_back(path, tmp_path / "c", keep_tokens=False)
-    keyring = Keyring.open_or_make(tmp_path / "c" / "keyring.json", MASTER)
+    keyring = Keyring.open_or_create(tmp_path / "c" / "keyring.json", MASTER)
     database = Database(tmp_path / "c" / "store.db", keyring)
     assert database.load_tokens().by_accessor == {}
     assert list(database.inspect()) == []
@@ -115,7 +115,7 @@ def test_a_restore_overwrites_nothing_and_a_damaged_store_is_not_backed_up(tmp_p
     put_back(path, tmp_path / "empty")
     raw = sqlite3.connect(data / "store.db", isolation_level=None)
     raw.execute("DELETE FROM vals WHERE version = 2")
-    keyring = Keyring.open_or_make(data / "keyring.json", MASTER)
+    keyring = Keyring.open_or_create(data / "keyring.json", MASTER)
     with pytest.raises(BackupError, match="damaged"):
         create(data, keyring, tmp_path / "second", node="a", made_at="now")
     assert not (tmp_path / "second").exists()
@@ -123,7 +123,7 @@ def test_a_restore_overwrites_nothing_and_a_damaged_store_is_not_backed_up(tmp_p
 
 def test_a_full_disk_is_the_one_that_the_backup_goes_to(tmp_path: Path, monkeypatch) -> None:
     data, _, _ = made(tmp_path)
-    keyring = Keyring.open_or_make(data / "keyring.json", MASTER)
+    keyring = Keyring.open_or_create(data / "keyring.json", MASTER)
     (tmp_path / "full").mkdir()
     by_sqlite = sqlite3.OperationalError("database or disk is full")
     by_sqlite.sqlite_errorname = "SQLITE_FULL"

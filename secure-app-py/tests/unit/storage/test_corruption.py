@@ -22,7 +22,7 @@ from secure_store.core.audit import (
     verify,
 )
 from secure_store.core.kv import CorruptDataError
-from secure_store.storage.anchors import AnchorError, Anchors, read_anchors
+from secure_store.storage.anchors import AnchorError, AnchorFile, read_anchors
 from secure_store.storage.audit_files import raw_lines
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
@@ -102,11 +102,11 @@ def test_every_cut_of_the_audit_files_is_found_up_to_the_last_anchor() -> None:
 
 
 def test_every_flipped_byte_of_the_anchors_is_refused_or_takes_nothing_away(tmp_path) -> None:
-    keyring = Keyring.open_or_make(tmp_path / "keyring.json", b"m" * 32)
-    anchors = Anchors(tmp_path, "n", keyring.signer.public_key().public_bytes_raw())
+    keyring = Keyring.open_or_create(tmp_path / "keyring.json", b"m" * 32)
+    anchors = AnchorFile(tmp_path, "n", keyring.signer.public_key().public_bytes_raw())
     for head in chain(3)[1]:
         signature = keyring.signer.sign(head.signed_text()).hex()
-        anchors.keep(Checkpoint(head.log_id, head.mac, head.node, head.seq, signature))
+        anchors.store(Checkpoint(head.log_id, head.mac, head.node, head.seq, signature))
     raw = anchors.path.read_bytes()
     _, known = read_anchors(anchors.path)
     for at in range(0, len(raw) - 1, 3):  # (the last line end: a torn line, passed over)

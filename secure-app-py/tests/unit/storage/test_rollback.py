@@ -15,7 +15,7 @@ from secure_store.node.audit_outbox import AuditOutbox
 from secure_store.storage.audit_log import AuditLog
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
-from secure_store.storage.rollback import told_beyond
+from secure_store.storage.rollback import detect_rollback
 
 
 class Node:
@@ -23,7 +23,7 @@ class Node:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.keyring = Keyring.open_or_make(folder / "keyring.json", b"m" * 32)
+        self.keyring = Keyring.open_or_create(folder / "keyring.json", b"m" * 32)
         self.path, self.log = folder / "store.db", folder / "audit.log"
         self.last: Position = ORIGIN
         self.epoch = 1
@@ -34,7 +34,7 @@ class Node:
         audit = AuditLog("nodeA", "log", self.keyring, (self.log,), on_state=lambda _: None)
         audit.start()
         outbox = AuditOutbox("nodeA", audit)
-        outbox.recover(database.load_told(), (), self.last.seq)
+        outbox.recover(database.load_watermark(), (), self.last.seq)
         for _ in range(count):
             number = self.last.seq + 1
             changes = (
@@ -49,7 +49,7 @@ class Node:
         audit.stop()
         if told:
             with database.transaction():
-                database.save_told(AuditWatermark(self.last.seq, audit.noted_seq))
+                database.save_watermark(AuditWatermark(self.last.seq, audit.last_seq))
         database.close()
 
     def copy(self) -> Path:
@@ -68,7 +68,7 @@ class Node:
     def verdict(self) -> str:
         database = Database(self.path, self.keyring)
         try:
-            return told_beyond(database, (self.log,), self.keyring.audit_mac_key)
+            return detect_rollback(database, (self.log,), self.keyring.audit_mac_key)
         finally:
             database.close()
 

@@ -20,7 +20,7 @@ from secure_store.storage.keyring import (
     read_master_key,
     replace_master,
 )
-from secure_store.storage.reencryption import Reseal
+from secure_store.storage.reencryption import ReencryptionJob
 from secure_store.vendor.nodekit.system import files
 from store_support.database import MASTER, make_database, make_records, read_contents
 
@@ -36,13 +36,13 @@ def keys_in_use(database: Database) -> set[int]:
     return found
 
 
-def through(job: Reseal, database: Database) -> int:
+def through(job: ReencryptionJob, database: Database) -> int:
     """Run a pass to its end; gives the number of slices."""
     slices = 0
     done = False
     while not done:
         database.begin()
-        done = job.slice(database)
+        done = job.run_batch(database)
         database.commit()
         database.check_rows()
         slices += 1
@@ -52,25 +52,25 @@ def through(job: Reseal, database: Database) -> int:
 def test_after_a_pass_no_row_is_under_an_old_key_and_everything_reads_as_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reencryption, "SLICE_BYTES", 300)  # many slices
+    monkeypatch.setattr(reencryption, "BATCH_BYTES", 300)  # many slices
     database, keyring = make_database(tmp_path)
     more = make_records(
         CacheResponse(b"s" * 32, b"r" * 32, 200, b"{}", 1, 50), start=database.last()
     )
     database.begin()
     database.append(more)
-    database.apply(more, database.load_tokens(), 0)
+    database.apply_records(more, database.load_tokens(), 0)
     database.commit()
     before = read_contents(database)
     keyring.rotate()
-    job = Reseal(keyring.active_key)
+    job = ReencryptionJob(keyring.active_key)
     assert through(job, database) > len(TABLES)
     assert keys_in_use(database) == {2}
-    assert job.resealed > 10
+    assert job.reencrypted_rows > 10
     keyring.retire(job.target)
     database.close()
-    again = Keyring.open_or_make(tmp_path / "keyring.json", MASTER)
-    assert again.numbers == [2]
+    again = Keyring.open_or_create(tmp_path / "keyring.json", MASTER)
+    assert again.key_ids == [2]
     fresh = Database(tmp_path / "store.db", again)
     assert read_contents(fresh) == before
     assert list(fresh.inspect()) == []
@@ -79,28 +79,28 @@ def test_after_a_pass_no_row_is_under_an_old_key_and_everything_reads_as_before(
 def test_what_is_written_during_a_pass_and_a_second_rotation_are_not_missed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reencryption, "SLICE_BYTES", 1)
+    monkeypatch.setattr(reencryption, "BATCH_BYTES", 1)
     database, keyring = make_database(tmp_path)
     keyring.rotate()
-    job = Reseal(keyring.active_key)
+    job = ReencryptionJob(keyring.active_key)
     done = False
     version = 2
     while not done:
         database.begin()
-        done = job.slice(database)
+        done = job.run_batch(database)
         version += 1
         more = make_records(PutValue("a", version, b"1", 8, 0), start=database.last())
         database.append(more)
-        database.apply(more, database.load_tokens(), 0)
+        database.apply_records(more, database.load_tokens(), 0)
         if version == 10:
             keyring.rotate()
         database.commit()
         if version > 12:
-            monkeypatch.setattr(reencryption, "SLICE_BYTES", 1 << 20)
+            monkeypatch.setattr(reencryption, "BATCH_BYTES", 1 << 20)
     assert min(keys_in_use(database)) >= job.target == 2
     keyring.retire(job.target)
-    assert keyring.numbers == [2, 3]
-    through(Reseal(3), database)
+    assert keyring.key_ids == [2, 3]
+    through(ReencryptionJob(3), database)
     assert keys_in_use(database) == {3}
 
 
@@ -130,8 +130,8 @@ def test_a_change_of_master_keys_survives_a_crash_at_every_step(
         folder.mkdir()
         master = folder / "master.key"
         first = make_master_key(master)
-        keyring = Keyring.open_or_make(folder / "keyring.json", first)
-        sealed = keyring.seal(b"n", b"old")
+        keyring = Keyring.open_or_create(folder / "keyring.json", first)
+        sealed = keyring.encrypt(b"n", b"old")
         steps = 0
         with monkeypatch.context() as m:
             m.setattr(Path, "replace", counted(Path.replace))
@@ -147,10 +147,10 @@ def test_a_change_of_master_keys_survives_a_crash_at_every_step(
             except Crash:
                 ended = False
         looked = open_keyring(folder / "keyring.json", master, finish=False)
-        assert looked.open(b"n", sealed) == b"old"
+        assert looked.decrypt(b"n", sealed) == b"old"
         again = open_keyring(folder / "keyring.json", master, finish=True)
-        assert again.open(b"n", sealed) == b"old"
-        Keyring.open_or_make(folder / "keyring.json", read_master_key(master))
+        assert again.decrypt(b"n", sealed) == b"old"
+        Keyring.open_or_create(folder / "keyring.json", read_master_key(master))
         if ended:
             assert read_master_key(master) != first
             assert read_master_key(folder / "master.key.old") == first
@@ -167,11 +167,11 @@ def test_a_node_that_shares_the_file_follows_at_its_next_start(
     tmp_path: Path, changes: int
 ) -> None:
     master = tmp_path / "master[1].key"
-    one = Keyring.open_or_make(tmp_path / "one.json", make_master_key(master))
-    other = Keyring.open_or_make(tmp_path / "two.json", read_master_key(master))
-    sealed = other.seal(b"n", b"x")
+    one = Keyring.open_or_create(tmp_path / "one.json", make_master_key(master))
+    other = Keyring.open_or_create(tmp_path / "two.json", read_master_key(master))
+    sealed = other.encrypt(b"n", b"x")
     for _ in range(changes):
         replace_master(one, master)
-    assert open_keyring(tmp_path / "two.json", master, finish=True).open(b"n", sealed) == b"x"
-    again = Keyring.open_or_make(tmp_path / "two.json", read_master_key(master))
-    assert again.open(b"n", sealed) == b"x"
+    assert open_keyring(tmp_path / "two.json", master, finish=True).decrypt(b"n", sealed) == b"x"
+    again = Keyring.open_or_create(tmp_path / "two.json", read_master_key(master))
+    assert again.decrypt(b"n", sealed) == b"x"

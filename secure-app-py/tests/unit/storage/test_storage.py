@@ -22,18 +22,20 @@ from secure_store.core.messages import Role
 from secure_store.core.tokens import TokenSet
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring, make_master_key, read_master_key
-from secure_store.storage.view import View
+from secure_store.storage.view import StoreView
 from secure_store.vendor.nodekit.system.files import is_private
 from store_support.database import MASTER, VALUE, make_database, make_records, read_contents
 
 
-def readable(view: View, prefix: str, after: str) -> list[str]:
-    return [key for key, state in view.scan(prefix, after) if state.newest.readable(100)]
+def readable(view: StoreView, prefix: str, after: str) -> list[str]:
+    return [key for key, state in view.scan(prefix, after) if state.newest.is_readable(100)]
 
 
 def test_what_was_committed_is_read_back_by_another_connection(tmp_path: Path) -> None:
     database, _ = make_database(tmp_path)
-    again = Database(tmp_path / "store.db", Keyring.open_or_make(tmp_path / "keyring.json", MASTER))
+    again = Database(
+        tmp_path / "store.db", Keyring.open_or_create(tmp_path / "keyring.json", MASTER)
+    )
     assert read_contents(again) == read_contents(database)
     assert again.value("a", 1) == VALUE
     assert again.last().seq == 9
@@ -121,29 +123,29 @@ def test_a_wrong_master_key_and_a_damaged_keyring_are_refused(tmp_path: Path) ->
     make_database(tmp_path)
     path = tmp_path / "keyring.json"
     with pytest.raises(ConfigError, match="master key"):
-        Keyring.open_or_make(path, b"x" * 32)
+        Keyring.open_or_create(path, b"x" * 32)
     raw = path.read_bytes()
     for at in range(0, len(raw), 7):
         flipped = bytearray(raw)
         flipped[at] ^= 2
         path.write_bytes(bytes(flipped))
         with pytest.raises(ConfigError):
-            Keyring.open_or_make(path, MASTER)
+            Keyring.open_or_create(path, MASTER)
 
 
 def test_a_rotated_key_seals_what_comes_and_opens_what_was(tmp_path: Path) -> None:
-    keyring = Keyring.open_or_make(tmp_path / "keyring.json", MASTER)
-    old = keyring.seal(b"n", b"old")
+    keyring = Keyring.open_or_create(tmp_path / "keyring.json", MASTER)
+    old = keyring.encrypt(b"n", b"old")
     assert keyring.rotate() == 2
-    new = keyring.seal(b"n", b"new")
+    new = keyring.encrypt(b"n", b"new")
     keyring.rewrap(b"n" * 32)
-    again = Keyring.open_or_make(tmp_path / "keyring.json", b"n" * 32)
-    assert (again.open(b"n", old), again.open(b"n", new)) == (b"old", b"new")
+    again = Keyring.open_or_create(tmp_path / "keyring.json", b"n" * 32)
+    assert (again.decrypt(b"n", old), again.decrypt(b"n", new)) == (b"old", b"new")
     assert again.active_key == 2
     with pytest.raises(CorruptDataError):
-        again.open(b"m", new)
+        again.decrypt(b"m", new)
     with pytest.raises(ConfigError):
-        Keyring.open_or_make(tmp_path / "keyring.json", MASTER)
+        Keyring.open_or_create(tmp_path / "keyring.json", MASTER)
 
 
 def test_a_master_key_file_is_private_and_is_never_overwritten(tmp_path: Path) -> None:
@@ -163,7 +165,7 @@ def test_a_snapshot_makes_the_same_state_under_another_key(tmp_path: Path) -> No
     (tmp_path / "one").mkdir()
     (tmp_path / "two").mkdir()
     database, _ = make_database(tmp_path / "one")
-    other = Keyring.open_or_make(tmp_path / "two" / "keyring.json", b"o" * 32)
+    other = Keyring.open_or_create(tmp_path / "two" / "keyring.json", b"o" * 32)
     copy = Database(tmp_path / "two" / "store.db", other, writable=True)
     database.begin_read()
     rows = tuple(database.snapshot_rows())
@@ -189,26 +191,26 @@ def test_a_snapshot_makes_the_same_state_under_another_key(tmp_path: Path) -> No
 
 def test_reads_see_what_is_shown_and_plans_what_is_appended(tmp_path: Path) -> None:
     database, keyring = make_database(tmp_path)
-    view = View(Database(tmp_path / "store.db", keyring), None)
+    view = StoreView(Database(tmp_path / "store.db", keyring), None)
     change = PutValue("a", 3, b"3", 8, 0)
     view.append((change,), 10)
     assert view.current("a", 100) == (2, b"2")
     assert view.head_state("a").newest.number == 3
-    assert view.is_open("a", 9)
-    assert view.is_open_under("", 9)
-    assert not view.is_open("a", 10)
-    view.show((change,), 10)
+    assert view.has_undecided("a", 9)
+    assert view.has_undecided_under("", 9)
+    assert not view.has_undecided("a", 10)
+    view.make_visible((change,), 10)
     assert view.current("a", 100) == (3, b"3")
     assert readable(view, "", "") == ["a"]
-    view.show((PutValue("aa", 1, b"1", 8, 0),), 11)
+    view.make_visible((PutValue("aa", 1, b"1", 8, 0),), 11)
     assert readable(view, "", "") == ["a", "aa"]
     assert readable(view, "", "a") == ["aa"]
     more = make_records(change, PutValue("aa", 1, b"1", 8, 0), start=database.last())
     database.begin()
     database.append(more)
-    database.apply(more, TokenSet(), 0)
+    database.apply_records(more, TokenSet(), 0)
     database.commit()
-    view.applied(11)
+    view.on_applied(11)
     assert view.current("a", 100) == (3, b"3")
     assert view.value("a", 1) == VALUE
     assert readable(view, "a", "") == ["a", "aa"]
@@ -231,13 +233,13 @@ def test_a_row_that_is_missing_or_was_put_back_is_found_at_the_next_start(tmp_pa
     tokens = database.load_tokens()
     database.begin()
     database.append(more)
-    database.apply(more, tokens, 0)
+    database.apply_records(more, tokens, 0)
     database.commit()
     database.check_rows()
     last = make_records(PutValue("a", 4, b"4", 8, 0), start=database.last())
     database.begin()
     database.append(last)
-    database.apply(last, tokens, 60)  # the remembered answer has expired
+    database.apply_records(last, tokens, 60)  # the remembered answer has expired
     database.trim_log(5)
     database.commit()
     database.check_rows()
@@ -276,11 +278,11 @@ def test_the_tally_of_an_interrupted_transaction_is_forgotten(tmp_path: Path) ->
     for _ in range(2):
         database.begin()
         database.append(again)
-        database.apply(again, TokenSet(), 0)
+        database.apply_records(again, TokenSet(), 0)
         database.rollback()
         database.check_rows()
     database.begin()
     database.append(again)
-    database.apply(again, TokenSet(), 0)
+    database.apply_records(again, TokenSet(), 0)
     database.commit()
     database.check_rows()

@@ -31,8 +31,8 @@ from secure_store.core.tokens import TokenSet
 from secure_store.storage import backlog, writer
 from secure_store.storage.database import Database
 from secure_store.storage.keyring import Keyring
-from secure_store.storage.reencryption import Reseal
-from secure_store.storage.state_tables import Decided
+from secure_store.storage.reencryption import ReencryptionJob
+from secure_store.storage.state_tables import DecidedRecord
 from secure_store.storage.writer import Writer
 from store_support.database import MASTER, make_database, make_records
 
@@ -41,7 +41,7 @@ class Desk:
     """A writer on a fresh store, and what it told."""
 
     def __init__(self, path: Path) -> None:
-        keyring = Keyring.open_or_make(path / "keyring.json", MASTER)
+        keyring = Keyring.open_or_create(path / "keyring.json", MASTER)
         self.database = Database(path / "store.db", keyring, writable=True)
         self.again = lambda: Database(path / "store.db", keyring)
         self.told: list[tuple[int, int]] = []
@@ -84,21 +84,21 @@ def put(key: str, version: int, value: bytes = b"1") -> PutValue:
 
 
 async def test_a_small_write_is_committed_by_the_loop_one_turn_later(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "PATIENCE_PRIMARY_S", 60.0)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 60.0)
     desk = Desk(tmp_path)
     desk.append(put("a", 1))
     desk.append(put("b", 1))
     assert not desk.told, "the frames of this turn leave first"
     await asyncio.sleep(0)
     assert desk.numbers() == [2], "both in one transaction"
-    assert desk.writer.own_commits == 1
+    assert desk.writer.inline_commits == 1
     assert desk.again().last() == desk.last
     await desk.writer.stop()
 
 
 async def test_writes_stay_in_order_while_loop_and_thread_take_turns(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "PATIENCE_PRIMARY_S", 60.0)
-    monkeypatch.setattr(writer, "OWN_BYTES", 1_000)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 60.0)
+    monkeypatch.setattr(writer, "MAX_INLINE_BYTES", 1_000)
     desk = Desk(tmp_path)
     chance = random.Random(3)
     for round_number in range(60):
@@ -110,7 +110,7 @@ async def test_writes_stay_in_order_while_loop_and_thread_take_turns(tmp_path, m
             await desk.until(lambda: desk.numbers()[-1:] == [desk.number])
     await desk.until(lambda: desk.numbers()[-1:] == [desk.number])
     assert desk.numbers() == sorted(desk.numbers())
-    assert 0 < desk.writer.own_commits < desk.writer.commits, "both have written"
+    assert 0 < desk.writer.inline_commits < desk.writer.commits, "both have written"
     log = desk.again().read_log(0, 1_000, 1 << 30)
     assert log is not None
     assert [r.seq for r in log] == list(range(1, desk.last.seq + 1))
@@ -121,13 +121,13 @@ async def test_writes_stay_in_order_while_loop_and_thread_take_turns(tmp_path, m
 async def test_while_the_disk_is_slow_the_thread_writes_and_then_the_loop_again(
     tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(writer, "PATIENCE_PRIMARY_S", 0.0)
-    monkeypatch.setattr(writer, "THREAD_DOES", 3)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 0.0)
+    monkeypatch.setattr(writer, "THREAD_COMMITS_AFTER_SLOW", 3)
     desk = Desk(tmp_path)
     for version in range(1, 6):
         desk.append(put("a", version))
         await desk.until(lambda: desk.numbers()[-1:] == [desk.number])
-    assert desk.writer.own_commits == 2
+    assert desk.writer.inline_commits == 2
     assert desk.writer.commits == 5
     await desk.writer.stop()
 
@@ -135,7 +135,7 @@ async def test_while_the_disk_is_slow_the_thread_writes_and_then_the_loop_again(
 async def test_a_commit_that_fails_ends_the_node_and_nothing_is_written_after_it(
     tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(writer, "PATIENCE_PRIMARY_S", 60.0)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 60.0)
     desk = Desk(tmp_path)
     real = desk.database.commit
 
@@ -148,7 +148,7 @@ async def test_a_commit_that_fails_ends_the_node_and_nothing_is_written_after_it
     monkeypatch.setattr(desk.database, "commit", real)
     desk.append(put("b", 1))
     desk.writer.persist([SaveState(9, DurableState(epoch=4))])
-    desk.writer.apply([Decided((put("a", 1),), desk.last)])
+    desk.writer.apply([DecidedRecord((put("a", 1),), desk.last)])
     await asyncio.sleep(0.05)
     await desk.writer.stop()
     assert desk.numbers() == []
@@ -159,8 +159,8 @@ async def test_a_commit_that_fails_ends_the_node_and_nothing_is_written_after_it
 
 async def test_what_found_no_room_is_done_when_there_is(tmp_path, monkeypatch) -> None:
     """SQLite's own error: it is allowed no more pages, for as long as `is_full` says."""
-    monkeypatch.setattr(writer, "RETRY_S", 0.001)
-    monkeypatch.setattr(backlog, "FOLD_AFTER_S", 0.0)
+    monkeypatch.setattr(writer, "DISK_FULL_RETRY_S", 0.001)
+    monkeypatch.setattr(backlog, "MAX_DELAY_S", 0.0)
     desk = Desk(tmp_path)
     is_full, begin = False, desk.database.begin
 
@@ -170,7 +170,7 @@ async def test_what_found_no_room_is_done_when_there_is(tmp_path, monkeypatch) -
 
     monkeypatch.setattr(desk.database, "begin", limited)
     token = PutToken("made", b"i" * 32, ("user",), "name", 1, 0, -1, "")
-    desk.writer.apply([Decided((token,), desk.append(token)[-1].position)])
+    desk.writer.apply([DecidedRecord((token,), desk.append(token)[-1].position)])
     await desk.until(lambda: (0, 1) in desk.told)
     changes = RevokeToken("made"), put("a", 1, b"1" * 100_000)
     is_full = True
@@ -180,7 +180,7 @@ async def test_what_found_no_room_is_done_when_there_is(tmp_path, monkeypatch) -
     is_full = False
     await desk.until(lambda: desk.numbers() == [1, 2])
     is_full = True
-    desk.writer.apply([Decided(changes, desk.last)])
+    desk.writer.apply([DecidedRecord(changes, desk.last)])
     await desk.until(lambda: desk.writer.is_full)
     is_full = False
     await desk.until(lambda: not desk.writer.is_full)
@@ -192,7 +192,7 @@ async def test_what_found_no_room_is_done_when_there_is(tmp_path, monkeypatch) -
 
 
 async def test_rows_that_found_no_room_are_resealed_all_the_same(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "RETRY_S", 0.001)
+    monkeypatch.setattr(writer, "DISK_FULL_RETRY_S", 0.001)
     make_database(tmp_path)[0].close()
     desk = Desk(tmp_path)
     commit, has_room = desk.database.commit, itertools.cycle((False, True))
@@ -203,17 +203,17 @@ async def test_rows_that_found_no_room_are_resealed_all_the_same(tmp_path, monke
         commit()
 
     monkeypatch.setattr(desk.database, "commit", every_other)
-    job, done = Reseal(desk.database.keyring.rotate()), threading.Event()
-    desk.writer.background(job.slice, done.set, job.undo)
+    job, done = ReencryptionJob(desk.database.keyring.rotate()), threading.Event()
+    desk.writer.start_job(job.run_batch, done.set, job.undo)
     await desk.until(done.is_set)
     await desk.writer.stop()
     assert job.retire(desk.database.keyring, tmp_path) == ""
-    without_the_old_key = Keyring.open_or_make(tmp_path / "keyring.json", MASTER)
+    without_the_old_key = Keyring.open_or_create(tmp_path / "keyring.json", MASTER)
     assert list(Database(tmp_path / "store.db", without_the_old_key).inspect()) == []
 
 
 async def test_a_job_of_the_thread_has_the_database_to_itself(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(writer, "PATIENCE_PRIMARY_S", 60.0)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 60.0)
     monkeypatch.setattr(writer, "JOB_PAUSE_S", 0.0)
     desk = Desk(tmp_path)
     inside: list[str] = []
@@ -224,7 +224,7 @@ async def test_a_job_of_the_thread_has_the_database_to_itself(tmp_path, monkeypa
         return next(steps) == 19
 
     done: list[bool] = []
-    desk.writer.background(job, lambda: done.append(True))
+    desk.writer.start_job(job, lambda: done.append(True))
     for version in range(1, 20):
         desk.append(put("a", version))
         await asyncio.sleep(0)
@@ -241,9 +241,9 @@ async def test_a_job_of_the_thread_has_the_database_to_itself(tmp_path, monkeypa
 async def test_decided_records_reach_the_tables_a_slice_at_a_time_without_an_fsync(
     tmp_path, monkeypatch, slow
 ) -> None:
-    monkeypatch.setattr(writer, "PATIENCE_PRIMARY_S", 0.0 if slow else 60.0)
-    monkeypatch.setattr(backlog, "FOLD_AFTER_S", 0.05)
-    monkeypatch.setattr(backlog, "SLICE_RECORDS", 10)
+    monkeypatch.setattr(writer, "SLOW_COMMIT_PRIMARY_S", 0.0 if slow else 60.0)
+    monkeypatch.setattr(backlog, "MAX_DELAY_S", 0.05)
+    monkeypatch.setattr(backlog, "BATCH_RECORDS", 10)
     desk = Desk(tmp_path)
     made: list[Record] = []
     for n in range(35):
@@ -252,7 +252,7 @@ async def test_decided_records_reach_the_tables_a_slice_at_a_time_without_an_fsy
     commits = desk.writer.commits
     desk.writer.apply(
         [
-            Decided((put(f"k{n % 7}", n // 7 + 1, b"%d" % n),), r.position)
+            DecidedRecord((put(f"k{n % 7}", n // 7 + 1, b"%d" % n),), r.position)
             for n, r in enumerate(made)
         ]
     )
@@ -268,16 +268,16 @@ async def test_decided_records_reach_the_tables_a_slice_at_a_time_without_an_fsy
 
 async def test_how_far_the_audit_log_is_told_is_saved_though_nothing_is_written(tmp_path) -> None:
     desk = Desk(tmp_path)
-    desk.writer.note_told(AuditWatermark(0, 10), 0)
-    desk.writer.note_told(AuditWatermark(0, writer.MARK_LINES + 1), 0)
-    await desk.until(lambda: desk.again().load_told().line > writer.MARK_LINES)
+    desk.writer.update_watermark(AuditWatermark(0, 10), 0)
+    desk.writer.update_watermark(AuditWatermark(0, writer.WATERMARK_INTERVAL_LINES + 1), 0)
+    await desk.until(lambda: desk.again().load_watermark().line > writer.WATERMARK_INTERVAL_LINES)
     await desk.writer.stop()
 
 
 async def test_stopping_brings_everything_to_the_tables(tmp_path) -> None:
     desk = Desk(tmp_path)
     made = desk.append(put("a", 1, b"7"))
-    desk.writer.apply([Decided((put("a", 1, b"7"),), made[-1].position)])
+    desk.writer.apply([DecidedRecord((put("a", 1, b"7"),), made[-1].position)])
     await desk.writer.stop()
     assert desk.again().value("a", 1) == b"7"
     assert desk.again().applied() == desk.last
@@ -315,7 +315,7 @@ def test_folding_many_at_once_comes_out_as_one_by_one(tmp_path: Path, seed: int)
     for name in ("one by one", "many at once"):
         folder = tmp_path / name
         folder.mkdir()
-        keyring = Keyring.open_or_make(folder / "keyring.json", MASTER)
+        keyring = Keyring.open_or_create(folder / "keyring.json", MASTER)
         database = Database(folder / "store.db", keyring, writable=True)
         rest = list(made)
         database.db.execute("PRAGMA synchronous = OFF")  # it is the order that is tested
@@ -326,7 +326,7 @@ def test_folding_many_at_once_comes_out_as_one_by_one(tmp_path: Path, seed: int)
             part, rest = tuple(rest[:size]), rest[size:]
             with database.transaction():
                 database.append(part)
-                database.apply(part, TokenSet(), 0)
+                database.apply_records(part, TokenSet(), 0)
         database.check_rows()
         assert list(database.inspect()) == []
         outcomes.append(
@@ -353,8 +353,8 @@ def test_what_was_folded_without_an_fsync_is_lost_whole_or_not_at_all(tmp_path: 
         database.append(more)
     synced = (tmp_path / "store.db-wal").read_bytes()
     tokens = database.load_tokens()
-    with database.transaction(is_synced=False):
-        database.apply(more, tokens, 0)
+    with database.transaction(fsync=False):
+        database.apply_records(more, tokens, 0)
     assert database.db.execute("PRAGMA synchronous").fetchone() == (2,), "FULL again"
     whole = (tmp_path / "store.db-wal").read_bytes()
     main = (tmp_path / "store.db").read_bytes()
