@@ -209,7 +209,12 @@ class DeadLetterMover:
         for entry, body in zip(entries, bodies, strict=True):
             source_id = message_id(leader.partition, entry.lsn)
             origin = Origin(
-                source_id, entry.queue, "max_deliveries", entry.seen, entry.priority, entry.group
+                source_id,
+                entry.queue,
+                "max_deliveries",
+                entry.counted_attempts,
+                entry.priority,
+                entry.group,
             )
             origin_json = _json.encode(origin)[1:-1]
             letters.append(
