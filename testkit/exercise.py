@@ -26,16 +26,16 @@ from typing import Final
 
 from testkit import mutations
 
-TABLE: Final = Path(__file__).with_name("exercises.toml")
-FOLDERS: Final = {
+EXERCISES_FILE: Final = Path(__file__).with_name("exercises.toml")
+SERVICE_DIRS: Final = {
     "lock": "distributed-lock-py",
     "queue": "queue-py",
     "cache": "cache-py",
     "secure": "secure-app-py",
 }
 TIMEOUT_S: Final = 600.0
-MAKE: Final = "make exercise"
-WORDS: Final = ("check", "solution", "sheet", "again")
+DEFAULT_COMMAND: Final = "make exercise"
+ACTIONS: Final = ("check", "solution", "sheet", "again")
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,25 +63,26 @@ class Exercise:
     wrong: str = ""
 
     @property
-    def folder(self) -> str:
+    def directory(self) -> str:
         """The name of the service's directory."""
-        return FOLDERS[self.service]
+        return SERVICE_DIRS[self.service]
 
-    def planted(self) -> mutations.Bug:
+    def find_mutation(self) -> mutations.Mutation:
         """Return the mutation that this exercise applies."""
-        bugs = mutations.load(mutations.ROOT / self.folder)
-        bug = next(each for each in bugs if each.id == self.bug)
-        return replace(bug, new=self.wrong) if self.wrong else bug
+        table = mutations.load(mutations.ROOT / self.directory)
+        mutation = next(entry for entry in table if entry.id == self.bug)
+        return replace(mutation, new=self.wrong) if self.wrong else mutation
 
 
 def load() -> list[Exercise]:
     """Return all exercises in order. Exercise 1 is at index 0."""
     return [
-        Exercise(**each) for each in tomllib.loads(TABLE.read_text(encoding="utf-8"))["exercise"]
+        Exercise(**entry)
+        for entry in tomllib.loads(EXERCISES_FILE.read_text(encoding="utf-8"))["exercise"]
     ]
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     """Print text, tolerating a closed pipe and characters that the output encoding lacks."""
     encoding = sys.stdout.encoding or "utf-8"
     try:
@@ -90,67 +91,73 @@ def _say(text: str) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def copy_of(number: int) -> Path:
+def workspace_dir(number: int) -> Path:
     """Return the directory in which a student works on an exercise."""
     return mutations.ROOT / ".run" / f"exercise-{number}"
 
 
-def plant(number: int, exercise: Exercise, called: str = MAKE) -> None:
+def create(number: int, exercise: Exercise, command: str = DEFAULT_COMMAND) -> None:
     """Create a copy of the service with the bug, remove the answers, and print instructions."""
-    place = copy_of(number)
-    if place.exists():
-        raise SystemExit(f"{place} already exists. Continue there, or run: {called} {number} again")
-    folder = mutations.copy_service(mutations.ROOT / exercise.folder, place)
-    for table in folder.glob("tests/mutations*.toml"):
-        table.unlink()
-    (place / "testkit" / TABLE.name).unlink()
-    bug = exercise.planted()
-    right = (folder / bug.file).read_text(encoding="utf-8")  # Windows has another default.
-    if right.count(bug.old) != 1:
-        shutil.rmtree(place)
+    workspace = workspace_dir(number)
+    if workspace.exists():
         raise SystemExit(
-            f"cannot create exercise {number}: the code in {exercise.folder} has changed"
+            f"{workspace} already exists. Continue there, or run: {command} {number} again"
         )
-    (folder / bug.file).write_text(right.replace(bug.old, bug.new), encoding="utf-8")
+    service_dir = mutations.copy_service(mutations.ROOT / exercise.directory, workspace)
+    for table in service_dir.glob("tests/mutations*.toml"):
+        table.unlink()
+    (workspace / "testkit" / EXERCISES_FILE.name).unlink()
+    mutation = exercise.find_mutation()
+    original = (service_dir / mutation.file).read_text(
+        encoding="utf-8"
+    )  # Windows has another default.
+    if original.count(mutation.old) != 1:
+        shutil.rmtree(workspace)
+        raise SystemExit(
+            f"cannot create exercise {number}: the code in {exercise.directory} has changed"
+        )
+    (service_dir / mutation.file).write_text(
+        original.replace(mutation.old, mutation.new), encoding="utf-8"
+    )
     python = sys.executable if sys.prefix != sys.base_prefix else "python"
-    if Path(python).anchor == place.anchor:  # There is no relative path to another drive.
-        python = os.path.relpath(python, place)
+    if Path(python).anchor == workspace.anchor:  # There is no relative path to another drive.
+        python = os.path.relpath(python, workspace)
     # Expand the pattern here, because PowerShell on Windows does not.
-    found = sorted((folder / "tests").glob(exercise.where))
-    tests = " ".join(each.relative_to(place).as_posix() for each in found)
-    _say(
-        f"Exercise {number} ({exercise.level}), {exercise.folder}\n\n{exercise.story.strip()}\n\n"
-        f"There is one bug in the copy of the service in {place}.\n"
+    test_paths = sorted((service_dir / "tests").glob(exercise.where))
+    tests = " ".join(path.relative_to(workspace).as_posix() for path in test_paths)
+    _print(
+        f"Exercise {number} ({exercise.level}), {exercise.directory}\n\n{exercise.story.strip()}\n\n"
+        f"There is one bug in the copy of the service in {workspace}.\n"
         "Find a failing test, identify the rule that is violated, and fix the code:\n\n"
-        f'  cd "{place}"\n  {python} -m pytest -q -x {tests}\n\n'
-        f"Then run this in {mutations.ROOT}: {called} {number} check"
+        f'  cd "{workspace}"\n  {python} -m pytest -q -x {tests}\n\n'
+        f"Then run this in {mutations.ROOT}: {command} {number} check"
     )
 
 
-def check(number: int, exercise: Exercise, called: str = MAKE) -> int:
+def check(number: int, exercise: Exercise, command: str = DEFAULT_COMMAND) -> int:
     """Run the tests that catch the bug in the student's copy, and return the exit code."""
-    folder = copy_of(number) / exercise.folder
-    if not folder.is_dir():
-        raise SystemExit(f"exercise {number} has not been started. Run: {called} {number}")
-    bug = exercise.planted()
-    code, output = mutations.run_tests(folder, bug.catch, bug.env, TIMEOUT_S)
-    _say(output if code else f"Fixed. Follow-up question: {exercise.question.strip()}")
+    service_dir = workspace_dir(number) / exercise.directory
+    if not service_dir.is_dir():
+        raise SystemExit(f"exercise {number} has not been started. Run: {command} {number}")
+    mutation = exercise.find_mutation()
+    code, output = mutations.run_tests(service_dir, mutation.catch, mutation.env, TIMEOUT_S)
+    _print(output if code else f"Fixed. Follow-up question: {exercise.question.strip()}")
     return 1 if code else 0
 
 
-def solution(exercise: Exercise) -> str:
+def format_solution(exercise: Exercise) -> str:
     """Return the bug as a diff, followed by its explanation, the question and the answer."""
-    bug = exercise.planted()
-    change = difflib.unified_diff(
-        bug.old.splitlines(), bug.new.splitlines(), "correct", "buggy", n=9, lineterm=""
+    mutation = exercise.find_mutation()
+    diff = difflib.unified_diff(
+        mutation.old.splitlines(), mutation.new.splitlines(), "correct", "buggy", n=9, lineterm=""
     )
     return "\n".join(
         [
-            f"{exercise.folder}/{bug.file}",
-            *change,
+            f"{exercise.directory}/{mutation.file}",
+            *diff,
             "",
-            bug.why,
-            f"Caught by: {', '.join(bug.catch)}",
+            mutation.why,
+            f"Caught by: {', '.join(mutation.catch)}",
             "",
             exercise.question.strip(),
             exercise.answer.strip(),
@@ -158,19 +165,19 @@ def solution(exercise: Exercise) -> str:
     )
 
 
-def sheet() -> str:
+def format_sheet() -> str:
     """Return the instructor's answer sheet as a Markdown table."""
     lines = ["| | Level | Service | Bug | File | Question | Answer |", "|" + " --- |" * 7]
-    for number, each in enumerate(load(), 1):
-        bug = each.planted()
+    for number, exercise in enumerate(load(), 1):
+        mutation = exercise.find_mutation()
         cells = (
             str(number),
-            each.level,
-            each.service,
-            bug.why,
-            f"`{Path(bug.file).name}`",
-            each.question,
-            each.answer,
+            exercise.level,
+            exercise.service,
+            mutation.why,
+            f"`{Path(mutation.file).name}`",
+            exercise.question,
+            exercise.answer,
         )
         lines.append(
             "| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in cells) + " |"
@@ -180,37 +187,37 @@ def sheet() -> str:
 
 def main(argv: list[str] | None = None) -> int:
     """Run the command and return its exit code."""
-    parser = argparse.ArgumentParser(prog=MAKE, description=__doc__)
+    parser = argparse.ArgumentParser(prog=DEFAULT_COMMAND, description=__doc__)
     parser.add_argument("arguments", nargs="*", help="an exercise number and an optional action")
-    parser.add_argument("--called", default=MAKE, help=argparse.SUPPRESS)  # Shown in hints.
-    for word in WORDS:
-        parser.add_argument(f"--{word}", action="store_true")
-    given = parser.parse_intermixed_args(argv)
-    for word in given.arguments:
-        if word not in WORDS and not word.isdecimal():
+    parser.add_argument(
+        "--called", default=DEFAULT_COMMAND, help=argparse.SUPPRESS
+    )  # Shown in hints.
+    for argument in ACTIONS:
+        parser.add_argument(f"--{argument}", action="store_true")
+    args = parser.parse_intermixed_args(argv)
+    for argument in args.arguments:
+        if argument not in ACTIONS and not argument.isdecimal():
             raise SystemExit(
-                f"unknown argument {word!r}: expected a number or one of {', '.join(WORDS)}"
+                f"unknown argument {argument!r}: expected a number or one of {', '.join(ACTIONS)}"
             )
-    words = {*given.arguments, *(name for name, chosen in vars(given).items() if chosen is True)}
+    requested = {*args.arguments, *(name for name, value in vars(args).items() if value is True)}
     exercises = load()
-    if "sheet" in words:
-        _say(sheet())
+    if "sheet" in requested:
+        _print(format_sheet())
         return 0
-    numbers = [int(word) for word in words if word.isdecimal()]
+    numbers = [int(argument) for argument in requested if argument.isdecimal()]
     if len(numbers) != 1 or not 1 <= numbers[0] <= len(exercises):
-        raise SystemExit(
-            f"usage: {given.called} N, where N is 1 to {len(exercises)} (easy to hard)"
-        )
+        raise SystemExit(f"usage: {args.called} N, where N is 1 to {len(exercises)} (easy to hard)")
     (number,) = numbers
     exercise = exercises[number - 1]
-    if "solution" in words:
-        _say(solution(exercise))
+    if "solution" in requested:
+        _print(format_solution(exercise))
         return 0
-    if "check" in words:
-        return check(number, exercise, given.called)
-    if "again" in words:
-        shutil.rmtree(copy_of(number), ignore_errors=True)
-    plant(number, exercise, given.called)
+    if "check" in requested:
+        return check(number, exercise, args.called)
+    if "again" in requested:
+        shutil.rmtree(workspace_dir(number), ignore_errors=True)
+    create(number, exercise, args.called)
     return 0
 
 

@@ -32,15 +32,15 @@ from typing import Any, Final
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 TIMEOUT_S: Final = 300.0
-CLEAN_TIMEOUT_S: Final = 3_600.0
+BASELINE_TIMEOUT_S: Final = 3_600.0
 """Long enough to run the tests of all mutations together on a busy machine."""
-SLOW_S: Final = 60.0
-IGNORED: Final = shutil.ignore_patterns("__pycache__", "data", ".*", "*.log", "node_modules")
-_FAILED: Final = re.compile(r"^(?:FAILED|ERROR) (\S+)(?: - (.*))?", re.MULTILINE)
+SLOW_THRESHOLD_S: Final = 60.0
+IGNORED_FILES: Final = shutil.ignore_patterns("__pycache__", "data", ".*", "*.log", "node_modules")
+_FAILURE_LINE: Final = re.compile(r"^(?:FAILED|ERROR) (\S+)(?: - (.*))?", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
-class Bug:
+class Mutation:
     """One `[[bug]]` entry of mutations.toml.
 
     Attributes:
@@ -63,12 +63,12 @@ class Bug:
 
 
 @dataclass(frozen=True, slots=True)
-class Bite:
+class MutationResult:
     """The result of testing one mutation. `caught_by` names the failing test and its message."""
 
-    bug: Bug
+    mutation: Mutation
     caught: bool
-    by: str
+    caught_by: str
     seconds: float
     output: str = ""
     hung: bool = False
@@ -79,77 +79,81 @@ class Bite:
         """The text for the last column of the report."""
         if not self.caught:
             return "SURVIVED"
-        return f"HUNG: {self.by}" if self.hung else self.by
+        return f"HUNG: {self.caught_by}" if self.hung else self.caught_by
 
 
-class TeethError(Exception):
+class MutationError(Exception):
     """A mutation table is invalid, or a mutation does not apply to its file."""
 
 
-def load(service: Path) -> list[Bug]:
+def load(service: Path) -> list[Mutation]:
     """Return the mutations of a service, or raise MutationError if a table is invalid."""
     tests = service / "tests"
-    bugs: list[Bug] = []
+    mutations: list[Mutation] = []
     for table in sorted(tests.glob("mutations*.toml")):
         try:
             entries: list[dict[str, Any]] = tomllib.loads(table.read_text(encoding="utf-8"))["bug"]
-            bugs += [Bug(**{**entry, "catch": tuple(entry["catch"])}) for entry in entries]
+            mutations += [
+                Mutation(**{**entry, "catch": tuple(entry["catch"])}) for entry in entries
+            ]
         except (OSError, KeyError, TypeError, tomllib.TOMLDecodeError) as error:
-            raise TeethError(f"{table}: {type(error).__name__}: {error}") from error
-    ids = [bug.id for bug in bugs]
-    twice = {each for each in ids if ids.count(each) > 1}
-    if twice:
-        raise TeethError(f"{tests}: duplicate mutation IDs: {', '.join(sorted(twice))}")
-    return bugs
+            raise MutationError(f"{table}: {type(error).__name__}: {error}") from error
+    ids = [mutation.id for mutation in mutations]
+    duplicates = {mutation_id for mutation_id in ids if ids.count(mutation_id) > 1}
+    if duplicates:
+        raise MutationError(f"{tests}: duplicate mutation IDs: {', '.join(sorted(duplicates))}")
+    return mutations
 
 
-def planted(bug: Bug, folder: Path) -> str:
+def mutated_source(mutation: Mutation, directory: Path) -> str:
     """Return the text of the mutation's file with the mutation applied.
 
     Raises:
         MutationError: The file is missing, or `old` does not occur in it exactly once.
     """
-    path = folder / bug.file
+    path = directory / mutation.file
     if not path.is_file():
-        raise TeethError(f"{bug.id}: {bug.file} does not exist")
+        raise MutationError(f"{mutation.id}: {mutation.file} does not exist")
     text = path.read_text(encoding="utf-8")
-    found = text.count(bug.old)
-    if found != 1 or bug.old == bug.new:
-        raise TeethError(f"{bug.id}: `old` occurs {found} times in {bug.file}, expected once")
-    return text.replace(bug.old, bug.new)
+    occurrences = text.count(mutation.old)
+    if occurrences != 1 or mutation.old == mutation.new:
+        raise MutationError(
+            f"{mutation.id}: `old` occurs {occurrences} times in {mutation.file}, expected once"
+        )
+    return text.replace(mutation.old, mutation.new)
 
 
-def apply(bug: Bug, folder: Path) -> None:
+def apply(mutation: Mutation, directory: Path) -> None:
     """Apply a mutation to a copy of a service, or raise MutationError."""
-    (folder / bug.file).write_text(planted(bug, folder), encoding="utf-8")
+    (directory / mutation.file).write_text(mutated_source(mutation, directory), encoding="utf-8")
 
 
-def copy_service(service: Path, to: Path) -> Path:
+def copy_service(service: Path, destination: Path) -> Path:
     """Copy a service, testkit and the pytest configuration. Return the service's new path."""
-    folder = to / service.name
-    shutil.copytree(service, folder, ignore=IGNORED)
-    shutil.copytree(ROOT / "testkit", to / "testkit", ignore=IGNORED)
-    shutil.copy(ROOT / "pyproject.toml", to)
-    return folder
+    directory = destination / service.name
+    shutil.copytree(service, directory, ignore=IGNORED_FILES)
+    shutil.copytree(ROOT / "testkit", destination / "testkit", ignore=IGNORED_FILES)
+    shutil.copy(ROOT / "pyproject.toml", destination)
+    return directory
 
 
 def run_tests(
-    folder: Path, tests: Sequence[str], env: dict[str, str], timeout_s: float
+    directory: Path, tests: Sequence[str], env: dict[str, str], timeout_s: float
 ) -> tuple[int, str]:
     """Run tests in a copy of a service and return pytest's exit code and output.
 
     The exit code is -1 if the run timed out.
     """
     command = [sys.executable, "-m", "pytest", "-q", "-x", "--tb=line", "--no-header"]
-    command += [f"{folder.name}/{test}" for test in tests]
+    command += [f"{directory.name}/{test}" for test in tests]
     inherited = {k: v for k, v in os.environ.items() if not k.startswith(("PYTEST_", "PYTHONPATH"))}
-    with tempfile.TemporaryFile() as sink:
+    with tempfile.TemporaryFile() as output_file:
         child = subprocess.Popen(
             command,
-            cwd=folder.parent,
+            cwd=directory.parent,
             env={**inherited, "PYTHONDONTWRITEBYTECODE": "1", **env},
             stdin=subprocess.DEVNULL,
-            stdout=sink,
+            stdout=output_file,
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
@@ -158,12 +162,12 @@ def run_tests(
         except subprocess.TimeoutExpired:
             code = -1
         finally:
-            _end(child)
-        sink.seek(0)
-        return code, sink.read().decode(errors="replace")
+            _kill_process_group(child)
+        output_file.seek(0)
+        return code, output_file.read().decode(errors="replace")
 
 
-def _end(child: subprocess.Popen[bytes]) -> None:
+def _kill_process_group(child: subprocess.Popen[bytes]) -> None:
     """Kill a hung or interrupted pytest run, including the nodes in its process group."""
     if child.poll() is not None:
         return
@@ -174,47 +178,47 @@ def _end(child: subprocess.Popen[bytes]) -> None:
     child.wait()
 
 
-def bite(service: Path, bug: Bug) -> Bite:
+def run_mutation(service: Path, mutation: Mutation) -> MutationResult:
     """Apply one mutation and run its tests. A hang counts as caught, a collection error not."""
-    began = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="mutation-") as where:
-        folder = copy_service(service, Path(where))
-        apply(bug, folder)
-        code, output = run_tests(folder, bug.catch, bug.env, TIMEOUT_S)
-    took_s = time.monotonic() - began
+    started = time.monotonic()
+    with tempfile.TemporaryDirectory(prefix="mutation-") as temp_dir:
+        directory = copy_service(service, Path(temp_dir))
+        apply(mutation, directory)
+        code, output = run_tests(directory, mutation.catch, mutation.env, TIMEOUT_S)
+    elapsed_s = time.monotonic() - started
     if code == -1:
-        return Bite(
-            bug, True, f"did not finish within {TIMEOUT_S:.0f} s", took_s, output, hung=True
+        return MutationResult(
+            mutation, True, f"did not finish within {TIMEOUT_S:.0f} s", elapsed_s, output, hung=True
         )
-    failed = _FAILED.search(output)
+    failed = _FAILURE_LINE.search(output)
     # Exit code 1 means that a test failed. Higher codes are errors in pytest itself, such as an
     # unknown test or a broken import.
-    by = ""
+    caught_by = ""
     if failed is not None:
-        by = failed[1].removeprefix(service.name + "/").replace("::", " ", 1)
-        by += f": {failed[2].partition(': ')[2] or failed[2]}"[:100] if failed[2] else ""
+        caught_by = failed[1].removeprefix(service.name + "/").replace("::", " ", 1)
+        caught_by += f": {failed[2].partition(': ')[2] or failed[2]}"[:100] if failed[2] else ""
     # Windows has no SIGALRM, so pytest-timeout dumps the stacks and exits without naming a test.
-    ended = "+ Timeout +" in output
-    by = by or (" ".join(bug.catch).replace("::", " ") if ended else "")
-    hung = ended or "from pytest-timeout" in output
-    return Bite(bug, code == 1, by, took_s, output, hung=hung)
+    was_aborted = "+ Timeout +" in output
+    caught_by = caught_by or (" ".join(mutation.catch).replace("::", " ") if was_aborted else "")
+    hung = was_aborted or "from pytest-timeout" in output
+    return MutationResult(mutation, code == 1, caught_by, elapsed_s, output, hung=hung)
 
 
-def check_clean(service: Path, bugs: Sequence[Bug]) -> str:
+def run_baseline(service: Path, mutations: Sequence[Mutation]) -> str:
     """Run the mutations' tests on unmodified code. Return the output if one fails, else ""."""
     groups: dict[tuple[tuple[str, str], ...], set[str]] = {}
-    for bug in bugs:
-        groups.setdefault(tuple(sorted(bug.env.items())), set()).update(bug.catch)
-    with tempfile.TemporaryDirectory(prefix="mutation-") as where:
-        folder = copy_service(service, Path(where))
+    for mutation in mutations:
+        groups.setdefault(tuple(sorted(mutation.env.items())), set()).update(mutation.catch)
+    with tempfile.TemporaryDirectory(prefix="mutation-") as temp_dir:
+        directory = copy_service(service, Path(temp_dir))
         for env, tests in groups.items():
-            code, output = run_tests(folder, sorted(tests), dict(env), CLEAN_TIMEOUT_S)
+            code, output = run_tests(directory, sorted(tests), dict(env), BASELINE_TIMEOUT_S)
             if code != 0:
                 return output
     return ""
 
 
-def run(service: Path, only: Sequence[str] = (), workers: int = 2, *, clean: bool = True) -> int:
+def run(service: Path, only: Sequence[str] = (), workers: int = 2, *, baseline: bool = True) -> int:
     """Test a service's mutations, print each result as it arrives, and return the exit code.
 
     Args:
@@ -223,39 +227,40 @@ def run(service: Path, only: Sequence[str] = (), workers: int = 2, *, clean: boo
         workers: Number of mutations to test in parallel.
         baseline: Whether to verify first that the tests pass without any mutation.
     """
-    bugs = load(service)
-    unknown = set(only) - {bug.id for bug in bugs}
+    mutations = load(service)
+    unknown = set(only) - {mutation.id for mutation in mutations}
     if unknown:
-        raise TeethError(f"no such mutation: {', '.join(sorted(unknown))}")
-    bugs = [bug for bug in bugs if not only or bug.id in only]
-    for bug in bugs:  # Report a stale mutation before any slow test runs.
-        planted(bug, service)
-    broken = check_clean(service, bugs) if clean else ""
-    if broken:
-        print(f"the tests fail without any mutation:\n{broken}")
+        raise MutationError(f"no such mutation: {', '.join(sorted(unknown))}")
+    mutations = [mutation for mutation in mutations if not only or mutation.id in only]
+    for mutation in mutations:  # Report a stale mutation before any slow test runs.
+        mutated_source(mutation, service)
+    baseline_failure = run_baseline(service, mutations) if baseline else ""
+    if baseline_failure:
+        print(f"the tests fail without any mutation:\n{baseline_failure}")
         return 1
-    bites = []
-    width = max((len(bug.id) for bug in bugs), default=0)
+    results = []
+    width = max((len(mutation.id) for mutation in mutations), default=0)
     print(f"{'mutation':<{width}}  seconds  caught by")
     with ThreadPoolExecutor(workers) as pool:
-        for bitten in pool.map(lambda bug: bite(service, bug), bugs):
-            bites.append(bitten)
+        for result in pool.map(lambda mutation: run_mutation(service, mutation), mutations):
+            results.append(result)
             print(
-                f"{bitten.bug.id:<{width}}  {bitten.seconds:5.1f} s  {bitten.verdict}", flush=True
+                f"{result.mutation.id:<{width}}  {result.seconds:5.1f} s  {result.verdict}",
+                flush=True,
             )
-    return _summary(bites)
+    return _print_summary(results)
 
 
-def _summary(bites: Sequence[Bite]) -> int:
+def _print_summary(results: Sequence[MutationResult]) -> int:
     """Print the totals and the surviving mutations, and return the exit code."""
-    survivors = [bitten for bitten in bites if not bitten.caught]
-    for bitten in survivors:
-        print(f"\n{bitten.bug.id} survived: {bitten.bug.why}\n{bitten.output[-2000:]}")
-    print(f"\n{len(bites) - len(survivors)} of {len(bites)} mutations caught")
-    if hung := [bitten.bug.id for bitten in bites if bitten.caught and bitten.hung]:
+    survivors = [result for result in results if not result.caught]
+    for result in survivors:
+        print(f"\n{result.mutation.id} survived: {result.mutation.why}\n{result.output[-2000:]}")
+    print(f"\n{len(results) - len(survivors)} of {len(results)} mutations caught")
+    if hung := [result.mutation.id for result in results if result.caught and result.hung]:
         print(f"{len(hung)} of these only by a timeout: {', '.join(hung)}")
-    if slow := [bitten.bug.id for bitten in bites if bitten.seconds > SLOW_S]:
-        print(f"slower than {SLOW_S:.0f} s: {', '.join(slow)}")
+    if slow := [result.mutation.id for result in results if result.seconds > SLOW_THRESHOLD_S]:
+        print(f"slower than {SLOW_THRESHOLD_S:.0f} s: {', '.join(slow)}")
     return 1 if survivors else 0
 
 
@@ -276,9 +281,9 @@ def main() -> int:
             (ROOT / arguments.service).resolve(),
             arguments.ids,
             arguments.workers,
-            clean=not arguments.known_clean,
+            baseline=not arguments.known_clean,
         )
-    except TeethError as error:
+    except MutationError as error:
         print(error, file=sys.stderr)
         return 1
 

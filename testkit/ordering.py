@@ -17,7 +17,7 @@ from typing import Protocol, TypeVar
 import pytest
 
 
-class Collected(Protocol):
+class CollectedItem(Protocol):
     """The part of `pytest.Item` that this module uses."""
 
     @property
@@ -28,10 +28,10 @@ class Collected(Protocol):
         """Return the marker with this name, or None."""
 
 
-T = TypeVar("T", bound=Collected)
+T = TypeVar("T", bound=CollectedItem)
 
 
-def taking_turns(tests: list[T]) -> list[T]:
+def interleave_files(tests: list[T]) -> list[T]:
     """Reorder tests so that cluster files and CPU-bound files alternate.
 
     The tests of one file stay together and keep their order. Simulations come first among the
@@ -40,17 +40,17 @@ def taking_turns(tests: list[T]) -> list[T]:
     files: dict[str, list[T]] = {}
     for test in tests:
         files.setdefault(test.nodeid.partition("::")[0], []).append(test)
-    waiting = [file for file in files.values() if _marked(file, "cluster")]
-    computing = [file for file in files.values() if not _marked(file, "cluster")]
-    computing.sort(key=lambda file: not _marked(file, "sim"))
-    turns = zip_longest(waiting, computing, fillvalue=list[T]())
-    return list(chain.from_iterable(chain.from_iterable(turns)))
+    cluster_files = [file for file in files.values() if _has_marker(file, "cluster")]
+    cpu_files = [file for file in files.values() if not _has_marker(file, "cluster")]
+    cpu_files.sort(key=lambda file: not _has_marker(file, "sim"))
+    pairs = zip_longest(cluster_files, cpu_files, fillvalue=list[T]())
+    return list(chain.from_iterable(chain.from_iterable(pairs)))
 
 
-def _marked(file: list[T], name: str) -> bool:
+def _has_marker(file: list[T], name: str) -> bool:
     return any(test.get_closest_marker(name) is not None for test in file)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Reorder the collected tests in place."""
-    items[:] = taking_turns(items)
+    items[:] = interleave_files(items)

@@ -22,79 +22,81 @@ from playwright.async_api import Page
 from testkit.browser import Visitor, chromium
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-FOLDER: Final = ROOT / "docs" / "pictures"
+OUTPUT_DIR: Final = ROOT / "docs" / "pictures"
 TOKEN: Final = "token-admin-123"  # A public demo token that is accepted only on loopback.
-SIZE: Final = (1280, 800)
-QUALITY: Final = 55  # About 50 kB per image, with text that is still sharp.
-SETTLED_MS: Final = 500  # Time for the color transition to finish.
-HISTORY_S: Final = 60.0  # Time for the charts to collect data.
+VIEWPORT: Final = (1280, 800)
+WEBP_QUALITY: Final = 55  # About 50 kB per image, with text that is still sharp.
+TRANSITION_MS: Final = 500  # Time for the color transition to finish.
+WARMUP_S: Final = 60.0  # Time for the charts to collect data.
 
 
-async def _enter(page: Page) -> None:
+async def _log_in(page: Page) -> None:
     await page.get_by_label("Token").fill(TOKEN)
     await page.keyboard.press("Enter")
 
 
-async def _nothing(_: Page) -> None:
+async def _no_setup(_: Page) -> None:
     pass
 
 
-BEFORE: Final[dict[str, Callable[[Page], Awaitable[None]]]] = {
-    "lock": _nothing,
-    "queue": _nothing,
-    "cache": _nothing,
-    "secure": _enter,
+PAGE_SETUP: Final[dict[str, Callable[[Page], Awaitable[None]]]] = {
+    "lock": _no_setup,
+    "queue": _no_setup,
+    "cache": _no_setup,
+    "secure": _log_in,
 }
 
 
-SCHEMES: Final[tuple[Literal["light", "dark"], ...]] = ("light", "dark")
+COLOR_SCHEMES: Final[tuple[Literal["light", "dark"], ...]] = ("light", "dark")
 
 
-async def take(urls: dict[str, str]) -> dict[str, bytes]:
+async def take_screenshots(urls: dict[str, str]) -> dict[str, bytes]:
     """Return a light and a dark WebP screenshot of each dashboard, keyed by file stem."""
-    taken = {}
+    screenshots = {}
     async with chromium() as browser:
         visitor = Visitor(browser)
         pages = {}
         for service, url in urls.items():
-            pages[service] = await visitor.open(url, size=SIZE)
-            await BEFORE[service](pages[service])
-        await asyncio.sleep(HISTORY_S)
+            pages[service] = await visitor.open(url, size=VIEWPORT)
+            await PAGE_SETUP[service](pages[service])
+        await asyncio.sleep(WARMUP_S)
         for service, page in pages.items():
             await page.bring_to_front()
-            for scheme in SCHEMES:
+            for scheme in COLOR_SCHEMES:
                 await page.emulate_media(color_scheme=scheme)
-                await page.wait_for_timeout(SETTLED_MS)
+                await page.wait_for_timeout(TRANSITION_MS)
                 name = service if scheme == "light" else f"{service}-{scheme}"
-                taken[name] = await _picture(page)
+                screenshots[name] = await _capture_webp(page)
         await visitor.close()
-    return taken
+    return screenshots
 
 
-async def _picture(page: Page) -> bytes:
+async def _capture_webp(page: Page) -> bytes:
     # Playwright's screenshot API supports only PNG and JPEG, which are twice as large.
     session = await page.context.new_cdp_session(page)
-    answer = await session.send("Page.captureScreenshot", {"format": "webp", "quality": QUALITY})
-    return base64.b64decode(answer["data"])
+    response = await session.send(
+        "Page.captureScreenshot", {"format": "webp", "quality": WEBP_QUALITY}
+    )
+    return base64.b64decode(response["data"])
 
 
-def _addresses(lines: IO[str]) -> dict[str, str]:
+def _read_dashboard_urls(lines: IO[str]) -> dict[str, str]:
     """Read the demo's output until the load has started, and return each dashboard's URL."""
-    found = {}
+    urls = {}
     for line in lines:
-        words = line.split()
-        if len(words) == 2 and words[0] in BEFORE and words[1].startswith("http"):
-            found[words[0]] = words[1]
+        fields = line.split()
+        if len(fields) == 2 and fields[0] in PAGE_SETUP and fields[1].startswith("http"):
+            urls[fields[0]] = fields[1]
         if line.startswith(("Ctrl-C", "Press Ctrl-C")):
-            return found
+            return urls
     raise SystemExit("error: the demo exited early; run ./scripts/demo.sh to see why")
 
 
 def main(services: Sequence[str]) -> int:
     """Take the screenshots of `services`, or of all services, and return the exit code."""
-    wanted = services or ["all"]
-    FOLDER.mkdir(parents=True, exist_ok=True)
-    for service in wanted:
+    requested = services or ["all"]
+    OUTPUT_DIR.mkdir(parents=True, exist_ok=True)
+    for service in requested:
         demo = subprocess.Popen(
             [ROOT / "scripts" / "demo.sh", service, "--stay"],
             stdout=subprocess.PIPE,
@@ -103,8 +105,10 @@ def main(services: Sequence[str]) -> int:
         )
         try:
             assert demo.stdout is not None
-            for name, picture in asyncio.run(take(_addresses(demo.stdout))).items():
-                path = FOLDER / f"{name}.webp"
+            for name, picture in asyncio.run(
+                take_screenshots(_read_dashboard_urls(demo.stdout))
+            ).items():
+                path = OUTPUT_DIR / f"{name}.webp"
                 path.write_bytes(picture)
                 print(f"{path.relative_to(ROOT)}  {len(picture) // 1000} kB")
         finally:

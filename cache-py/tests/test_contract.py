@@ -26,7 +26,7 @@ def flags(view: NodeView) -> list[str]:
 
 SERVICE = contract.Service(
     name="cache",
-    folder=Path(__file__).resolve().parents[1],
+    directory=Path(__file__).resolve().parents[1],
     flags=flags,
     post=("/write", {"key": "contract", "value": "x"}),
     required=("key", "value"),

@@ -25,7 +25,7 @@ def flags(view: NodeView) -> list[str]:
 
 SERVICE = contract.Service(
     name="lock",
-    folder=FOLDER,
+    directory=FOLDER,
     main="src/main.py",
     flags=flags,
     channels=("http", "raft"),

@@ -27,7 +27,7 @@ def flags(view: NodeView) -> list[str]:
 
 SERVICE = contract.Service(
     name="secure",
-    folder=FOLDER,
+    directory=FOLDER,
     flags=flags,
     post=("/set", {"key": "contract", "value": "x"}),
     required=("key", "value"),

@@ -22,7 +22,7 @@ from testkit.history import History, Operation
 __all__ = ["Lock", "Register", "VersionedRegister", "check"]
 
 MAX_CONFIGURATIONS: Final = 2_000_000
-SHOWN: Final = 25
+MAX_REPORTED_OPERATIONS: Final = 25
 
 
 def check(
@@ -43,23 +43,25 @@ def check(
     for operation in history:
         if operation.status != "fail":
             keys.setdefault(key_of(operation), []).append(operation)
-    left = max_configurations
-    gave_up: str | None = None
+    budget = max_configurations
+    undecided_key: str | None = None
     for key, operations in keys.items():
-        outcome = _search(operations, model, left)
-        left -= outcome.entered
+        outcome = _search(operations, model, budget)
+        budget -= outcome.visited
         if outcome.valid is False:
-            window = _smallest(operations, model, max_configurations)
-            culprit = max(window, key=_completion)
+            window = _minimize(operations, model, max_configurations)
+            culprit = max(window, key=_completion_time)
             reason = f"key {key!r} is not linearizable: no order allows [{culprit}]"
-            return Verdict(False, reason, window[-SHOWN:], {"operations": len(operations)})
-        if outcome.valid is None and gave_up is None:
-            gave_up = key
-    counts = {"keys": len(keys), "configurations": max_configurations - max(left, 0)}
-    if gave_up is not None:
+            return Verdict(
+                False, reason, window[-MAX_REPORTED_OPERATIONS:], {"operations": len(operations)}
+            )
+        if outcome.valid is None and undecided_key is None:
+            undecided_key = key
+    counts = {"keys": len(keys), "configurations": max_configurations - max(budget, 0)}
+    if undecided_key is not None:
         return Verdict(
             None,
-            f"key {gave_up!r}: searched more than {max_configurations} configurations",
+            f"key {undecided_key!r}: searched more than {max_configurations} configurations",
             (),
             counts,
         )
@@ -67,12 +69,12 @@ def check(
 
 
 @dataclass(frozen=True, slots=True)
-class _Outcome:
+class _SearchResult:
     valid: bool | None
-    entered: int
+    visited: int
 
 
-def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Outcome:
+def _search(operations: Sequence[Operation], model: Model, budget: int) -> _SearchResult:
     """Search depth-first for a valid linearization, visiting at most `budget` configurations.
 
     Calls and returns are kept in a doubly linked list in time order. Linearizing an operation
@@ -91,57 +93,57 @@ def _search(operations: Sequence[Operation], model: Model, budget: int) -> _Outc
     following = [*range(1, size), tail, 0 if size else tail, tail]
     previous = [head, *range(size - 1), head, size - 1 if size else head]
     if size == 0:
-        return _Outcome(True, 0)
-    position: dict[int, list[int]] = {}
-    for at, (_, _, number) in enumerate(entries):
-        position.setdefault(number, []).append(at)
-    remaining = sum(1 for places in position.values() if len(places) == 2)
+        return _SearchResult(True, 0)
+    positions_of: dict[int, list[int]] = {}
+    for cursor, (_, _, number) in enumerate(entries):
+        positions_of.setdefault(number, []).append(cursor)
+    remaining = sum(1 for positions in positions_of.values() if len(positions) == 2)
 
     state: Any = model.initial()
-    lifted = 0
+    linearized = 0
     seen = {(0, state)}
     stack: list[tuple[int, Any]] = []  # (position of the call, state before it)
-    at = following[head]
+    cursor = following[head]
     while remaining:
-        if at != tail and entries[at][1] == 0:
-            number = entries[at][2]
-            after = model.step(state, operations[number])
-            if after is not ILLEGAL:
-                configuration = (lifted | 1 << number, after)
+        if cursor != tail and entries[cursor][1] == 0:
+            number = entries[cursor][2]
+            next_state = model.step(state, operations[number])
+            if next_state is not ILLEGAL:
+                configuration = (linearized | 1 << number, next_state)
                 if configuration not in seen:
                     if len(seen) > budget:
-                        return _Outcome(None, len(seen))
+                        return _SearchResult(None, len(seen))
                     seen.add(configuration)
-                    stack.append((at, state))
-                    lifted, state = configuration
-                    for place in position[number]:
-                        following[previous[place]] = following[place]
-                        previous[following[place]] = previous[place]
-                    remaining -= len(position[number]) == 2
-                    at = following[head]
+                    stack.append((cursor, state))
+                    linearized, state = configuration
+                    for position_index in positions_of[number]:
+                        following[previous[position_index]] = following[position_index]
+                        previous[following[position_index]] = previous[position_index]
+                    remaining -= len(positions_of[number]) == 2
+                    cursor = following[head]
                     continue
-            at = following[at]
+            cursor = following[cursor]
             continue
         # This is the end of the list or the return of an operation that has not been linearized, so
         # the last choice was wrong. Backtrack.
         if not stack:
-            return _Outcome(False, len(seen))
-        at, state = stack.pop()
-        number = entries[at][2]
-        lifted &= ~(1 << number)
-        for place in reversed(position[number]):
-            following[previous[place]] = place
-            previous[following[place]] = place
-        remaining += len(position[number]) == 2
-        at = following[at]
-    return _Outcome(True, len(seen))
+            return _SearchResult(False, len(seen))
+        cursor, state = stack.pop()
+        number = entries[cursor][2]
+        linearized &= ~(1 << number)
+        for position_index in reversed(positions_of[number]):
+            following[previous[position_index]] = position_index
+            previous[following[position_index]] = position_index
+        remaining += len(positions_of[number]) == 2
+        cursor = following[cursor]
+    return _SearchResult(True, len(seen))
 
 
-def _completion(operation: Operation) -> int:
+def _completion_time(operation: Operation) -> int:
     return -1 if operation.completed_us is None else operation.completed_us
 
 
-def _smallest(operations: Sequence[Operation], model: Model, budget: int) -> list[Operation]:
+def _minimize(operations: Sequence[Operation], model: Model, budget: int) -> list[Operation]:
     """Return the shortest invalid prefix of a history, without the reads that it does not need.
 
     Linearizability is prefix-closed, so a binary search finds the prefix. Removing a read can make
@@ -151,11 +153,11 @@ def _smallest(operations: Sequence[Operation], model: Model, budget: int) -> lis
     low, high = 0, len(ends) - 1
     while low < high:
         middle = (low + high) // 2
-        if _search(_until(operations, ends[middle]), model, budget).valid is False:
+        if _search(_prefix_until(operations, ends[middle]), model, budget).valid is False:
             high = middle
         else:
             low = middle + 1
-    window = _until(operations, ends[high])
+    window = _prefix_until(operations, ends[high])
     for operation in [o for o in window if model.is_read(o)]:
         shorter = [o for o in window if o is not operation]
         if _search(shorter, model, budget // 10).valid is False:
@@ -163,19 +165,19 @@ def _smallest(operations: Sequence[Operation], model: Model, budget: int) -> lis
     return window
 
 
-def _until(operations: Sequence[Operation], end_us: int) -> list[Operation]:
+def _prefix_until(operations: Sequence[Operation], end_us: int) -> list[Operation]:
     """Return the history as of `end_us`. Operations still in flight then become unknown."""
-    known = []
+    prefix = []
     for operation in operations:
         if operation.invoked_us > end_us:
             continue
         if operation.completed_us is not None and operation.completed_us > end_us:
-            operation = _open(operation)
-        known.append(operation)
-    return known
+            operation = _as_incomplete(operation)
+        prefix.append(operation)
+    return prefix
 
 
-def _open(operation: Operation) -> Operation:
+def _as_incomplete(operation: Operation) -> Operation:
     return Operation(
         number=operation.number,
         process=operation.process,

@@ -26,7 +26,7 @@ from testkit.checkers.verdict import Verdict
 from testkit.history import History, Operation
 
 FOREVER: Final = 1 << 62
-GIVING_UP: Final = ("release", "release_all", "force_release", "downgrade")
+RELEASING_KINDS: Final = ("release", "release_all", "force_release", "downgrade")
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class Hold:
     start_us: int
     end_us: int
     acquire: Operation
-    since_us: int  # Precedes `acquire` if an operation had an unknown outcome.
+    earliest_grant_us: int  # Precedes `acquire` if an operation had an unknown outcome.
 
 
 def check(history: History | Iterable[Operation], *, slack_ms: float = 0) -> Verdict:
@@ -52,72 +52,76 @@ def check(history: History | Iterable[Operation], *, slack_ms: float = 0) -> Ver
     for clock drift on real machines.
     """
     operations = sorted(history, key=lambda operation: operation.invoked_us)
-    holds = _holds(operations, slack_ms)
-    for problem in (_tokens(holds), _overlaps(holds)):
+    holds = _find_holds(operations, slack_ms)
+    for problem in (_check_tokens(holds), _check_overlaps(holds)):
         if problem is not None:
             return problem
     return Verdict(True, "", (), {"holds": len(holds), "operations": len(operations)})
 
 
-def _holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
+def _find_holds(operations: list[Operation], slack_ms: float) -> list[Hold]:
     holds: list[Hold] = []
     current: dict[tuple[str, str], Hold] = {}
     unknown_since: dict[tuple[str, str], int] = {}
     for operation in operations:
         key = (operation.key, operation.process)
-        if operation.kind in GIVING_UP and operation.status != "fail":
-            for given_up in [k for k in current if _concerns(operation, k)]:
-                gone = current.pop(given_up)
-                gone.end_us = min(gone.end_us, operation.invoked_us)
-                unknown_since.setdefault(given_up, gone.since_us)
-        if operation.kind in GIVING_UP and operation.status == "ok":
-            for ended in [k for k in unknown_since if _concerns(operation, k)]:
-                del unknown_since[ended]
+        if operation.kind in RELEASING_KINDS and operation.status != "fail":
+            for released_key in [k for k in current if _releases(operation, k)]:
+                released = current.pop(released_key)
+                released.end_us = min(released.end_us, operation.invoked_us)
+                unknown_since.setdefault(released_key, released.earliest_grant_us)
+        if operation.kind in RELEASING_KINDS and operation.status == "ok":
+            for ended_key in [k for k in unknown_since if _releases(operation, k)]:
+                del unknown_since[ended_key]
         if operation.kind == "keepalive" and operation.status == "ok":
-            _renewed(operation, [hold for k, hold in current.items() if k[1] == key[1]], slack_ms)
+            _extend_leases(
+                operation, [hold for k, hold in current.items() if k[1] == key[1]], slack_ms
+            )
         if operation.kind != "acquire":
             continue
-        held = current.get(key)
+        previous = current.get(key)
         if operation.status == "unknown":
             unknown_since.setdefault(key, operation.invoked_us)
-        if operation.status == "unknown" and held is not None:
+        if operation.status == "unknown" and previous is not None:
             # The lock may have been converted to another type, so the old hold is no longer
             # certain.
-            held.end_us = min(held.end_us, operation.invoked_us)
+            previous.end_us = min(previous.end_us, operation.invoked_us)
             del current[key]
         if operation.status != "ok" or operation.completed_us is None:
             continue
-        hold = _hold(operation, slack_ms)
-        hold.since_us = unknown_since.pop(key, hold.since_us)
-        if held is not None and (held.kind, held.token) == (hold.kind, hold.token):
-            held.end_us = max(held.end_us, hold.end_us)  # A repeated acquire extends the same hold.
+        hold = _new_hold(operation, slack_ms)
+        hold.earliest_grant_us = unknown_since.pop(key, hold.earliest_grant_us)
+        if previous is not None and (previous.kind, previous.token) == (hold.kind, hold.token):
+            previous.end_us = max(
+                previous.end_us, hold.end_us
+            )  # A repeated acquire extends the same hold.
             continue
-        if held is not None:
-            held.end_us = min(held.end_us, operation.invoked_us)
+        if previous is not None:
+            previous.end_us = min(previous.end_us, operation.invoked_us)
         current[key] = hold
         holds.append(hold)
     return holds
 
 
-def _concerns(operation: Operation, hold_key: tuple[str, str]) -> bool:
+def _releases(operation: Operation, hold_key: tuple[str, str]) -> bool:
     lock, client = hold_key
     if operation.kind == "force_release":  # An operator releases the holds of all clients.
         return lock == operation.key
     return client == operation.process and operation.key in ("", lock)
 
 
-def _renewed(operation: Operation, held: list[Hold], slack_ms: float) -> None:
+def _extend_leases(operation: Operation, holds: list[Hold], slack_ms: float) -> None:
     """Extend the holds that the client certainly still had when it sent a successful keepalive."""
     ttl_ms = (operation.argument or {}).get("ttl_ms")
-    for hold in held:
+    for hold in holds:
         if hold.end_us == FOREVER or hold.end_us <= operation.invoked_us:
             continue
-        own_ms = ttl_ms if ttl_ms is not None else hold.acquire.argument["ttl_ms"]
-        end_us = operation.invoked_us + round((own_ms - slack_ms) * 1000)
+        lease_ms = ttl_ms if ttl_ms is not None else hold.acquire.argument["ttl_ms"]
+        end_us = operation.invoked_us + round((lease_ms - slack_ms) * 1000)
         hold.end_us = max(hold.end_us, end_us)
 
 
-def _hold(operation: Operation, slack_ms: float) -> Hold:
+def _new_hold(operation: Operation, slack_ms: float) -> Hold:
     argument: dict[str, Any] = operation.argument or {}
     ttl_ms = argument.get("ttl_ms")
     lease_us = FOREVER if ttl_ms is None else round((ttl_ms - slack_ms) * 1000)
@@ -132,11 +136,11 @@ def _hold(operation: Operation, slack_ms: float) -> Hold:
         start_us=operation.completed_us,
         end_us=min(operation.invoked_us + lease_us, FOREVER),
         acquire=operation,
-        since_us=operation.invoked_us,
+        earliest_grant_us=operation.invoked_us,
     )
 
 
-def _tokens(holds: list[Hold]) -> Verdict | None:
+def _check_tokens(holds: list[Hold]) -> Verdict | None:
     """Check that tokens are unique and that a later grant has a greater token.
 
     A grant counts as later if it started after the other grant completed.
@@ -144,18 +148,18 @@ def _tokens(holds: list[Hold]) -> Verdict | None:
     owners: dict[int, Hold] = {}
     for hold in holds:
         other = owners.setdefault(hold.token, hold)
-        if other is not hold and not _one_grant(other, hold):
+        if other is not hold and not _is_same_grant(other, hold):
             return Verdict(
                 False, f"fencing token {hold.token} was issued twice", (other.acquire, hold.acquire)
             )
-    answered = sorted(holds, key=lambda hold: hold.start_us)
+    by_completion = sorted(holds, key=lambda hold: hold.start_us)
     greatest: Hold | None = None
-    at = 0
-    for hold in sorted(holds, key=lambda hold: hold.since_us):
-        while at < len(answered) and answered[at].start_us < hold.since_us:
-            if greatest is None or answered[at].token > greatest.token:
-                greatest = answered[at]
-            at += 1
+    index = 0
+    for hold in sorted(holds, key=lambda hold: hold.earliest_grant_us):
+        while index < len(by_completion) and by_completion[index].start_us < hold.earliest_grant_us:
+            if greatest is None or by_completion[index].token > greatest.token:
+                greatest = by_completion[index]
+            index += 1
         if greatest is not None and hold.token < greatest.token:
             return Verdict(
                 False,
@@ -165,7 +169,7 @@ def _tokens(holds: list[Hold]) -> Verdict | None:
     return None
 
 
-def _one_grant(one: Hold, other: Hold) -> bool:
+def _is_same_grant(one: Hold, other: Hold) -> bool:
     if one.client != other.client:
         return False
     together = (one.acquire.argument or {}).get("together")
@@ -174,31 +178,31 @@ def _one_grant(one: Hold, other: Hold) -> bool:
     )
 
 
-def _overlaps(holds: list[Hold]) -> Verdict | None:
+def _check_overlaps(holds: list[Hold]) -> Verdict | None:
     active: dict[str, list[Hold]] = {}
     for hold in sorted(holds, key=lambda hold: hold.start_us):
         if hold.end_us <= hold.start_us:
             continue
-        present = [other for other in active.get(hold.lock, ()) if other.end_us > hold.start_us]
-        present = [other for other in present if other.client != hold.client]
-        conflict = [other for other in present if _exclude(hold, other)]
-        if conflict:
+        overlapping = [other for other in active.get(hold.lock, ()) if other.end_us > hold.start_us]
+        overlapping = [other for other in overlapping if other.client != hold.client]
+        conflicts = [other for other in overlapping if _conflicts(hold, other)]
+        if conflicts:
             return Verdict(
                 False,
-                f"lock {hold.lock!r} held by {conflict[0].client} ({conflict[0].kind}) and "
+                f"lock {hold.lock!r} held by {conflicts[0].client} ({conflicts[0].kind}) and "
                 f"{hold.client} ({hold.kind}) at once",
-                (conflict[0].acquire, hold.acquire),
+                (conflicts[0].acquire, hold.acquire),
             )
         if hold.kind == "semaphore":
-            used = hold.permits + sum(other.permits for other in present)
+            used = hold.permits + sum(other.permits for other in overlapping)
             if used > hold.limit:
-                window = (*(other.acquire for other in present), hold.acquire)
+                window = (*(other.acquire for other in overlapping), hold.acquire)
                 return Verdict(
                     False, f"semaphore {hold.lock!r}: {used} permits of {hold.limit} held", window
                 )
-        active[hold.lock] = [*present, hold]
+        active[hold.lock] = [*overlapping, hold]
     return None
 
 
-def _exclude(one: Hold, other: Hold) -> bool:
+def _conflicts(one: Hold, other: Hold) -> bool:
     return "exclusive" in (one.kind, other.kind) or one.kind != other.kind

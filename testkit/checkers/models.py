@@ -78,10 +78,10 @@ class Register:
 
     def step(self, state: Any, operation: Operation) -> Hashable | _Illegal:
         """Return the value after `operation`, or ILLEGAL if its result is impossible."""
-        known = operation.status == "ok"
+        has_result = operation.status == "ok"
         match operation.kind:
             case "read":
-                return ILLEGAL if known and freeze(operation.result) != state else state
+                return ILLEGAL if has_result and freeze(operation.result) != state else state
             case "write":
                 return freeze(operation.argument)
             case "delete":
@@ -89,12 +89,12 @@ class Register:
             case "cas":
                 expected, new = operation.argument
                 swapped = freeze(expected) == state
-                if known and operation.result is not swapped:
+                if has_result and operation.result is not swapped:
                     return ILLEGAL
                 return freeze(new) if swapped else state
             case "incr":
                 total = (state or 0) + operation.argument
-                return ILLEGAL if known and operation.result != total else total
+                return ILLEGAL if has_result and operation.result != total else total
             case kind:
                 raise ValueError(f"Register does not support the operation {kind!r}")
 
@@ -127,54 +127,60 @@ class VersionedRegister:
 
     def step(self, state: Any, operation: Operation) -> Hashable | _Illegal:
         """Return the state after `operation`, or ILLEGAL if its result is impossible."""
-        value, version, greatest = state
-        known = operation.status == "ok"
+        value, version, max_seen = state
+        has_result = operation.status == "ok"
         result = operation.result
         match operation.kind:
             case "read":
-                if not known:
+                if not has_result:
                     return state  # type: ignore[no-any-return]  # The state is always a tuple.
                 if result is None:
                     return state if version == 0 else ILLEGAL
                 if freeze(result["value"]) != value or version == 0:
                     return ILLEGAL
-                return _learn(state, result["version"])
+                return _observe_version(state, result["version"])
             case "write":
-                return _changed(freeze(operation.argument), greatest, result if known else None)
+                return _after_write(
+                    freeze(operation.argument), max_seen, result if has_result else None
+                )
             case "delete":
-                return (None, 0, greatest)
+                return (None, 0, max_seen)
             case "cas":
-                wanted = operation.argument["expected_version"]
+                requested = operation.argument["expected_version"]
                 new = freeze(operation.argument["value"])
-                if known and result is False:
-                    return ILLEGAL if version == wanted else state
+                if has_result and result is False:
+                    return ILLEGAL if version == requested else state
                 # An unobserved version can equal any version above the highest one seen.
-                matches = version == wanted or (version == -1 and wanted > greatest)
+                matches = version == requested or (version == -1 and requested > max_seen)
                 if matches:
-                    return _changed(new, max(greatest, wanted), result if known else None)
-                return ILLEGAL if known else state
+                    return _after_write(
+                        new, max(max_seen, requested), result if has_result else None
+                    )
+                return ILLEGAL if has_result else state
             case "incr":
                 total = (value or 0) + operation.argument
-                if known and result is not None and result["value"] != total:
+                if has_result and result is not None and result["value"] != total:
                     return ILLEGAL
-                return _changed(total, greatest, result["version"] if known and result else None)
+                return _after_write(
+                    total, max_seen, result["version"] if has_result and result else None
+                )
             case kind:
                 raise ValueError(f"VersionedRegister does not support the operation {kind!r}")
 
 
-def _learn(state: tuple[Any, int, int], seen: int) -> Hashable | _Illegal:
-    value, version, greatest = state
-    if version == seen:
+def _observe_version(state: tuple[Any, int, int], observed: int) -> Hashable | _Illegal:
+    value, version, max_seen = state
+    if version == observed:
         return state
-    if version == -1 and seen > greatest:
-        return (value, seen, seen)
+    if version == -1 and observed > max_seen:
+        return (value, observed, observed)
     return ILLEGAL
 
 
-def _changed(value: Hashable, greatest: int, seen: int | None) -> Hashable | _Illegal:
-    if seen is None:
-        return (value, -1, greatest)
-    return (value, seen, seen) if seen > greatest else ILLEGAL
+def _after_write(value: Hashable, max_seen: int, observed: int | None) -> Hashable | _Illegal:
+    if observed is None:
+        return (value, -1, max_seen)
+    return (value, observed, observed) if observed > max_seen else ILLEGAL
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,58 +210,58 @@ class Lock:
 
     def step(self, state: Any, operation: Operation) -> Hashable | _Illegal:
         """Return the state after `operation`, or ILLEGAL if its result is impossible."""
-        holds, greatest = state
+        holds, max_seen = state
         client = operation.process
-        mine = [hold for hold in holds if hold[0] == client]
+        own = [hold for hold in holds if hold[0] == client]
         others = [hold for hold in holds if hold[0] != client]
-        known = operation.status == "ok"
+        has_result = operation.status == "ok"
         match operation.kind:
             case "acquire":
                 argument = operation.argument or {}
-                wanted = (
+                requested = (
                     argument.get("type", "exclusive"),
                     argument.get("permits", 1),
                     argument.get("limit", 1),
                 )
-                token = operation.result if known else None
-                if mine and mine[0][1:4] == wanted:
-                    if token is None or token == mine[0][4]:
+                token = operation.result if has_result else None
+                if own and own[0][1:4] == requested:
+                    if token is None or token == own[0][4]:
                         return state  # type: ignore[no-any-return]  # Always a tuple.
-                    if mine[0][4] != -1:
+                    if own[0][4] != -1:
                         return ILLEGAL
-                    held = tuple(sorted([*others, (client, *wanted, token)]))
-                    return (held, max(token, greatest))
-                if not _compatible(wanted, others):
-                    return ILLEGAL if known else state
-                if token is not None and token <= greatest:
+                    new_holds = tuple(sorted([*others, (client, *requested, token)]))
+                    return (new_holds, max(token, max_seen))
+                if not _is_compatible(requested, others):
+                    return ILLEGAL if has_result else state
+                if token is not None and token <= max_seen:
                     return ILLEGAL
-                held = tuple(sorted([*others, (client, *wanted, token or -1)]))
-                return (held, token or greatest)
+                new_holds = tuple(sorted([*others, (client, *requested, token or -1)]))
+                return (new_holds, token or max_seen)
             case "release":
-                if known and operation.result is False:
-                    return ILLEGAL if mine else state
-                if known and not mine:
+                if has_result and operation.result is False:
+                    return ILLEGAL if own else state
+                if has_result and not own:
                     return ILLEGAL
-                return (tuple(others), greatest)
+                return (tuple(others), max_seen)
             case "read":
-                return _seen(state, operation.result) if known else state
+                return _observe_holders(state, operation.result) if has_result else state
             case kind:
                 raise ValueError(f"Lock does not support the operation {kind!r}")
 
 
-def _seen(state: Any, holders: dict[str, int]) -> Hashable | _Illegal:
+def _observe_holders(state: Any, holders: dict[str, int]) -> Hashable | _Illegal:
     """Return the state after a read that returned `holders`, filling in unobserved tokens."""
-    holds, greatest = state
+    holds, max_seen = state
     if {hold[0] for hold in holds} != holders.keys():
         return ILLEGAL
     if any(hold[4] not in (-1, holders[hold[0]]) for hold in holds):
         return ILLEGAL
-    learnt = tuple((*hold[:4], holders[hold[0]]) for hold in holds)
-    return (learnt, max(greatest, *holders.values(), 0))
+    observed = tuple((*hold[:4], holders[hold[0]]) for hold in holds)
+    return (observed, max(max_seen, *holders.values(), 0))
 
 
-def _compatible(wanted: tuple[str, int, int], others: list[tuple[Any, ...]]) -> bool:
-    kind, permits, limit = wanted
+def _is_compatible(requested: tuple[str, int, int], others: list[tuple[Any, ...]]) -> bool:
+    kind, permits, limit = requested
     if not others:
         return permits <= limit
     if kind == "exclusive" or any(hold[1] != kind for hold in others):

@@ -44,63 +44,67 @@ class Delivery:
     receipt: str | None = None
 
     @property
-    def place(self) -> tuple[int, int] | None:
+    def position(self) -> tuple[int, int] | None:
         """The owner's epoch and the attempt number, or None if there is no valid receipt."""
         epoch, _, attempt = (self.receipt or "").partition(".")
         return (int(epoch), int(attempt)) if epoch.isdigit() and attempt.isdigit() else None
 
 
-def in_order(deliveries: Sequence[Delivery]) -> list[Delivery]:
+def sort_deliveries(deliveries: Sequence[Delivery]) -> list[Delivery]:
     """Sort deliveries by receipt if all have one, and otherwise by completion time."""
-    if all(delivery.place is not None for delivery in deliveries):
-        return sorted(deliveries, key=lambda delivery: delivery.place or (0, 0))
+    if all(delivery.position is not None for delivery in deliveries):
+        return sorted(deliveries, key=lambda delivery: delivery.position or (0, 0))
     return sorted(deliveries, key=lambda delivery: delivery.operation.completed_us or 0)
 
 
-def impossible(deliveries: Sequence[Delivery]) -> tuple[str, Delivery, Delivery] | None:
+def find_contradiction(deliveries: Sequence[Delivery]) -> tuple[str, Delivery, Delivery] | None:
     """Find two deliveries of one message that a queue with a single owner cannot produce.
 
     Returns:
         A description and the two deliveries, or None if there is no contradiction.
     """
-    for first, second in pairwise(in_order(deliveries)):
-        if first.place is None or second.place is None:
+    for first, second in pairwise(sort_deliveries(deliveries)):
+        if first.position is None or second.position is None:
             continue
-        if first.place == second.place:
+        if first.position == second.position:
             return f"delivered twice with receipt {first.receipt}", first, second
         if (second.operation.completed_us or 0) < first.operation.invoked_us:
             return f"receipt {first.receipt} was issued after {second.receipt}", first, second
     return None
 
 
-def cause(
+def classify(
     first: Delivery, second: Delivery, nacks: Sequence[Operation], slack_ms: float = 0.0
 ) -> str:
     """Return the cause of the second delivery, or `UNEXPLAINED`.
 
     `slack_ms` is how far the queue's clock may jump ahead.
     """
-    one, other = first.operation, second.operation
+    first_consume, second_consume = first.operation, second.operation
     for nack in nacks:
         if (
             nack.status != "fail"
-            and nack.invoked_us < (other.completed_us or 0)
-            and (nack.completed_us is None or nack.completed_us > one.invoked_us)
+            and nack.invoked_us < (second_consume.completed_us or 0)
+            and (nack.completed_us is None or nack.completed_us > first_consume.invoked_us)
         ):
             return NACK
-    if may_precede(one, other, slack_ms):
+    if lease_may_have_expired(first_consume, second_consume, slack_ms):
         return LEASE
-    if first.place is None or second.place is None:
-        return LEASE if may_precede(other, one, slack_ms) else UNEXPLAINED
-    return OWNER if first.place[0] != second.place[0] else UNEXPLAINED
+    if first.position is None or second.position is None:
+        return (
+            LEASE
+            if lease_may_have_expired(second_consume, first_consume, slack_ms)
+            else UNEXPLAINED
+        )
+    return OWNER if first.position[0] != second.position[0] else UNEXPLAINED
 
 
-def may_precede(one: Operation, other: Operation, slack_ms: float = 0.0) -> bool:
+def lease_may_have_expired(earlier: Operation, later: Operation, slack_ms: float = 0.0) -> bool:
     """Return whether `later` could have been delivered after the lease of `earlier` expired.
 
     A lease starts no earlier than the invocation of its consume request, and a delivery happens no
     later than the completion of its request.
     """
-    argument = one.argument if isinstance(one.argument, dict) else {}
+    argument = earlier.argument if isinstance(earlier.argument, dict) else {}
     visibility_ms: float = argument.get("visibility_ms", DEFAULT_VISIBILITY_MS)
-    return (other.completed_us or 0) >= one.invoked_us + (visibility_ms - slack_ms) * 1000
+    return (later.completed_us or 0) >= earlier.invoked_us + (visibility_ms - slack_ms) * 1000

@@ -40,15 +40,15 @@ from testkit.checkers.redelivery import (
     TWICE,
     UNEXPLAINED,
     Delivery,
-    cause,
-    impossible,
-    in_order,
-    may_precede,
+    classify,
+    find_contradiction,
+    lease_may_have_expired,
+    sort_deliveries,
 )
 from testkit.checkers.verdict import Verdict
 from testkit.history import History, Operation
 
-__all__ = ["CAUSES", "LEASE", "NACK", "OWNER", "TWICE", "UNEXPLAINED", "check", "fifo"]
+__all__ = ["CAUSES", "LEASE", "NACK", "OWNER", "TWICE", "UNEXPLAINED", "check", "check_fifo"]
 
 
 @dataclass(slots=True)
@@ -71,12 +71,12 @@ class _Message:
         return self.produces[0]
 
     @property
-    def may_be_twice(self) -> bool:
+    def may_be_stored_twice(self) -> bool:
         """Whether several produce attempts without a dedupe ID may each have stored a copy."""
         possible = [produce for produce in self.produces if produce.status != "fail"]
-        return len(possible) > 1 and not all(_says(produce, "dedupe") for produce in possible)
+        return len(possible) > 1 and not all(_has_flag(produce, "dedupe") for produce in possible)
 
-    def seen(self) -> list[Operation]:
+    def consumes(self) -> list[Operation]:
         """Return the consume operations that delivered the message."""
         return [delivery.operation for delivery in self.deliveries]
 
@@ -105,28 +105,28 @@ def check(
         slack_ms: How far the queue's clock may have jumped ahead.
     """
     operations = sorted(history, key=lambda operation: operation.invoked_us)
-    messages = _produced(operations)
+    messages = _collect_messages(operations)
     by_id: dict[str, _Message] = {}
     for message in messages.values():
-        for known in message.ids:
-            by_id[known] = message
+        for known_id in message.ids:
+            by_id[known_id] = message
     for operation in operations:
         if operation.kind == "consume" and operation.status == "ok":
-            problem = _delivered(operation, messages, by_id)
+            problem = _record_deliveries(operation, messages, by_id)
             if problem is not None:
                 return problem
     for operation in operations:
         if operation.kind in ("ack", "nack"):
-            for message_id in _many(operation.argument):
-                settled = by_id.get(message_id)
-                if settled is not None:
-                    (settled.acks if operation.kind == "ack" else settled.nacks).append(operation)
+            for message_id in _as_list(operation.argument):
+                target = by_id.get(message_id)
+                if target is not None:
+                    (target.acks if operation.kind == "ack" else target.nacks).append(operation)
     stored = None if leftovers is None else set(leftovers)
     counts = {"produced": 0, "delivered": 0, "duplicates": 0, "unknown_delivered": 0, "left": 0}
-    explained: Counter[str] = Counter()
+    cause_counts: Counter[str] = Counter()
     for message in messages.values():
-        problem = _judge(message, stored, exclusive=exclusive, one_id=one_id)
-        problem = problem or _explain(message, causes, slack_ms, explained)
+        problem = _check_message(message, stored, exclusive=exclusive, one_id=one_id)
+        problem = problem or _check_duplicates(message, causes, slack_ms, cause_counts)
         if problem is not None:
             return problem
         acknowledged = message.produce.status == "ok"
@@ -135,22 +135,22 @@ def check(
         counts["duplicates"] += max(0, len(message.deliveries) - 1)
         counts["unknown_delivered"] += bool(message.deliveries) and not acknowledged
         counts["left"] += acknowledged and not message.deliveries
-    return Verdict(True, "", (), counts | explained)
+    return Verdict(True, "", (), counts | cause_counts)
 
 
-def _many(argument: Any) -> list[Any]:
+def _as_list(argument: Any) -> list[Any]:
     return list(argument) if isinstance(argument, list | tuple) else [argument]
 
 
-def _says(operation: Operation, word: str) -> bool:
-    return isinstance(operation.info, dict) and operation.info.get(word) is True
+def _has_flag(operation: Operation, flag: str) -> bool:
+    return isinstance(operation.info, dict) and operation.info.get(flag) is True
 
 
 def _is_batch(operation: Operation) -> bool:
-    return _says(operation, "batch")
+    return _has_flag(operation, "batch")
 
 
-def _produced(operations: list[Operation]) -> dict[Any, _Message]:
+def _collect_messages(operations: list[Operation]) -> dict[Any, _Message]:
     messages: dict[Any, _Message] = {}
     for operation in operations:
         if operation.kind != "produce":
@@ -160,7 +160,7 @@ def _produced(operations: list[Operation]) -> dict[Any, _Message]:
             key = (operation.key, freeze(body))
             if key not in messages:
                 messages[key] = _Message([operation])
-            elif _says(operation, "retry"):
+            elif _has_flag(operation, "retry"):
                 messages[key].produces.append(operation)
             else:
                 raise ValueError(f"cannot check the history: body {body!r} was produced twice")
@@ -175,7 +175,7 @@ def _produced(operations: list[Operation]) -> dict[Any, _Message]:
     return messages
 
 
-def _delivered(
+def _record_deliveries(
     operation: Operation, messages: dict[Any, _Message], by_id: dict[str, _Message]
 ) -> Verdict | None:
     window: tuple[Operation, ...]
@@ -204,91 +204,99 @@ def _delivered(
     return None
 
 
-def _judge(
+def _check_message(
     message: _Message, stored: set[str] | None, *, exclusive: bool, one_id: bool
 ) -> Verdict | None:
     produce = message.produce
     window: tuple[Operation, ...]
-    if one_id and len(message.ids) > 1 and not message.may_be_twice:
-        window = (*message.produces, *message.seen())
+    if one_id and len(message.ids) > 1 and not message.may_be_stored_twice:
+        window = (*message.produces, *message.consumes())
         return Verdict(False, f"one message has several IDs: {sorted(message.ids)}", window)
     acked = any(ack.status != "fail" for ack in message.acks)
     if produce.status == "ok" and not acked and stored is not None and not message.ids & stored:
-        window = (produce, *message.seen())
+        window = (produce, *message.consumes())
         return Verdict(
             False, f"message was stored and never acked, but is lost: {sorted(message.ids)}", window
         )
-    done = [ack for ack in message.acks if ack.status == "ok" and ack.completed_us is not None]
-    for named in message.ids:
-        acks = [ack for ack in done if named in _many(ack.argument)]
+    successful_acks = [
+        ack for ack in message.acks if ack.status == "ok" and ack.completed_us is not None
+    ]
+    for message_id in message.ids:
+        acks = [ack for ack in successful_acks if message_id in _as_list(ack.argument)]
         if not acks:
             continue
         first = min(acks, key=lambda ack: ack.completed_us or 0)
         for delivery in message.deliveries:
-            late = delivery.operation
+            consume = delivery.operation
             if (
-                delivery.id == named
+                delivery.id == message_id
                 and first.completed_us is not None
-                and late.invoked_us > first.completed_us
+                and consume.invoked_us > first.completed_us
             ):
                 return Verdict(
-                    False, f"{named} was delivered after its ack", (produce, first, late)
+                    False, f"{message_id} was delivered after its ack", (produce, first, consume)
                 )
-        if stored is not None and named in stored:
-            return Verdict(False, f"{named} is still stored after its ack", (first,))
+        if stored is not None and message_id in stored:
+            return Verdict(False, f"{message_id} is still stored after its ack", (first,))
     if exclusive:
-        return _overlapping(message)
+        return _check_exclusive(message)
     return None
 
 
-def _explain(
-    message: _Message, causes: Set[str] | None, slack_ms: float, explained: Counter[str]
+def _check_duplicates(
+    message: _Message, causes: Set[str] | None, slack_ms: float, cause_counts: Counter[str]
 ) -> Verdict | None:
     """Count the causes of a message's duplicates, and fail on one that is not acceptable."""
     ids = sorted(message.ids)
-    for named in ids:
-        deliveries = [delivery for delivery in message.deliveries if delivery.id == named]
-        odd = impossible(deliveries)
-        if odd is not None:
-            reason, first, second = odd
+    for message_id in ids:
+        deliveries = [delivery for delivery in message.deliveries if delivery.id == message_id]
+        contradiction = find_contradiction(deliveries)
+        if contradiction is not None:
+            reason, first, second = contradiction
             window = (message.produce, first.operation, second.operation)
-            return Verdict(False, f"{named}: {reason}", window)
-        for first, second in pairwise(in_order(deliveries)):
-            why = cause(first, second, _of(message.nacks, named), slack_ms)
-            explained[why] += 1
-            if causes is not None and why not in causes:
-                reason = f"{named} was delivered again ({why}, {first.receipt}, {second.receipt})"
+            return Verdict(False, f"{message_id}: {reason}", window)
+        for first, second in pairwise(sort_deliveries(deliveries)):
+            duplicate_cause = classify(
+                first, second, _for_message(message.nacks, message_id), slack_ms
+            )
+            cause_counts[duplicate_cause] += 1
+            if causes is not None and duplicate_cause not in causes:
+                reason = f"{message_id} was delivered again ({duplicate_cause}, {first.receipt}, {second.receipt})"
                 window = (message.produce, first.operation, second.operation)
                 return Verdict(False, reason, window)
-    delivered = sum(any(d.id == named for d in message.deliveries) for named in ids)
+    delivered = sum(any(d.id == message_id for d in message.deliveries) for message_id in ids)
     if delivered > 1:
-        why = TWICE if message.may_be_twice else UNEXPLAINED
-        explained[why] += delivered - 1
-        if causes is not None and why not in causes:
-            reason = f"message was delivered under {delivered} IDs ({why}): {ids}"
-            return Verdict(False, reason, (*message.produces, *message.seen()))
+        duplicate_cause = TWICE if message.may_be_stored_twice else UNEXPLAINED
+        cause_counts[duplicate_cause] += delivered - 1
+        if causes is not None and duplicate_cause not in causes:
+            reason = f"message was delivered under {delivered} IDs ({duplicate_cause}): {ids}"
+            return Verdict(False, reason, (*message.produces, *message.consumes()))
     return None
 
 
-def _of(settling: list[Operation], named: str) -> list[Operation]:
-    return [operation for operation in settling if named in _many(operation.argument)]
+def _for_message(operations: list[Operation], message_id: str) -> list[Operation]:
+    return [operation for operation in operations if message_id in _as_list(operation.argument)]
 
 
-def _overlapping(message: _Message) -> Verdict | None:
+def _check_exclusive(message: _Message) -> Verdict | None:
     """Fail if two deliveries of a message have leases that certainly overlapped."""
-    deliveries = sorted(message.seen(), key=lambda operation: operation.completed_us or 0)
+    deliveries = sorted(message.consumes(), key=lambda operation: operation.completed_us or 0)
     for first, second in pairwise(deliveries):
-        returned = any(
+        was_nacked = any(
             nack.status != "fail" and nack.invoked_us < (second.completed_us or 0)
             for nack in message.nacks
         )
-        if not returned and not may_precede(first, second) and not may_precede(second, first):
+        if (
+            not was_nacked
+            and not lease_may_have_expired(first, second)
+            and not lease_may_have_expired(second, first)
+        ):
             window = (message.produce, first, second)
             return Verdict(False, f"{sorted(message.ids)} leased to two consumers", window)
     return None
 
 
-def fifo(history: History | Iterable[Operation]) -> Verdict:
+def check_fifo(history: History | Iterable[Operation]) -> Verdict:
     """Check that each producer's messages are first delivered in the order they were produced.
 
     This applies only to histories with one consumer per queue and without faults or redeliveries. A
@@ -297,31 +305,31 @@ def fifo(history: History | Iterable[Operation]) -> Verdict:
     """
     operations = sorted(history, key=lambda operation: operation.invoked_us)
     order: dict[tuple[str, str], list[Any]] = {}
-    place: dict[Any, tuple[tuple[str, str], int, Operation]] = {}
+    position_of: dict[Any, tuple[tuple[str, str], int, Operation]] = {}
     for operation in operations:
         if operation.kind == "produce" and operation.status == "ok":
-            line = order.setdefault((operation.key, operation.process), [])
+            sequence = order.setdefault((operation.key, operation.process), [])
             for body in operation.argument if _is_batch(operation) else [operation.argument]:
-                place[operation.key, freeze(body)] = (
+                position_of[operation.key, freeze(body)] = (
                     (operation.key, operation.process),
-                    len(line),
+                    len(sequence),
                     operation,
                 )
-                line.append(body)
-    reached: dict[tuple[str, str], tuple[int, Operation]] = {}
-    met: set[Any] = set()
-    for operation in sorted(operations, key=lambda each: each.completed_us or 0):
+                sequence.append(body)
+    last_delivered: dict[tuple[str, str], tuple[int, Operation]] = {}
+    delivered: set[Any] = set()
+    for operation in sorted(operations, key=lambda op: op.completed_us or 0):
         if operation.kind != "consume" or operation.status != "ok":
             continue
         for delivery in operation.result or ():
             key = (operation.key, freeze(delivery["body"]))
-            if key in met or key not in place:
+            if key in delivered or key not in position_of:
                 continue
-            met.add(key)
-            producer, number, produce = place[key]
-            last, earlier = reached.get(producer, (-1, produce))
+            delivered.add(key)
+            producer, number, produce = position_of[key]
+            last, earlier = last_delivered.get(producer, (-1, produce))
             if number < last:
                 reason = f"{delivery['id']} from {producer[1]} was delivered after a later message"
                 return Verdict(False, reason, (produce, earlier, operation))
-            reached[producer] = (number, operation)
-    return Verdict(True, "", (), {"ordered": len(met)})
+            last_delivered[producer] = (number, operation)
+    return Verdict(True, "", (), {"ordered": len(delivered)})

@@ -31,8 +31,8 @@ class Verdict:
         return self
 
     def __str__(self) -> str:
-        word = {True: "valid", False: "INVALID", None: "GAVE UP"}[self.valid]
-        lines = [f"{word}: {self.reason}" if self.reason else word]
+        label = {True: "valid", False: "INVALID", None: "GAVE UP"}[self.valid]
+        lines = [f"{label}: {self.reason}" if self.reason else label]
         lines += [f"  {operation}" for operation in self.window]
         if self.counts:
             lines.append("  " + " ".join(f"{k}={v}" for k, v in sorted(self.counts.items())))

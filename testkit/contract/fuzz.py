@@ -17,39 +17,40 @@ from urllib.parse import quote
 from testkit.cluster import NoReply
 from testkit.contract.service import Target
 
-ODD: Final[tuple[Any, ...]] = (
+EDGE_CASES: Final[tuple[Any, ...]] = (
     *(None, True, 0, -1, 1.5, 1 << 53, 1 << 62, -(1 << 63), 1e308, "", "x" * 300, "\x00", "\ud800"),
     *("é" * 200, [], {}, [[]], {"a": {"a": {}}}, ["x"] * 2000, "../..", "<script>", "%00", "1"),
 )
-_STREAMS: Final = re.compile("event|watch|stream|peer|link")
+_STREAMING_PATH: Final = re.compile("event|watch|stream|peer|link")
 
 
-class _Drawer:
+class _ValueGenerator:
     """A generator of random values for a JSON schema.
 
     With probability `invalid_rate`, a value is replaced by an edge case that ignores the schema.
     """
 
-    def __init__(self, rng: Random, document: dict[str, Any], spoil: float) -> None:
+    def __init__(self, rng: Random, document: dict[str, Any], invalid_rate: float) -> None:
         self._rng = rng
         self._document = document
-        self._spoil = spoil
+        self._invalid_rate = invalid_rate
 
-    def draw(self, schema: dict[str, Any], depth: int = 0) -> Any:
+    def generate(self, schema: dict[str, Any], depth: int = 0) -> Any:
         rng = self._rng
-        if rng.random() < self._spoil or depth > 6:
-            return rng.choice(ODD)
+        if rng.random() < self._invalid_rate or depth > 6:
+            return rng.choice(EDGE_CASES)
         if "$ref" in schema:
-            return self.draw(self._resolve(schema["$ref"]), depth)
+            return self.generate(self._resolve(schema["$ref"]), depth)
         for union in ("anyOf", "oneOf", "allOf"):
             if union in schema:
-                return self.draw(rng.choice(schema[union]), depth + 1)
+                return self.generate(rng.choice(schema[union]), depth + 1)
         if "enum" in schema:
             return rng.choice(schema["enum"])
-        kinds: dict[str, Callable[[], Any]] = {
+        generators: dict[str, Callable[[], Any]] = {
             "object": lambda: self._object(schema, depth),
             "array": lambda: [
-                self.draw(schema.get("items") or {}, depth + 1) for _ in range(rng.randint(0, 3))
+                self.generate(schema.get("items") or {}, depth + 1)
+                for _ in range(rng.randint(0, 3))
             ],
             "string": lambda: rng.choice(("a", "b", "contract", "kunci", "x" * 64)),
             "integer": lambda: max(schema.get("minimum", 0), rng.choice((0, 1, 2, 10))),
@@ -59,28 +60,28 @@ class _Drawer:
         }
         kind = schema.get("type")
         kind = rng.choice(kind) if isinstance(kind, list) else kind
-        return kinds.get(str(kind), lambda: rng.choice(ODD))()
+        return generators.get(str(kind), lambda: rng.choice(EDGE_CASES))()
 
     def _object(self, schema: dict[str, Any], depth: int) -> dict[str, Any]:
         rng, required = self._rng, schema.get("required", ())
-        drawn = {
-            name: self.draw(inner, depth + 1)
+        generated = {
+            name: self.generate(inner, depth + 1)
             for name, inner in schema.get("properties", {}).items()
             if rng.random() < (0.97 if name in required else 0.4)
         }
-        if rng.random() < self._spoil / 2:
-            drawn[rng.choice(("", "no_such_field", "\x00", "__proto__"))] = 1
-        return drawn
+        if rng.random() < self._invalid_rate / 2:
+            generated[rng.choice(("", "no_such_field", "\x00", "__proto__"))] = 1
+        return generated
 
     def _resolve(self, reference: str) -> dict[str, Any]:
-        at: Any = self._document
+        node: Any = self._document
         for part in reference.removeprefix("#/").split("/"):
-            at = at[part.replace("~1", "/").replace("~0", "~")]
-        assert isinstance(at, dict), reference
-        return at
+            node = node[part.replace("~1", "/").replace("~0", "~")]
+        assert isinstance(node, dict), reference
+        return node
 
 
-async def fuzzed_requests_never_break_a_node(target: Target) -> None:
+async def fuzzed_requests_cause_no_server_error(target: Target) -> None:
     """Check that random requests crash no node and that every error has a JSON body.
 
     The only acceptable 5xx statuses are 503 and 507.
@@ -88,30 +89,30 @@ async def fuzzed_requests_never_break_a_node(target: Target) -> None:
     reply = await target.request("GET", "/openapi.json")
     document = reply.json
     rng = Random(os.environ.get("FUZZ_SEED", "0"))
-    calls = [
-        (path, verb.upper(), operation)
-        for path, verbs in sorted(document["paths"].items())
-        for verb, operation in sorted(verbs.items())
+    endpoints = [
+        (path, method.upper(), operation)
+        for path, methods in sorted(document["paths"].items())
+        for method, operation in sorted(methods.items())
         if path not in target.service.skip
         and not path.startswith("/admin")
-        and not _STREAMS.search(path)
+        and not _STREAMING_PATH.search(path)
     ]
     for _ in range(int(os.environ.get("FUZZ", "150"))):
-        path, verb, operation = rng.choice(calls)
-        drawer = _Drawer(rng, document, spoil=rng.choice((0.0, 0.1, 0.4)))
-        where, body = _request(rng, drawer, path, operation)
-        await _send(target, verb, where, body)
+        path, method, operation = rng.choice(endpoints)
+        generator = _ValueGenerator(rng, document, invalid_rate=rng.choice((0.0, 0.1, 0.4)))
+        request_path, body = _generate_request(rng, generator, path, operation)
+        await _send_and_check(target, method, request_path, body)
     for node in target.cluster.nodes:
         assert node.running, f"{node.name} crashed"
     await target.find_writer()
 
 
-def _request(
-    rng: Random, drawer: _Drawer, path: str, operation: dict[str, Any]
+def _generate_request(
+    rng: Random, generator: _ValueGenerator, path: str, operation: dict[str, Any]
 ) -> tuple[str, bytes | None]:
     query = []
     for parameter in operation.get("parameters", ()):
-        value = drawer.draw(parameter.get("schema") or {})
+        value = generator.generate(parameter.get("schema") or {})
         # Long waits would only slow down the fuzzer.
         value = 0 if parameter["name"] == "wait_ms" else value
         text = value if isinstance(value, str) else json.dumps(value)
@@ -124,20 +125,20 @@ def _request(
     content = operation.get("requestBody", {}).get("content", {})
     if not content:
         return path, None
-    drawn = drawer.draw(next(iter(content.values())).get("schema") or {})
-    if isinstance(drawn, dict) and "wait_ms" in drawn:
-        drawn["wait_ms"] = 0
-    return path, json.dumps(drawn).encode()
+    generated = generator.generate(next(iter(content.values())).get("schema") or {})
+    if isinstance(generated, dict) and "wait_ms" in generated:
+        generated["wait_ms"] = 0
+    return path, json.dumps(generated).encode()
 
 
-async def _send(target: Target, verb: str, path: str, body: bytes | None) -> None:
+async def _send_and_check(target: Target, method: str, path: str, body: bytes | None) -> None:
     async with target.client() as client:
-        outcome = await client.request(verb, path, body=body, timeout_s=20.0)
-    shown = f"{verb} {path[:300]} {(body or b'')[:300]!r}: {outcome}"
-    assert not isinstance(outcome, NoReply), shown
-    assert outcome.status < 500 or outcome.status in (503, 507), shown
+        outcome = await client.request(method, path, body=body, timeout_s=20.0)
+    summary = f"{method} {path[:300]} {(body or b'')[:300]!r}: {outcome}"
+    assert not isinstance(outcome, NoReply), summary
+    assert outcome.status < 500 or outcome.status in (503, 507), summary
     if outcome.body and outcome.status >= 400:
-        assert isinstance(outcome.json.get("error"), str), shown
+        assert isinstance(outcome.json.get("error"), str), summary
 
 
-CHECKS: Final = (fuzzed_requests_never_break_a_node,)
+CHECKS: Final = (fuzzed_requests_cause_no_server_error,)

@@ -31,7 +31,7 @@ async def _drain(socket: ClientWebSocketResponse) -> None:
         return
 
 
-async def garbage_on_the_peer_link_does_no_harm(target: Target) -> None:
+async def malformed_peer_frames_are_harmless(target: Target) -> None:
     """Check that malformed frames on a peer connection neither crash nor block a node."""
     if target.service.link_path is None:
         return
@@ -64,7 +64,7 @@ async def garbage_on_the_peer_link_does_no_harm(target: Target) -> None:
     await target.find_writer()
 
 
-async def strangers_stay_out_of_a_guarded_cluster(service: Service, root: Path) -> None:
+async def unauthenticated_peers_are_rejected(service: Service, root: Path) -> None:
     """Check that a cluster with CLUSTER_SECRET rejects unauthenticated peers.
 
     The cluster must work normally, and the secret must not appear in any log. A service that
@@ -72,20 +72,20 @@ async def strangers_stay_out_of_a_guarded_cluster(service: Service, root: Path) 
     """
     if service.link_path is None:
         return
-    guarded = dataclasses.replace(service, env={**service.env, "CLUSTER_SECRET": SECRET})
-    async with guarded.cluster(root) as cluster:
-        target = Target(guarded, cluster)
+    secured = dataclasses.replace(service, env={**service.env, "CLUSTER_SECRET": SECRET})
+    async with secured.cluster(root) as cluster:
+        target = Target(secured, cluster)
         await target.find_writer()
         url, tls = _link_url(target, 0), cluster.tls or True
         async with ClientSession(timeout=ClientTimeout(total=20)) as session:
             for headers in ({}, {"X-Cluster-Secret": "wrong"}, {"Authorization": "Bearer wrong"}):
                 upgrade = {"Upgrade": "websocket", "Connection": "Upgrade", **headers}
                 upgrade |= {"Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": "x" * 22 + "=="}
-                async with session.get(url, headers=upgrade, ssl=tls) as answer:
-                    assert answer.status in (401, 403), f"{headers}: {answer.status}"
+                async with session.get(url, headers=upgrade, ssl=tls) as response:
+                    assert response.status in (401, 403), f"{headers}: {response.status}"
         for node in cluster.nodes:
             assert SECRET not in node.output(), f"{node.name} logged the secret"
 
 
-CHECKS: Final = (garbage_on_the_peer_link_does_no_harm,)
-STARTUP: Final = (strangers_stay_out_of_a_guarded_cluster,)
+CHECKS: Final = (malformed_peer_frames_are_harmless,)
+STARTUP: Final = (unauthenticated_peers_are_rejected,)

@@ -9,21 +9,21 @@ from typing import Any, Final
 from testkit.cluster import Reply
 from testkit.contract.service import Target
 
-_SAMPLE: Final = re.compile(
+_PROMETHEUS_SAMPLE: Final = re.compile(
     r'^[a-zA-Z_:][a-zA-Z0-9_:]*(\{([a-zA-Z_]\w*="([^"\\]|\\.)*",?)*\})? '
     r"(-?\d+(\.\d+)?([eE][-+]?\d+)?|NaN|[-+]?Inf)( \d+)?$"
 )
-_EXTERNAL: Final = re.compile(r"""(src|href)\s*=\s*["']?\s*(https?:)?//""", re.IGNORECASE)
+_EXTERNAL_RESOURCE: Final = re.compile(r"""(src|href)\s*=\s*["']?\s*(https?:)?//""", re.IGNORECASE)
 
 
-async def _json(target: Target, path: str) -> Any:
+async def _get_json(target: Target, path: str) -> Any:
     reply = await target.request("GET", path)
     assert reply.status == 200, reply
     assert reply.headers.get("content-type") == "application/json; charset=utf-8", reply
     return reply.json
 
 
-async def every_node_is_alive_and_ready(target: Target) -> None:
+async def nodes_are_healthy_and_ready(target: Target) -> None:
     """Check that /healthz and /readyz return a JSON object on every node."""
     for index in range(target.service.size):
         for path in ("/healthz", "/readyz"):
@@ -34,7 +34,7 @@ async def every_node_is_alive_and_ready(target: Target) -> None:
             assert isinstance(reply.json, dict), reply
 
 
-async def every_node_has_a_status(target: Target) -> None:
+async def nodes_report_status(target: Target) -> None:
     """Check that /status returns a non-empty JSON object on every node."""
     for index in range(target.service.size):
         async with target.cluster.client(index) as client:
@@ -47,89 +47,93 @@ async def every_node_has_a_status(target: Target) -> None:
 
 async def metrics_are_json_by_default(target: Target) -> None:
     """Check that /metrics returns JSON unless another format is requested."""
-    body = await _json(target, "/metrics")
+    body = await _get_json(target, "/metrics")
     assert isinstance(body, dict)
     assert any(isinstance(value, int | float) for value in body.values()), body
-    assert await _json(target, "/metrics?format=json")
+    assert await _get_json(target, "/metrics?format=json")
 
 
-async def metrics_are_prometheus_text_when_asked(target: Target) -> None:
+async def metrics_support_prometheus_format(target: Target) -> None:
     """Check that a query parameter or an Accept header selects the Prometheus text format."""
-    ways: tuple[tuple[str, dict[str, str]], ...] = (
+    variants: tuple[tuple[str, dict[str, str]], ...] = (
         ("/metrics?format=prometheus", {}),
         ("/metrics", {"Accept": "text/plain"}),
         ("/metrics", {"Accept": "application/openmetrics-text; version=1.0.0, text/plain;q=0.5"}),
     )
-    for path, headers in ways:
+    for path, headers in variants:
         reply = await target.request("GET", path, headers=headers)
         assert reply.status == 200, reply
-        kind = reply.headers.get("content-type", "")
-        assert "text/plain" in kind or "openmetrics" in kind, reply
+        content_type = reply.headers.get("content-type", "")
+        assert "text/plain" in content_type or "openmetrics" in content_type, reply
         lines = [line for line in reply.text.splitlines() if line]
         assert any(line.startswith("# TYPE ") for line in lines), reply
         for line in lines:
-            assert line.startswith("#") or _SAMPLE.match(line), f"not a valid sample: {line!r}"
+            assert line.startswith("#") or _PROMETHEUS_SAMPLE.match(line), (
+                f"not a valid sample: {line!r}"
+            )
 
 
-async def the_page_is_html_and_needs_nobody_else(target: Target) -> None:
+async def dashboard_is_self_contained(target: Target) -> None:
     """Check that the dashboard is an HTML page that loads no external resources."""
     reply = await target.request("GET", "/")
     assert reply.status == 200, reply
     assert "text/html" in reply.headers.get("content-type", ""), reply
     assert "<html" in reply.text.lower(), "the response is not an HTML page"
-    assert not _EXTERNAL.search(reply.text), "the dashboard loads an external resource"
+    assert not _EXTERNAL_RESOURCE.search(reply.text), "the dashboard loads an external resource"
 
 
-async def events_are_a_server_sent_stream(target: Target) -> None:
+async def events_use_server_sent_events(target: Target) -> None:
     """Check that /events is a server-sent event stream."""
     async with target.stream("/events") as (status, headers):
         assert status == 200
         assert "text/event-stream" in headers.get("content-type", ""), headers
 
 
-async def every_documented_path_is_there(target: Target) -> None:
+async def documented_paths_exist(target: Target) -> None:
     """Check that the OpenAPI document covers the standard paths and that its paths exist."""
-    document = await _json(target, "/openapi.json")
+    document = await _get_json(target, "/openapi.json")
     assert str(document.get("openapi", "")).startswith("3."), document
     assert document["info"]["title"]
     assert document["info"]["version"]
     paths = document["paths"]
-    own = target.service.post[0], target.service.get.partition("?")[0]
-    for path in (*own, "/status", "/healthz", "/readyz", "/metrics", "/events"):
-        assert path in paths or any(_matches(known, path) for known in paths), (
+    service_paths = target.service.post[0], target.service.get.partition("?")[0]
+    for path in (*service_paths, "/status", "/healthz", "/readyz", "/metrics", "/events"):
+        assert path in paths or any(_matches(template, path) for template in paths), (
             f"{path} is missing from the OpenAPI document"
         )
-    for path, verbs in paths.items():
-        for verb, operation in verbs.items():
-            assert operation.get("responses"), f"{verb} {path} has no documented response"
+    for path, methods in paths.items():
+        for method, operation in methods.items():
+            assert operation.get("responses"), f"{method} {path} has no documented response"
             if path not in target.service.skip and not path.startswith("/admin"):
-                await _is_routed(target, verb.upper(), path)
+                await _assert_routed(target, method.upper(), path)
 
 
 def _matches(template: str, path: str) -> bool:
     return re.fullmatch(re.sub(r"\\\{\w+\\\}", "[^/]+", re.escape(template)), path) is not None
 
 
-async def _is_routed(target: Target, verb: str, path: str) -> None:
-    where = re.sub(r"\{\w+\}", "contract-probe", path.replace("{file}", "page.css"))
-    if verb == "GET" and ("event" in where or "watch" in where or "stream" in where):
-        async with target.stream(where) as (status, _):
-            assert status not in (404, 405), f"{verb} {path} is documented but returns {status}"
+async def _assert_routed(target: Target, method: str, path: str) -> None:
+    request_path = re.sub(r"\{\w+\}", "contract-probe", path.replace("{file}", "page.css"))
+    if method == "GET" and (
+        "event" in request_path or "watch" in request_path or "stream" in request_path
+    ):
+        async with target.stream(request_path) as (status, _):
+            assert status not in (404, 405), f"{method} {path} is documented but returns {status}"
         return
     # Send a body that no schema allows, so that the request changes nothing.
-    body = None if verb in ("GET", "HEAD") else b'{"no_such_field_x":1}'
-    reply = await target.request(verb, where, body=body)
-    routed = reply.status not in (404, 405) or _is_about_a_thing(reply)
-    assert routed, f"{verb} {path} is documented but returns {reply}"
-    assert reply.status < 500 or reply.status == 503, f"{verb} {path}: {reply}"
+    body = None if method in ("GET", "HEAD") else b'{"no_such_field_x":1}'
+    reply = await target.request(method, request_path, body=body)
+    routed = reply.status not in (404, 405) or _is_missing_resource(reply)
+    assert routed, f"{method} {path} is documented but returns {reply}"
+    assert reply.status < 500 or reply.status == 503, f"{method} {path}: {reply}"
 
 
-def _is_about_a_thing(reply: Reply) -> bool:
+def _is_missing_resource(reply: Reply) -> bool:
     """Return whether a 404 refers to a missing key or queue rather than an unknown path."""
     return reply.status == 404 and reply.json.get("error") != "Not found"
 
 
-async def errors_are_problem_json_when_asked(target: Target) -> None:
+async def errors_support_problem_json(target: Target) -> None:
     """Check that errors use application/problem+json if the client accepts it."""
     headers = {"Accept": "application/problem+json"}
     for reply, status in (
@@ -145,7 +149,7 @@ async def errors_are_problem_json_when_asked(target: Target) -> None:
         assert isinstance(problem.get("type", "about:blank"), str), reply
 
 
-async def a_request_id_is_echoed_or_made(target: Target) -> None:
+async def request_id_is_echoed_or_generated(target: Target) -> None:
     """Check that responses echo the client's X-Request-Id or carry a unique generated one."""
     body = json.dumps(dict(target.service.post[1])).encode()
     for method, path, data in (
@@ -154,19 +158,19 @@ async def a_request_id_is_echoed_or_made(target: Target) -> None:
         ("POST", target.service.post[0], b"{"),
         ("GET", "/no/such/path", None),
     ):
-        given = {"X-Request-Id": "contract-check.1"}
-        reply = await target.request(method, path, body=data, headers=given)
+        headers = {"X-Request-Id": "contract-check.1"}
+        reply = await target.request(method, path, body=data, headers=headers)
         assert reply.headers.get("x-request-id") == "contract-check.1", f"{method} {path}: {reply}"
         first = await target.request(method, path, body=data)
         second = await target.request(method, path, body=data)
-        made = first.headers.get("x-request-id"), second.headers.get("x-request-id")
-        assert all(made), f"{method} {path}: no X-Request-Id"
-        assert made[0] != made[1], f"{method} {path}: {made}"
-    hostile = await target.request("GET", "/status", headers={"X-Request-Id": "x" * 5000})
-    assert len(hostile.headers.get("x-request-id", "")) < 1000, "an oversized ID was echoed"
+        generated = first.headers.get("x-request-id"), second.headers.get("x-request-id")
+        assert all(generated), f"{method} {path}: no X-Request-Id"
+        assert generated[0] != generated[1], f"{method} {path}: {generated}"
+    oversized = await target.request("GET", "/status", headers={"X-Request-Id": "x" * 5000})
+    assert len(oversized.headers.get("x-request-id", "")) < 1000, "an oversized ID was echoed"
 
 
-async def answers_keep_the_connection_and_hide_the_version(target: Target) -> None:
+async def responses_keep_alive_and_hide_version(target: Target) -> None:
     """Check that connections stay open and that the Server header reveals no software."""
     async with target.client() as client:
         for _ in range(3):
@@ -178,7 +182,7 @@ async def answers_keep_the_connection_and_hide_the_version(target: Target) -> No
             assert "aiohttp" not in server, server
 
 
-async def the_post_and_the_get_work(target: Target) -> None:
+async def example_requests_succeed(target: Target) -> None:
     """Check that the service's example POST and GET requests succeed."""
     await target.find_writer()
     reply = await target.request("GET", target.service.get)
@@ -186,15 +190,15 @@ async def the_post_and_the_get_work(target: Target) -> None:
 
 
 CHECKS: Final = (
-    the_post_and_the_get_work,
-    every_node_is_alive_and_ready,
-    every_node_has_a_status,
+    example_requests_succeed,
+    nodes_are_healthy_and_ready,
+    nodes_report_status,
     metrics_are_json_by_default,
-    metrics_are_prometheus_text_when_asked,
-    the_page_is_html_and_needs_nobody_else,
-    events_are_a_server_sent_stream,
-    every_documented_path_is_there,
-    errors_are_problem_json_when_asked,
-    a_request_id_is_echoed_or_made,
-    answers_keep_the_connection_and_hide_the_version,
+    metrics_support_prometheus_format,
+    dashboard_is_self_contained,
+    events_use_server_sent_events,
+    documented_paths_exist,
+    errors_support_problem_json,
+    request_id_is_echoed_or_generated,
+    responses_keep_alive_and_hide_version,
 )

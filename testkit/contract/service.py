@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 from testkit.cluster import Cluster, HttpClient, NodeView, Outcome, Reply
 from testkit.cluster.waiting import TIMEOUT_SCALE
 
-ELSEWHERE: Final = (307, 421, 503)  # Another node, or a later attempt, may succeed.
-DEADLINE_S: Final = 20.0 * TIMEOUT_SCALE
+RETRY_STATUSES: Final = (307, 421, 503)  # Another node, or a later attempt, may succeed.
+TIMEOUT_S: Final = 20.0 * TIMEOUT_SCALE
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class Service:
     """
 
     name: str
-    folder: Path
+    directory: Path
     flags: Callable[[NodeView], Sequence[str]]
     post: tuple[str, Mapping[str, Any]]
     required: tuple[str, ...]
@@ -68,7 +68,7 @@ class Service:
 
     def command(self, view: NodeView) -> list[str]:
         """Return the full command line of a node."""
-        return [sys.executable, str(self.folder / self.main), *self.flags(view)]
+        return [sys.executable, str(self.directory / self.main), *self.flags(view)]
 
     def cluster(self, root: Path) -> Cluster:
         """Create a cluster in `root`, which is also the nodes' working directory."""
@@ -95,17 +95,17 @@ class Target:
     async def find_writer(self) -> Reply:
         """Send the example POST to each node until one accepts it, and return the response."""
         path, body = self.service.post
-        deadline = time.monotonic() + DEADLINE_S
-        last: Outcome | None = None
+        deadline = time.monotonic() + TIMEOUT_S
+        outcome: Outcome | None = None
         while time.monotonic() < deadline:
             for index in range(self.service.size):
                 async with self.cluster.client(index) as client:
-                    last = await client.post(path, body)
-                if isinstance(last, Reply) and 200 <= last.status < 300:
+                    outcome = await client.post(path, body)
+                if isinstance(outcome, Reply) and 200 <= outcome.status < 300:
                     self.writer = index
-                    return last
+                    return outcome
             await asyncio.sleep(0.05)
-        raise AssertionError(f"no node accepted POST {path} {body}; last outcome: {last}")
+        raise AssertionError(f"no node accepted POST {path} {body}; last outcome: {outcome}")
 
     async def request(
         self,
@@ -117,12 +117,12 @@ class Target:
         authorized: bool = True,
     ) -> Reply:
         """Send a request to the writer, and retry on the new writer if leadership has moved."""
-        deadline = time.monotonic() + DEADLINE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             async with self.client(authorized=authorized) as client:
                 outcome = await client.request(method, path, body=body, headers=dict(headers or {}))
             assert isinstance(outcome, Reply), f"{method} {path}: {outcome}"
-            if outcome.status not in ELSEWHERE or time.monotonic() > deadline:
+            if outcome.status not in RETRY_STATUSES or time.monotonic() > deadline:
                 return outcome
             await self.find_writer()
 
@@ -152,7 +152,7 @@ class Target:
             lines = [f"GET {path} HTTP/1.1", f"Host: {parts.netloc}", "Accept: text/event-stream"]
             lines += [f"{name}: {value}" for name, value in self.service.headers.items()]
             writer.write("\r\n".join([*lines, "", ""]).encode())
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
             headers = {}
             for line in head[1:]:
@@ -170,12 +170,12 @@ def running(service: Service, root: Path) -> Iterator[Target]:
     cluster.prepare()
     target = Target(service, cluster)
 
-    async def begin() -> None:
+    async def start() -> None:
         await cluster.start_all()
         await target.find_writer()
 
     try:
-        asyncio.run(begin())
+        asyncio.run(start())
         yield target
     finally:
         cluster.close()

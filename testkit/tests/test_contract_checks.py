@@ -14,7 +14,7 @@ pytestmark = pytest.mark.cluster
 
 SERVICE: Final = contract.Service(
     name="echo",
-    folder=Path(__file__).parent,
+    directory=Path(__file__).parent,
     main="echo_node.py",
     flags=lambda view: ["--addr", view.bind(), "--data_dir", str(view.data_dir)],
     post=("/echo", {"text": "x"}),

@@ -16,8 +16,8 @@ from testkit import exercise, mutations
 @pytest.mark.parametrize("number", range(1, 31))
 def test_every_exercise_can_be_planted(number: int, tmp_path: Path) -> None:
     each = exercise.load()[number - 1]
-    bug = each.planted()
-    service = mutations.ROOT / each.folder
+    bug = each.find_mutation()
+    service = mutations.ROOT / each.directory
     assert list((service / "tests").glob(each.where)), each.where
     copy = tmp_path / bug.file
     copy.parent.mkdir(parents=True)
@@ -30,11 +30,11 @@ def test_every_exercise_can_be_planted(number: int, tmp_path: Path) -> None:
 def test_a_mistake_is_planted_without_its_name_found_mended_and_explained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(exercise, "copy_of", lambda number: tmp_path / str(number))
-    first, bug = exercise.load()[0], exercise.load()[0].planted()
+    monkeypatch.setattr(exercise, "workspace_dir", lambda number: tmp_path / str(number))
+    first, bug = exercise.load()[0], exercise.load()[0].find_mutation()
     assert exercise.main(["1"]) == 0
     assert bug.id not in capsys.readouterr().out
-    folder = tmp_path / "1" / first.folder
+    folder = tmp_path / "1" / first.directory
     for file in (tmp_path / "1").rglob("*.toml"):
         assert bug.id not in file.read_text(encoding="utf-8")
     assert exercise.main(["1", "check"]) == 1

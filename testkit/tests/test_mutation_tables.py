@@ -11,7 +11,7 @@ TABLES = sorted(mutations.ROOT.glob("*/tests/mutations.toml"))
 def test_every_planted_bug_fits_its_file_and_names_tests_that_exist(service: str) -> None:
     folder = mutations.ROOT / service
     for bug in mutations.load(folder):
-        assert bug.new in mutations.planted(bug, folder)
+        assert bug.new in mutations.mutated_source(bug, folder)
         for test in bug.catch:
             file, *names = test.partition("[")[0].split("::")
             assert (folder / file).exists(), bug.id

@@ -65,7 +65,7 @@ def test_a_hang_is_said_and_counted_apart(
         )
     table(service, {**MINUS, "test": "test_slow"})
     monkeypatch.setattr(teeth, "SLOW_S", 0.0)
-    assert mutations.run(service, clean=False) == 0
+    assert mutations.run(service, baseline=False) == 0
     printed = capsys.readouterr().out
     assert "s  HUNG: tests/test_sums.py test_slow" in printed
     assert "1 of 1 planted bugs caught\n1 of these only by taking too long: minus\n" in printed
@@ -74,15 +74,15 @@ def test_a_hang_is_said_and_counted_apart(
 
 def test_one_bug_can_be_asked_for(service: Path) -> None:
     table(service, MINUS, {**MINUS, "id": "blind", "test": "test_zero"})
-    assert mutations.run(service, ["minus"], clean=False) == 0
+    assert mutations.run(service, ["minus"], baseline=False) == 0
 
 
 def test_a_patch_that_no_longer_applies_is_an_error(service: Path) -> None:
     table(service, {**MINUS, "old": "a * b"})
-    with pytest.raises(mutations.TeethError, match="occurs 0 times"):
+    with pytest.raises(mutations.MutationError, match="occurs 0 times"):
         mutations.run(service)
     table(service, MINUS, MINUS)
-    with pytest.raises(mutations.TeethError, match="same id twice"):
+    with pytest.raises(mutations.MutationError, match="same id twice"):
         mutations.run(service)
 
 

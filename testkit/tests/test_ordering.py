@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from testkit.ordering import taking_turns
+from testkit.ordering import interleave_files
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ def test_waiting_and_computing_files_take_turns_and_simulations_come_first() -> 
         file("chaos", 2, "cluster"),
         file("rows", 1, "cluster"),
     )
-    assert taking_turns([*unit, *chaos, *other, *sim, *rows]) == [
+    assert interleave_files([*unit, *chaos, *other, *sim, *rows]) == [
         *chaos,
         *sim,
         *rows,
@@ -36,6 +36,6 @@ def test_waiting_and_computing_files_take_turns_and_simulations_come_first() -> 
 
 def test_one_kind_alone_keeps_its_order() -> None:
     chaos, rows = file("chaos", 2, "cluster"), file("rows", 3, "cluster")
-    assert taking_turns([*chaos, *rows]) == [*chaos, *rows]
-    assert taking_turns([*file("b", 2), *file("a", 1)]) == [*file("b", 2), *file("a", 1)]
-    assert taking_turns([]) == []
+    assert interleave_files([*chaos, *rows]) == [*chaos, *rows]
+    assert interleave_files([*file("b", 2), *file("a", 1)]) == [*file("b", 2), *file("a", 1)]
+    assert interleave_files([]) == []

@@ -303,7 +303,7 @@ def test_fifo_follows_each_producer() -> None:
             ("c", "consume", None, 10 + at, 11 + at, got(body, body))
             for at, body in enumerate(bodies)
         ]
-        return total_queue.fifo(history(*rows))
+        return total_queue.check_fifo(history(*rows))
 
     order("A", "X", "B", "C").require()
     order("X", "A", "B", "A", "C").require()
