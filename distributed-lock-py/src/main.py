@@ -7,7 +7,7 @@ import signal
 import sys
 
 
-def stop_at_once(*_: object) -> None:
+def exit_immediately(*_: object) -> None:
     """Exit on a signal that arrives before the server has installed its own handlers.
 
     Nothing needs to be saved at that point. `SystemExit` is not used because it would be swallowed
@@ -17,8 +17,8 @@ def stop_at_once(*_: object) -> None:
 
 
 if __name__ == "__main__":
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, stop_at_once)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signum, exit_immediately)
 
     # Importing takes a few tenths of a second, so the signal handlers are installed first.
     from lock_manager.server import main

@@ -91,7 +91,7 @@ class Config(settings.NodeConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        vars(self)["position"] = self._position()
+        vars(self)["position"] = self._find_position()
         for flag, address in (("--raft_addr", self.raft_addr), ("--http_addr", self.http_addr)):
             self.require_cluster_secret(flag, address)
         if self.heartbeat_ms * 2 > self.election_timeout_ms:
@@ -100,7 +100,7 @@ class Config(settings.NodeConfig):
                 f"--heartbeat_ms ({self.heartbeat_ms})"
             )
 
-    def _position(self) -> int:
+    def _find_position(self) -> int:
         """Validate the two address lists and return this node's position in them.
 
         The node may be listed under its listening address or its advertised address.
@@ -112,21 +112,28 @@ class Config(settings.NodeConfig):
             )
         if set(self.peers) & set(self.peer_http_addrs):
             raise ConfigError("--peers and --peer_http_addrs must not have an address in common")
-        own = next((a for a in (self.public_raft_addr, self.raft_addr) if a in self.peers), None)
-        if own is None:
+        own_addr = next(
+            (
+                address
+                for address in (self.public_raft_addr, self.raft_addr)
+                if address in self.peers
+            ),
+            None,
+        )
+        if own_addr is None:
             raise ConfigError(
                 "--peers: must list every node, but does not include this node's "
-                f"{self._flag('raft')} {self.public_raft_addr}"
+                f"{self._flag_name('raft')} {self.public_raft_addr}"
             )
-        at = self.peers.index(own)
-        if self.peer_http_addrs[at] not in (self.public_http_addr, self.http_addr):
+        index = self.peers.index(own_addr)
+        if self.peer_http_addrs[index] not in (self.public_http_addr, self.http_addr):
             raise ConfigError(
-                f"--peer_http_addrs: must list this node's {self._flag('http')} "
-                f"{self.public_http_addr} at the same position as {own} in --peers"
+                f"--peer_http_addrs: must list this node's {self._flag_name('http')} "
+                f"{self.public_http_addr} at the same position as {own_addr} in --peers"
             )
-        return at + 1
+        return index + 1
 
-    def _flag(self, kind: str) -> str:
+    def _flag_name(self, kind: str) -> str:
         advertised = getattr(self, f"advertise_{kind}_addr")
         return f"--{kind}_addr" if advertised is None else f"--advertise_{kind}_addr"
 
@@ -149,5 +156,5 @@ def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Confi
     Raises:
         ConfigError: A flag, a file or a combination of flags is invalid.
     """
-    about = "Run one node of a fault-tolerant lock service."
-    return settings.load(Config, argv, environ, "LOCK_MANAGER", about)
+    description = "Run one node of a fault-tolerant lock service."
+    return settings.load(Config, argv, environ, "LOCK_MANAGER", description)

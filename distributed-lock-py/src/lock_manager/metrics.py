@@ -41,8 +41,8 @@ class Metrics:
 
     def as_json(self) -> dict[str, object]:
         """Return the metrics as a JSON object."""
-        numbers = {name: getattr(self, name) for name in NUMBERS}
-        return {**numbers, "latency_ms": {"commit": self.commit_ms.percentiles()}}
+        values = {name: getattr(self, name) for name in INTEGER_METRICS}
+        return {**values, "latency_ms": {"commit": self.commit_ms.percentiles()}}
 
     def as_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
@@ -51,4 +51,4 @@ class Metrics:
 
 
 GAUGES = ("is_leader", "term", "applied_index", "locks", "waiters", "peers_connected", "latency_ms")
-NUMBERS = tuple(name for name in Metrics.__dataclass_fields__ if name != "commit_ms")
+INTEGER_METRICS = tuple(name for name in Metrics.__dataclass_fields__ if name != "commit_ms")

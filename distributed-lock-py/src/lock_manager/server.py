@@ -13,12 +13,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from lock_manager import __version__
-from lock_manager.api.reporting import REMEMBERED
+from lock_manager.api.reporting import RETAINED_EVENTS
 from lock_manager.api.routes import routes
 from lock_manager.config import Config, parse
 from lock_manager.metrics import Metrics
-from lock_manager.node.address_check import doubts
-from lock_manager.node.node import Node
+from lock_manager.node.address_check import address_warnings
+from lock_manager.node.node import LockNode
 from lock_manager.storage import Owner, Store, StoreError
 from lock_manager.transport.peers import LINK_PATH, Peers
 from lock_manager.vendor.nodekit.config.settings import ConfigError
@@ -37,14 +37,14 @@ from lock_manager.vendor.nodekit.system import process
 log = logging.getLogger(__name__)
 
 NAME = "lock_manager"
-STOP_WITHIN_S = 4.5
-SILENT_S = 3  # The idle time before TCP starts probing a client's host.
+STOP_TIMEOUT_S = 4.5
+TCP_KEEPALIVE_IDLE_S = 3  # The idle time before TCP starts probing a client's host.
 # One eighth of the client connections is reserved for requests that do not wait.
-WAITING_ONE_IN = 8
+RESERVED_CONNECTIONS_DIVISOR = 8
 # The peer port gets one twelfth as many connections as the client port, out of the remaining file
 # descriptors. It needs a limit because anyone can connect to it.
-PEERS_ONE_IN = 12
-PEER_CONNECTIONS = 16
+PEER_CONNECTIONS_DIVISOR = 12
+MIN_PEER_CONNECTIONS = 16
 
 
 def main(argv: Sequence[str]) -> int:
@@ -62,8 +62,8 @@ def run(config: Config) -> int:
     logs.configure(config.node_id, config.log_format, config.log_level)
     # Open the data directory last, so that an earlier startup error leaves nothing on disk.
     with (
-        process.bind(config.raft_addr, "--raft_addr") as raft,
-        process.bind(config.http_addr, "--http_addr") as http,
+        process.bind(config.raft_addr, "--raft_addr") as raft_socket,
+        process.bind(config.http_addr, "--http_addr") as http_socket,
     ):
         tls = TlsContexts(config.tls) if config.tls else None
         tokens = Tokens.load(config.tokens_file, NAME) if config.tokens_file else None
@@ -75,11 +75,11 @@ def run(config: Config) -> int:
         )
         try:
             store = Store.open(config.data_dir, owner)
-        except StoreError as e:
-            raise ConfigError(str(e)) from e
-        notice_the_dead(http)
+        except StoreError as error:
+            raise ConfigError(str(error)) from error
+        enable_tcp_keepalive(http_socket)
         with asyncio.Runner(loop_factory=process.loop_factory()) as runner:
-            return runner.run(serve(config, store, (raft, http), tls, tokens))
+            return runner.run(serve(config, store, (raft_socket, http_socket), tls, tokens))
 
 
 async def serve(
@@ -90,9 +90,9 @@ async def serve(
     tokens: Tokens | None,
 ) -> int:
     """Serve clients and peers until a signal arrives or the node halts. Return the exit status."""
-    raft, http = sockets
-    metrics, events = Metrics(), EventHub(REMEMBERED)
-    node = Node(config, store, metrics, events)
+    raft_socket, http_socket = sockets
+    metrics, events = Metrics(), EventHub(RETAINED_EVENTS)
+    node = LockNode(config, store, metrics, events)
     links = Peers(
         node.me,
         admit=node.admit,
@@ -105,9 +105,9 @@ async def serve(
     )
     stop = process.stop_requested()
     connections = process.raise_descriptor_limit()
-    neighbours = PeerProxy(node.others, tls.client if tls else None)
-    own = (
-        *routes(node, connections - connections // WAITING_ONE_IN, neighbours),
+    neighbours = PeerProxy(node.peer_urls, tls.client if tls else None)
+    service_routes = (
+        *routes(node, connections - connections // RESERVED_CONNECTIONS_DIVISOR, neighbours),
         neighbours.route(
             config.node_id,
             f"{config.scheme}://{config.public_http_addr}",
@@ -115,28 +115,34 @@ async def serve(
         ),
     )
     pages = StaticFiles("lock_manager.dashboard")
-    clients = HttpServer(NAME, connections)
-    peers = HttpServer(NAME, max(PEER_CONNECTIONS, connections // PEERS_ONE_IN))
-    clients.serve(
+    client_server = HttpServer(NAME, connections)
+    peer_server = HttpServer(
+        NAME, max(MIN_PEER_CONNECTIONS, connections // PEER_CONNECTIONS_DIVISOR)
+    )
+    client_server.serve(
         Api(
             NAME,
-            health.with_common_routes(node, events, pages, own, "Lock manager", __version__),
+            health.with_common_routes(
+                node, events, pages, service_routes, "Lock manager", __version__
+            ),
             metrics,
             origins=Origins(config.scheme, config.http_addr, config.public_http_addr),
             tokens=tokens,
             max_body_bytes=config.max_body_bytes,
         )
     )
-    link = Route("GET", LINK_PATH, links.accept, "", None, streams=True)
-    peers.serve(Api(NAME, (link,), Metrics()))
+    link_route = Route("GET", LINK_PATH, links.accept, "", None, streams=True)
+    peer_server.serve(Api(NAME, (link_route,), Metrics()))
     node.start(links)
-    for front, listening in ((peers, raft), (clients, http)):
-        await front.listen(listening, tls.server if tls else None)
+    for server, sock in ((peer_server, raft_socket), (client_server, http_socket)):
+        await server.listen(sock, tls.server if tls else None)
     process.tune_garbage_collector()
     log.info("serving clients on %s://%s", config.scheme, config.http_addr)
     log.info("serving peers on %s (position %d)", config.raft_addr, config.position)
-    for doubt in doubts(config, raft.getsockname()[0], http.getsockname()[0]):
-        log.warning("%s", doubt)
+    for warning in address_warnings(
+        config, raft_socket.getsockname()[0], http_socket.getsockname()[0]
+    ):
+        log.warning("%s", warning)
     stopping = asyncio.ensure_future(stop.wait())
     await asyncio.wait((stopping, node.halted), return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
@@ -147,14 +153,14 @@ async def serve(
     else:
         log.info("stopping")
     try:
-        async with asyncio.timeout(STOP_WITHIN_S):
+        async with asyncio.timeout(STOP_TIMEOUT_S):
             if not code:
                 await node.stop()
             events.close()
             await neighbours.close()
             # Stop these first, because the HTTP servers wait for their handlers.
             await links.stop()
-            await asyncio.gather(clients.stop(1.0), peers.stop(1.0))
+            await asyncio.gather(client_server.stop(1.0), peer_server.stop(1.0))
             if not code:
                 await store.close()
     except TimeoutError:
@@ -163,18 +169,18 @@ async def serve(
     return code
 
 
-def notice_the_dead(listening: socket.socket) -> None:
+def enable_tcp_keepalive(sock: socket.socket) -> None:
     """Make accepted connections fail within seconds if the client's host or network is gone.
 
     This removes dead waiters from their queues (guarantee 9). The system default is two hours.
     """
-    listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
-        ("TCP_KEEPIDLE", SILENT_S),
-        ("TCP_KEEPALIVE", SILENT_S),  # The name of TCP_KEEPIDLE on macOS.
+        ("TCP_KEEPIDLE", TCP_KEEPALIVE_IDLE_S),
+        ("TCP_KEEPALIVE", TCP_KEEPALIVE_IDLE_S),  # The name of TCP_KEEPIDLE on macOS.
         ("TCP_KEEPINTVL", 1),
         ("TCP_KEEPCNT", 3),
     ):
         if hasattr(socket, name):
             with suppress(OSError):  # Older versions of Windows define these but reject them.
-                listening.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -15,9 +15,9 @@ from random import Random
 import msgspec
 from aiohttp import web
 
-from lock_manager.api.errors import ApiError, NotLeader, redirection
-from lock_manager.api.pending import Pending, Proposals, not_leader_any_more
-from lock_manager.api.responses import body_of
+from lock_manager.api.errors import ApiError, NotLeaderError, redirect_to_leader
+from lock_manager.api.pending import PendingRequest, Proposals, leadership_lost_error
+from lock_manager.api.responses import response_body
 from lock_manager.api.schemas import (
     AcquireBody,
     KeepaliveBody,
@@ -138,7 +138,7 @@ class SimulatedNode:
         self.service = service
         self.number = number
         self.process = service.loop.process(f"node{number}")
-        self.under_way: tuple[list[Pending], list[Command]] | None = None
+        self.under_way: tuple[list[PendingRequest], list[Command]] | None = None
         self._proposals = Proposals()
         self._clock = ClusterClock()
         self.process.spawn(self._serve())
@@ -165,10 +165,10 @@ class SimulatedNode:
         """It learns that another one leads."""
         if self.under_way is not None:
             for pending in self.under_way[0]:
-                pending.fail(not_leader_any_more(definite=False))
+                pending.fail(leadership_lost_error(definite=False))
             self.under_way = None
-        self._proposals.leadership_lost()
-        self._proposals.refuse_unproposed(self._elsewhere())
+        self._proposals.on_leadership_lost()
+        self._proposals.reject_unproposed(self._elsewhere())
 
     # ------------------------------------------------------------------------------------- HTTP
 
@@ -186,10 +186,10 @@ class SimulatedNode:
                 raise ApiError(401, "Authorization token required or invalid")
             if request.path != "/status":
                 command = COMMANDS[request.path](await request.read())
-                body = body_of(await self._execute(command))
+                body = response_body(await self._execute(command))
             return _json(body)
-        except NotLeader as error:
-            refusal = redirection(request.raw_path, error)
+        except NotLeaderError as error:
+            refusal = redirect_to_leader(request.raw_path, error)
         except ApiError as error:
             refusal = error
         return _json({"error": refusal.error, **refusal.details}, refusal.status)
@@ -200,11 +200,13 @@ class SimulatedNode:
         url = None if leader is None else f"http://{self.service.advertised(leader.number)}"
         return {"id": f"node{self.number}", "leader": url, "peers": peers}
 
-    def _elsewhere(self) -> NotLeader:
+    def _elsewhere(self) -> NotLeaderError:
         leader = self.service.leader
         if leader is None or leader is self:
-            return NotLeader(None, None)
-        return NotLeader(f"node{leader.number}", f"http://{self.service.advertised(leader.number)}")
+            return NotLeaderError(None, None)
+        return NotLeaderError(
+            f"node{leader.number}", f"http://{self.service.advertised(leader.number)}"
+        )
 
     async def _execute(self, command: Command) -> Reply:
         if not self.leads:
@@ -234,7 +236,7 @@ class SimulatedNode:
         (pendings, commands), self.under_way = self.under_way, None
         outcomes = self.service.apply(self._clock.observe(self.process.now_ms()), commands)
         self._follow_up(
-            self._proposals.answer(pendings, outcomes)
+            self._proposals.complete(pendings, outcomes)
             + self._proposals.resolve(outcomes.resolutions)
         )
 

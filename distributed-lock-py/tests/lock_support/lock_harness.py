@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from lock_manager.api.pending import Pending, Proposals, Proposed
+from lock_manager.api.pending import PendingRequest, Proposals, ProposedBatch
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.invariants import RaftChecker
 from lock_manager.core.locks import invariants, machine, snapshot
@@ -70,7 +70,7 @@ class Answer:
     """One client's connection with a request on it: the future that `Proposals` answers."""
 
     def __init__(self, promise: Any) -> None:
-        self.pending: Pending | None = None
+        self.pending: PendingRequest | None = None
         self._promise = promise
         self._done = False
 
@@ -161,19 +161,19 @@ class LockNode(RaftNode):
 
     def _propose(self) -> None:
         if not self.leads:
-            self.proposals.refuse_unproposed(LookupError("not the leader"))
+            self.proposals.reject_unproposed(LookupError("not the leader"))
             return
         if self.begun_term != self.core.term:
             self._begin_term()
         cluster_ms = self.clock.observe(self.host.now_ms())
         self.core.advance_stamp(cluster_ms)
         while (
-            self.proposals.has_unproposed and self.proposals.batches_under_way < BATCHES_UNDER_WAY
+            self.proposals.has_unproposed and self.proposals.batches_in_flight < BATCHES_UNDER_WAY
         ):
             if not self._propose_batch(self.proposals.take_batch(), cluster_ms):
                 return
         due = self._stamp_due_ms()
-        if due is not None and cluster_ms >= due and not self.proposals.batches_under_way:
+        if due is not None and cluster_ms >= due and not self.proposals.batches_in_flight:
             self._propose_batch([], cluster_ms)
             self.host.cover("stamps")
 
@@ -183,7 +183,7 @@ class LockNode(RaftNode):
             max(self.core.stamp_ms, self.machine.locks.now_ms), self.host.now_ms()
         )
         self.logged_ms = self.clock.now_ms
-        self.proposals.put_back([Pending(LeaderStarted(), None)])
+        self.proposals.put_back([PendingRequest(LeaderStarted(), None)])
 
     def _stamp_due_ms(self) -> int | None:
         due = self.machine.locks.next_due_ms()
@@ -196,7 +196,9 @@ class LockNode(RaftNode):
         result = self.core.propose([encode_batch(batch)])
         if isinstance(result, Accepted):
             self.logged_ms = cluster_ms
-            self.proposals.proposed(result.first_index, Proposed(result.term, batch, pendings, 0.0))
+            self.proposals.add_proposed(
+                result.first_index, ProposedBatch(result.term, batch, pendings, 0.0)
+            )
             return True
         self.proposals.put_back(pendings)
         return False
@@ -215,7 +217,7 @@ class LockNode(RaftNode):
             self.host.cover("leases that must wait for their end")
         follow_up: list[Command] = []
         if own is not None:
-            follow_up += self.proposals.answer(own.pendings, outcomes)
+            follow_up += self.proposals.complete(own.requests, outcomes)
         follow_up += self.proposals.resolve(outcomes.resolutions)
         for expired in outcomes.expired:
             self.host.cover("reaped grants" if expired.reaped else "expired leases")
@@ -230,7 +232,7 @@ class LockNode(RaftNode):
                 self._propose()
             case SteppedDown():
                 self.clock.stop_leading()
-                self.proposals.leadership_lost()
+                self.proposals.on_leadership_lost()
             case _:
                 pass
 

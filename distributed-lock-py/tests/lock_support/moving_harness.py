@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from lock_manager.api.member_addresses import Directory
+from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.config import Config, parse
 from lock_manager.core.raft import Message, RestoredState
 from lock_support.raft_node import RaftNode, small_limits
@@ -27,7 +27,7 @@ class MovingNode(IdentifiedNode):
     def __init__(self, host: Host, harness: MovingHarness, *arguments: Any, **more: Any) -> None:
         super().__init__(host, harness.lives, *arguments, **more)
         self._harness = harness
-        self.directory: Directory
+        self.directory: MemberDirectory
 
     def _prepare(self, restored: RestoredState) -> None:
         super()._prepare(restored)
@@ -39,10 +39,10 @@ class MovingNode(IdentifiedNode):
         if me in harness.moved:
             self.hello = msgspec.structs.replace(self.hello, raft_addr=here)
             self._open_book()
-        self.directory = Directory(harness.flags[me], self.book)
+        self.directory = MemberDirectory(harness.flags[me], self.book)
 
     def _send(self, message: Message) -> None:
-        looked_for = self.directory.dialled(self.core.configuration).get(message.to, ())
+        looked_for = self.directory.raft_addresses(self.core.configuration).get(message.to, ())
         if self._harness.at[message.to] in looked_for:
             super()._send(message)
         else:

@@ -60,7 +60,7 @@ class RecordedCluster(ScriptedCluster):
 
     def frame(self, event: str) -> None:
         for node_id, note in self.notifications:
-            if line := explain.raft(note, name):
+            if line := explain.describe_notification(note, name):
                 self.recording.note(f"{name(node_id)}: {line}")
         self.notifications.clear()
         self.recording.in_flight(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lock_manager.api import explain
-from lock_manager.api.timer_trace import Countdown
+from lock_manager.api.timer_trace import TimerTrace
 from lock_manager.core.raft import ElectionStarted
 from lock_support.scripted_cluster import ClusterSettings, InitialState, ScriptedCluster
 
@@ -11,7 +11,7 @@ from lock_support.scripted_cluster import ClusterSettings, InitialState, Scripte
 def said(cluster: ScriptedCluster, node_id: int) -> list[str]:
     """The lines of one node since the last look at it."""
     lines = [
-        explain.raft(note, "node{}".format)
+        explain.describe_notification(note, "node{}".format)
         for node, note in cluster.notifications
         if node == node_id
     ]
@@ -86,10 +86,10 @@ def test_a_countdown_speaks_only_of_a_leader_that_is_late() -> None:
     stand(cluster, 1)
     cluster.stabilize()
     core, lines = cluster.nodes[2].core, list[str]()
-    countdown = Countdown(core, 2_000, "node{}".format, lines.append)
+    countdown = TimerTrace(core, 2_000, "node{}".format, lines.append)
     core.state.election_deadline = 7_000
     for now_ms in range(0, 6_500, 250):
-        countdown.look(now_ms)
+        countdown.poll(now_ms)
     assert lines == [
         "heartbeat from node1: the election timer starts anew at 7 s",
         *(f"no heartbeat from node1: election in {left} s" for left in (4, 3, 2, 1)),
@@ -98,4 +98,7 @@ def test_a_countdown_speaks_only_of_a_leader_that_is_late() -> None:
 
 def test_a_planned_election_does_not_blame_silence() -> None:
     note = ElectionStarted(3, False, leader_id=1, silent_ms=16, transfer=True)
-    assert explain.raft(note, "node{}".format) == "asking for votes in term 3: node1 hands over"
+    assert (
+        explain.describe_notification(note, "node{}".format)
+        == "asking for votes in term 3: node1 hands over"
+    )

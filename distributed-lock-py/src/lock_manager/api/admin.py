@@ -6,21 +6,21 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from lock_manager.api.errors import NotLeader
-from lock_manager.api.member_addresses import Directory
+from lock_manager.api.errors import NotLeaderError
+from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.core.raft import Accepted, LogEntry, Member, Rejected, RejectReason, Role
 from lock_manager.core.raft.core import RaftCore
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 log = logging.getLogger(__name__)
 
-TRANSFER_S = 1.5
-RECOVER_S = 3.0
-CHANGE_S = 2.0
-BRIEF = (RejectReason.IN_PROGRESS, RejectReason.NOT_READY)
+TRANSFER_TIMEOUT_S = 1.5
+RECOVER_TIMEOUT_S = 3.0
+CHANGE_RETRY_TIMEOUT_S = 2.0
+TRANSIENT_REASONS = (RejectReason.IN_PROGRESS, RejectReason.NOT_READY)
 
 
-class Operators:
+class AdminOperations:
     """The implementation of the `/admin` endpoints that act on Raft.
 
     Args:
@@ -35,18 +35,18 @@ class Operators:
     def __init__(
         self,
         core: RaftCore,
-        directory: Directory,
+        directory: MemberDirectory,
         now_ms: Callable[[], int],
         wake: Callable[[], None],
-        why_no_leader: Callable[[], str],
-        reached: Callable[[], frozenset[int]],
+        no_leader_reason: Callable[[], str],
+        connected_peers: Callable[[], frozenset[int]],
     ) -> None:
         self._core = core
         self._directory = directory
         self._now_ms = now_ms
         self._wake = wake
-        self._why_no_leader = why_no_leader
-        self._reached = reached
+        self._no_leader_reason = no_leader_reason
+        self._connected_peers = connected_peers
         # Membership changes that are not applied yet: log index -> (term, future).
         self._changes: dict[int, tuple[int, asyncio.Future[None]]] = {}
 
@@ -59,20 +59,20 @@ class Operators:
             NotLeaderError: This node is not the leader.
             ApiError: The transfer is not possible (409) or timed out (503).
         """
-        self._must_lead()
+        self._require_leader()
         candidates = [peer for peer in self._core.progress() if peer.voter]
         if target is not None:
             candidates = [p for p in candidates if self._directory.name(p.node_id) == target]
         if not candidates:
             raise ApiError(409, "No such voter to hand leadership to", target=target)
         chosen = max(candidates, key=lambda peer: (peer.match_index, -peer.silent_ms)).node_id
-        refused = self._core.transfer(chosen, self._now_ms())
+        rejection = self._core.transfer(chosen, self._now_ms())
         self._wake()
-        if refused is not None:
-            raise ApiError(409, "Not possible now", reason=refused.reason.value)
-        await self._until(
+        if rejection is not None:
+            raise ApiError(409, "Not possible now", reason=rejection.reason.value)
+        await self._wait_until(
             lambda: self._core.role is not Role.LEADER and self._core.leader_id is not None,
-            TRANSFER_S,
+            TRANSFER_TIMEOUT_S,
         )
         if self._core.leader_id != chosen:
             raise ApiError(503, "Leadership was not handed over in time", definite=False)
@@ -83,22 +83,22 @@ class Operators:
 
         The node is promoted to a voter when it has caught up.
         """
-        self._must_lead()
+        self._require_leader()
         configuration = self._core.configuration
         if self._directory.find(configuration, name) is not None:
             raise ApiError(409, "Already a member", id=name)
         position = self._directory.free_position(configuration, name, raft_addr)
         member = Member(node_id=position, name=name, raft_addr=raft_addr, http_addr=http_addr)
-        await self._committed(lambda: self._core.add(member))
+        await self._commit_change(lambda: self._core.add(member))
         return position
 
     async def remove(self, name: str) -> int:
         """Remove a node, and return its former position once the change is committed."""
-        self._must_lead()
+        self._require_leader()
         member = self._directory.find(self._core.configuration, name)
         if member is None:
             raise ApiError(409, "Not a member", id=name)
-        await self._committed(lambda: self._core.remove(member.node_id))
+        await self._commit_change(lambda: self._core.remove(member.node_id))
         return member.node_id
 
     async def recover(self, lost: list[str]) -> list[str]:
@@ -111,83 +111,85 @@ class Operators:
             ApiError: Recovery is not allowed (409), or this node was not elected (503).
         """
         configuration = self._core.configuration
-        gone = {name: self._directory.find(configuration, name) for name in lost}
-        for name, member in gone.items():
+        lost_members = {name: self._directory.find(configuration, name) for name in lost}
+        for name, member in lost_members.items():
             if member is None:
                 raise ApiError(409, "Not a member", id=name)
-            if member.node_id in self._reached():
+            if member.node_id in self._connected_peers():
                 raise ApiError(409, "It lives, and has its disk", id=name)
-        positions = frozenset(member.node_id for member in gone.values() if member is not None)
-        refused = self._core.force_remove(positions, self._now_ms())
+        positions = frozenset(
+            member.node_id for member in lost_members.values() if member is not None
+        )
+        rejection = self._core.force_remove(positions, self._now_ms())
         self._wake()
-        if refused is not None:
-            raise ApiError(409, "Not possible now", reason=refused.reason.value)
+        if rejection is not None:
+            raise ApiError(409, "Not possible now", reason=rejection.reason.value)
         log.warning("recovering without a majority: an operator declared %s lost", ", ".join(lost))
-        if not await self._until(lambda: self._core.role is Role.LEADER, RECOVER_S):
-            why = "Not elected: another node that is left may know more; ask it"
-            raise ApiError(503, why, definite=False)
+        if not await self._wait_until(lambda: self._core.role is Role.LEADER, RECOVER_TIMEOUT_S):
+            message = "Not elected: another node that is left may know more; ask it"
+            raise ApiError(503, message, definite=False)
         members = self._core.configuration.members
         return [self._directory.name(member.node_id) or "" for member in members]
 
     @staticmethod
-    async def _until(condition: Callable[[], bool], within_s: float) -> bool:
+    async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
         """Poll until the condition holds or the timeout expires, and return whether it holds."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + within_s
+        deadline = loop.time() + timeout_s
         while not condition():
             if loop.time() > deadline:
                 return False
             await asyncio.sleep(0.01)
         return True
 
-    async def _committed(self, propose: Callable[[], Accepted | Rejected]) -> None:
+    async def _commit_change(self, propose: Callable[[], Accepted | Rejected]) -> None:
         """Propose a change, retry transient rejections, and wait until it is applied."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + CHANGE_S
+        deadline = loop.time() + CHANGE_RETRY_TIMEOUT_S
         while isinstance(result := propose(), Rejected):
             self._wake()
-            if result.reason not in BRIEF or loop.time() > deadline:
+            if result.reason not in TRANSIENT_REASONS or loop.time() > deadline:
                 raise ApiError(409, "Not possible now", reason=result.reason.value)
             await asyncio.sleep(0.02)  # Wait for another change or the no-op to commit.
-            self._must_lead()
-        done: asyncio.Future[None] = loop.create_future()
-        self._changes[result.last_index] = (result.term, done)
+            self._require_leader()
+        future: asyncio.Future[None] = loop.create_future()
+        self._changes[result.last_index] = (result.term, future)
         self._wake()
-        await done
+        await future
 
-    def applied(self, entry: LogEntry) -> None:
+    def on_applied(self, entry: LogEntry) -> None:
         """Complete the membership change that was proposed at this entry's index, if any."""
         change = self._changes.pop(entry.index, None)
         if change is not None and not change[1].done():
             if change[0] == entry.term:
                 change[1].set_result(None)
             else:
-                change[1].set_exception(self.elsewhere())
+                change[1].set_exception(self.not_leader_error())
 
-    def removed_itself(self, index: int) -> None:
+    def on_self_removed(self, index: int) -> None:
         """Complete this leader's own removal, which it steps down too early to apply."""
         change = self._changes.pop(index, None)
         if change is not None and not change[1].done():
             change[1].set_result(None)
 
-    def leadership_lost(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Fail all pending membership changes. Their outcome is unknown."""
         error = ApiError(503, "Leadership lost", headers={"Retry-After": "1"}, definite=False)
-        for _, waiting in self._changes.values():
-            if not waiting.done():
-                waiting.set_exception(error)
+        for _, future in self._changes.values():
+            if not future.done():
+                future.set_exception(error)
         self._changes.clear()
 
-    def _must_lead(self) -> None:
+    def _require_leader(self) -> None:
         if self._core.role is not Role.LEADER:
-            raise self.elsewhere()
+            raise self.not_leader_error()
 
-    def elsewhere(self) -> NotLeader:
+    def not_leader_error(self) -> NotLeaderError:
         """Build the error that redirects a client to the current leader.
 
         If this node is still the leader, it is shutting down, so the error names no leader.
         """
         if self._core.role is Role.LEADER:
-            return NotLeader(None, None)
+            return NotLeaderError(None, None)
         leader_id, leader = self._directory.leader(self._core.configuration, self._core.leader_id)
-        return NotLeader(leader_id, leader, "" if leader else self._why_no_leader())
+        return NotLeaderError(leader_id, leader, "" if leader else self._no_leader_reason())

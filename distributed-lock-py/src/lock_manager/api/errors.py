@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
-__all__ = ["ApiError", "NotLeader", "redirection"]
+__all__ = ["ApiError", "NotLeaderError", "redirect_to_leader"]
 
 
-class NotLeader(Exception):
+class NotLeaderError(Exception):
     """The request must be sent to the leader.
 
     Attributes:
@@ -23,15 +23,15 @@ class NotLeader(Exception):
         self.reason = reason
 
 
-def redirection(target: str, e: NotLeader) -> ApiError:
+def redirect_to_leader(target: str, error: NotLeaderError) -> ApiError:
     """Build a 307 redirect to `target` on the leader, or a 503 if there is no leader."""
-    if e.leader is None:
-        reason = {"reason": e.reason} if e.reason else {}
+    if error.leader is None:
+        reason = {"reason": error.reason} if error.reason else {}
         return ApiError(503, "No leader", headers={"Retry-After": "1"}, **reason)
     return ApiError(
         307,
         "Not the leader",
-        headers={"Location": e.leader + target},
-        leader_id=e.leader_id,
-        leader=e.leader,
+        headers={"Location": error.leader + target},
+        leader_id=error.leader_id,
+        leader=error.leader,
     )

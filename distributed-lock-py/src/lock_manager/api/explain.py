@@ -32,118 +32,116 @@ from lock_manager.core.raft import (
     WonElection,
 )
 
-Name = Callable[[int], str]
+NameLookup = Callable[[int], str]
 
 
-def raft(note: Notification, name: Name) -> str | None:
+def describe_notification(event: Notification, name: NameLookup) -> str | None:
     """Describe a Raft notification, or return `None` if it is reported elsewhere."""
-    match note:
+    match event:
         case ElectionStarted():
-            return election(note, name)
+            return _describe_election(event, name)
         case VoteDecided():
-            return vote(note, name)
+            return _describe_vote(event, name)
         case VoteCounted():
-            return counted(note, name)
+            return _describe_vote_reply(event, name)
         case WonElection(term, votes):
             return f"WON election for term {term} with {votes} votes"
         case SteppedDown(term, reason):
             return f"stepped down as leader of term {term}: {reason}"
         case LeaderChanged(term, leader_id):
-            following = "no leader" if leader_id is None else f"following {name(leader_id)}"
-            return f"term {term}: {following}"
+            description = "no leader" if leader_id is None else f"following {name(leader_id)}"
+            return f"term {term}: {description}"
         case CommitAdvanced():
-            return commit(note, name)
+            return _describe_commit(event, name)
         case EntriesAppended():
-            return taken(note, name)
+            return _describe_append(event, name)
         case EntriesRejected():
-            return refused(note, name)
+            return _describe_rejected_append(event, name)
         case _:
             return None
 
 
-def election(note: ElectionStarted, name: Name) -> str:
+def _describe_election(event: ElectionStarted, name: NameLookup) -> str:
     """Describe the start of an election and its cause."""
-    text = f"requesting {'pre-votes' if note.pre_vote else 'votes'} for term {note.term}"
-    if note.leader_id is None:
+    text = f"requesting {'pre-votes' if event.pre_vote else 'votes'} for term {event.term}"
+    if event.leader_id is None:
         return text
-    if note.transfer:
-        return f"{text}: {name(note.leader_id)} is transferring leadership"
-    if note.silent_ms is None:
-        return f"{text}: the connection to {name(note.leader_id)} broke"
-    return f"{text}: {name(note.leader_id)} has been silent for {note.silent_ms} ms"
+    if event.transfer:
+        return f"{text}: {name(event.leader_id)} is transferring leadership"
+    if event.silent_ms is None:
+        return f"{text}: the connection to {name(event.leader_id)} broke"
+    return f"{text}: {name(event.leader_id)} has been silent for {event.silent_ms} ms"
 
 
-def vote(note: VoteDecided, name: Name) -> str:
+def _describe_vote(event: VoteDecided, name: NameLookup) -> str:
     """Describe this node's decision on a vote or pre-vote request."""
-    candidate = name(note.candidate)
-    if note.reason is VoteReason.GRANTED:
-        voted = "would vote" if note.pre_vote else "voted"
-        same = note.candidate_log == note.own_log
-        as_new = "as up to date as mine" if same else f"newer than mine {note.own_log}"
-        return (
-            f"term {note.term}: {voted} for {candidate}, its log {note.candidate_log} is {as_new}"
-        )
-    other = "nobody" if note.other_node is None else name(note.other_node)
-    why = {
+    candidate = name(event.candidate)
+    if event.reason is VoteReason.GRANTED:
+        verb = "would vote" if event.pre_vote else "voted"
+        same = event.candidate_log == event.own_log
+        comparison = "as up to date as mine" if same else f"newer than mine {event.own_log}"
+        return f"term {event.term}: {verb} for {candidate}, its log {event.candidate_log} is {comparison}"
+    other = "nobody" if event.other_node is None else name(event.other_node)
+    reason = {
         VoteReason.LEADER_ACTIVE: f"{other} is an active leader",
         VoteReason.STALE_TERM: "its term is out of date",
         VoteReason.ALREADY_VOTED: f"already voted for {other}",
-        VoteReason.LOG_IS_BEHIND: f"its log {note.candidate_log} is older than mine {note.own_log}",
-    }[note.reason]
-    return f"term {note.term}: denied vote to {candidate}: {why}"
+        VoteReason.LOG_IS_BEHIND: f"its log {event.candidate_log} is older than mine {event.own_log}",
+    }[event.reason]
+    return f"term {event.term}: denied vote to {candidate}: {reason}"
 
 
-def counted(note: VoteCounted, name: Name) -> str:
+def _describe_vote_reply(event: VoteCounted, name: NameLookup) -> str:
     """Describe a vote reply that this candidate received."""
-    if not note.granted:
-        return f"term {note.term}: {name(note.voter)} denied its vote"
-    votes = "would vote" if note.pre_vote else "votes"
-    whom = "itself" if note.voter == note.candidate else "me"
-    of = f"{note.votes} of {note.voters}"
-    return f"term {note.term}: {name(note.voter)} {votes} for {whom}: {of}"
+    if not event.granted:
+        return f"term {event.term}: {name(event.voter)} denied its vote"
+    verb = "would vote" if event.pre_vote else "votes"
+    recipient = "itself" if event.voter == event.candidate else "me"
+    tally = f"{event.votes} of {event.voters}"
+    return f"term {event.term}: {name(event.voter)} {verb} for {recipient}: {tally}"
 
 
-def commit(note: CommitAdvanced, name: Name) -> str:
-    if note.stored_by:
-        return f"commit {note.index}: stored on {_all(note.stored_by, name)}"
-    return f"commit {note.index}: reported by the leader"
+def _describe_commit(event: CommitAdvanced, name: NameLookup) -> str:
+    if event.stored_by:
+        return f"commit {event.index}: stored on {_join_names(event.stored_by, name)}"
+    return f"commit {event.index}: reported by the leader"
 
 
-def taken(note: EntriesAppended, name: Name) -> str:
-    first, leader = note.after[1] + 1, name(note.leader_id)
-    entries = f"entry {first}" if first == note.last else f"entries {first} to {note.last}"
-    text = f"log: appended {entries} from {leader} after matching entry {note.after}"
-    if note.replaced is None:
+def _describe_append(event: EntriesAppended, name: NameLookup) -> str:
+    first, leader = event.after[1] + 1, name(event.leader_id)
+    entries = f"entry {first}" if first == event.last else f"entries {first} to {event.last}"
+    text = f"log: appended {entries} from {leader} after matching entry {event.after}"
+    if event.replaced is None:
         return text
-    return f"{text}, replacing conflicting entries from index {note.replaced}"
+    return f"{text}, replacing conflicting entries from index {event.replaced}"
 
 
-def refused(note: EntriesRejected, name: Name) -> str:
+def _describe_rejected_append(event: EntriesRejected, name: NameLookup) -> str:
     return (
-        f"log: rejected entries from {name(note.leader_id)}: no match for the previous entry "
-        f"{note.after}"
+        f"log: rejected entries from {name(event.leader_id)}: no match for the previous entry "
+        f"{event.after}"
     )
 
 
-def outcome(command: Command | None, answer: Reply | Queued) -> str | None:
+def describe_reply(command: Command | None, reply: Reply | Queued) -> str | None:
     """Describe the result of a command, or return `None` if there is nothing to report.
 
     `command` is `None` for the result of a request that was waiting.
     """
-    match answer:
+    match reply:
         case Acquired(client_id, locks, token):
-            names = ", ".join(f"{one.lock_name} ({one.lock_type})" for one in locks)
+            names = ", ".join(f"{grant.lock_name} ({grant.lock_type})" for grant in locks)
             return f"{names}: granted to {client_id}, fencing token {token}"
         case Queued() if isinstance(command, Acquire):
-            names = ", ".join(ask.lock_name for ask in command.lock_requests)
+            names = ", ".join(request.lock_name for request in command.lock_requests)
             return f"{names}: {command.client_id} is waiting"
         case Released(lock_name, client_id):
             return f"{lock_name}: released by {client_id}"
         case ReleasedMany(count) if count:
             return f"released {count} locks"
         case LockBusy(lock_name, holders):
-            who = " and ".join(holder.client_id for holder in holders) or "nobody yet"
-            return f"{lock_name}: acquire rejected: held by {who}"
+            holder_names = " and ".join(holder.client_id for holder in holders) or "nobody yet"
+            return f"{lock_name}: acquire rejected: held by {holder_names}"
         case NotHeld(lock_name, client_id):
             return f"{lock_name}: release rejected: not held by {client_id}"
         case TimedOut(lock_name):
@@ -156,12 +154,12 @@ def outcome(command: Command | None, answer: Reply | Queued) -> str | None:
             return None
 
 
-def expired(one: Expired) -> str:
+def describe_expiry(expiry: Expired) -> str:
     """Describe an expired hold."""
-    why = "the grant was never delivered" if one.reaped else "the lease expired"
-    return f"{one.lock_name}: revoked from {one.client_id}: {why}"
+    reason = "the grant was never delivered" if expiry.reaped else "the lease expired"
+    return f"{expiry.lock_name}: revoked from {expiry.client_id}: {reason}"
 
 
-def _all(positions: Sequence[int], name: Name) -> str:
+def _join_names(positions: Sequence[int], name: NameLookup) -> str:
     *others, last = map(name, positions)
     return f"{', '.join(others)} and {last}" if others else last

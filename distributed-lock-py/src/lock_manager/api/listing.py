@@ -20,73 +20,75 @@ from lock_manager.core.locks.state import FULL_WEIGHT, Lock, holder_views
 from lock_manager.core.locks.views import Edge, waiter_views
 from lock_manager.vendor.nodekit.http.chunking import join_chunks as in_steps
 
-ROWS = 200
-NAMES = 5_000
+ROWS_PER_CHUNK = 200
+NAMES_PER_STEP = 5_000
 _encode = msgspec.json.Encoder().encode
 
 
-def locks(machine: LockMachine, now_ms: int, most: int, after: str) -> Iterator[bytes]:
+def encode_locks(machine: LockMachine, now_ms: int, limit: int, after: str) -> Iterator[bytes]:
     """Encode up to `limit` held or awaited locks, sorted by name and starting after `after`."""
-    page = yield from _names(machine, most + 1, after)
-    shown = 0
+    page = yield from _find_names(machine, limit + 1, after)
+    count = 0
     yield b'{"locks":['
-    for name in page[:most]:
+    for name in page[:limit]:
         lock = machine.table.locks.get(name)
         if lock is not None and (lock.holders or lock.has_waiters):
-            yield b"," if shown else b""
-            yield from _lock(lock, now_ms)
-            shown += 1
+            yield b"," if count else b""
+            yield from _encode_lock(lock, now_ms)
+            count += 1
     yield b"]"
-    if len(page) > most:
-        yield b',"truncated":true,"next":' + _encode(page[most - 1])
+    if len(page) > limit:
+        yield b',"truncated":true,"next":' + _encode(page[limit - 1])
     yield b"}"
 
 
-def _names(machine: LockMachine, most: int, after: str) -> Generator[bytes, None, list[str]]:
+def _find_names(machine: LockMachine, limit: int, after: str) -> Generator[bytes, None, list[str]]:
     """Return the first `limit` names after `after`, yielding an empty chunk after each step."""
     names = list(machine.table.locks)
-    first: list[str] = []
-    for start in range(0, len(names), NAMES):
-        found = [name for name in names[start : start + NAMES] if name > after]
-        if len(first) == most:
-            last = first[-1]
-            found = [name for name in found if name < last]
-        if found:
-            found.sort()
-            first += found
-            first.sort()  # Fast, because it merges two sorted runs.
-            del first[most:]
+    smallest: list[str] = []
+    for start in range(0, len(names), NAMES_PER_STEP):
+        candidates = [name for name in names[start : start + NAMES_PER_STEP] if name > after]
+        if len(smallest) == limit:
+            last = smallest[-1]
+            candidates = [name for name in candidates if name < last]
+        if candidates:
+            candidates.sort()
+            smallest += candidates
+            smallest.sort()  # Fast, because it merges two sorted runs.
+            del smallest[limit:]
         yield b""
-    return first
+    return smallest
 
 
-def one(machine: LockMachine, now_ms: int, lock_name: str) -> Iterator[bytes]:
+def encode_lock(machine: LockMachine, now_ms: int, lock_name: str) -> Iterator[bytes]:
     """Encode one lock. An unused name is shown as a free lock."""
     lock = machine.table.locks.get(lock_name)
-    yield from _lock(lock or Lock(lock_name, 0), now_ms)
+    yield from _encode_lock(lock or Lock(lock_name, 0), now_ms)
 
 
-def _lock(lock: Lock, now_ms: int) -> Iterator[bytes]:
+def _encode_lock(lock: Lock, now_ms: int) -> Iterator[bytes]:
     """Encode a lock with all its holders and waiters, in the format of `LockView`."""
-    holds, places = list(lock.iter_holds()), list(lock.queue_entries())
+    holds, entries = list(lock.iter_holds()), list(lock.queue_entries())
     yield b'{"lock_name":' + _encode(lock.name) + b',"holders":['
-    yield from _rows(holder_views(lock, holds, now_ms))
+    yield from _encode_rows(holder_views(lock, holds, now_ms))
     yield b'],"waiters":['
-    yield from _rows(waiter_views(lock, places, now_ms))
+    yield from _encode_rows(waiter_views(lock, entries, now_ms))
     yield b'],"limit":%d}' % lock.limit if lock.limit else b"]}"
 
 
-def wait_graph(machine: LockMachine, most: int) -> Iterator[bytes]:
+def encode_wait_graph(machine: LockMachine, limit: int) -> Iterator[bytes]:
     """Encode up to `limit` edges of the wait-for graph."""
     edges = _edges(machine)
     yield b'{"edges":['
-    yield from _rows(islice(edges, most))
+    yield from _encode_rows(islice(edges, limit))
     yield b"]}" if next(edges, None) is None else b'],"truncated":true}'
 
 
 def _edges(machine: LockMachine) -> Iterator[Edge]:
     waiters = list(machine.table.waiters.values())
-    for name in dict.fromkeys(ask.lock_name for waiter in waiters for ask in waiter.lock_requests):
+    for name in dict.fromkeys(
+        request.lock_name for waiter in waiters for request in waiter.lock_requests
+    ):
         lock = machine.table.locks.get(name)
         if lock is not None:
             yield from _edges_of(lock)
@@ -97,26 +99,26 @@ def _edges_of(lock: Lock) -> Iterator[Edge]:
 
     On a plain lock, shared holders and waiters block only exclusive requests.
     """
-    everybody = [(hold.client_id, hold.weight) for hold in lock.iter_holds()]
-    exclusive = [one for one in everybody if one[1] == FULL_WEIGHT]
-    room = lock.capacity - lock.load
-    for place in list(lock.queue_entries()):
-        added, me = lock.added_weight(place), place.waiter.client_id
-        if added > max(room, 0):
-            in_the_way = everybody if lock.limit or place.weight == FULL_WEIGHT else exclusive
-            for client_id, _ in in_the_way:
-                if client_id != me:
-                    yield Edge(me, client_id, lock.name)
-        room -= added
-        everybody.append((me, place.weight))
-        if place.weight == FULL_WEIGHT:
-            exclusive.append((me, place.weight))
+    ahead = [(hold.client_id, hold.weight) for hold in lock.iter_holds()]
+    exclusive = [item for item in ahead if item[1] == FULL_WEIGHT]
+    available = lock.capacity - lock.load
+    for entry in list(lock.queue_entries()):
+        added, waiter_id = lock.added_weight(entry), entry.waiter.client_id
+        if added > max(available, 0):
+            blockers = ahead if lock.limit or entry.weight == FULL_WEIGHT else exclusive
+            for client_id, _ in blockers:
+                if client_id != waiter_id:
+                    yield Edge(waiter_id, client_id, lock.name)
+        available -= added
+        ahead.append((waiter_id, entry.weight))
+        if entry.weight == FULL_WEIGHT:
+            exclusive.append((waiter_id, entry.weight))
 
 
-def _rows(rows: Iterable[msgspec.Struct]) -> Iterator[bytes]:
+def _encode_rows(rows: Iterable[msgspec.Struct]) -> Iterator[bytes]:
     """Encode the elements of a JSON array, without the brackets."""
     rows = iter(rows)
-    comma = b""
-    while some := list(islice(rows, ROWS)):
-        yield comma + _encode(some)[1:-1]
-        comma = b","
+    separator = b""
+    while chunk := list(islice(rows, ROWS_PER_CHUNK)):
+        yield separator + _encode(chunk)[1:-1]
+        separator = b","

@@ -14,49 +14,51 @@ from lock_manager.core.raft import Configuration, Member
 from lock_manager.vendor.nodekit.config.addresses import Address
 
 
-class Directory:
+class MemberDirectory:
     """A lookup of member names and addresses by position."""
 
-    def __init__(self, config: Config, book: PeerRegistry) -> None:
+    def __init__(self, config: Config, registry: PeerRegistry) -> None:
         self._config = config
-        self._book = book
+        self._registry = registry
 
     def name(self, position: int) -> str | None:
         """Return the `--id` of the node at `position`, or `None` before first contact."""
         if position == self._config.position:
             return self._config.node_id
-        return self._book.name(position) or None
+        return self._registry.name(position) or None
 
     def find(self, configuration: Configuration, name: str) -> Member | None:
         """Return the member with this name, or `None`."""
-        return next((m for m in configuration.members if self.name(m.node_id) == name), None)
+        return next(
+            (member for member in configuration.members if self.name(member.node_id) == name), None
+        )
 
-    def dialled(self, configuration: Configuration) -> dict[int, tuple[str, ...]]:
+    def raft_addresses(self, configuration: Configuration) -> dict[int, tuple[str, ...]]:
         """Return the candidate addresses of every other member, most likely first.
 
         Until there is a configuration, the members are taken from `--peers`.
         """
-        flags = range(1, len(self._config.peers) + 1)
-        members = configuration.members or tuple(Member(node_id=position) for position in flags)
-        found: dict[int, tuple[str, ...]] = {}
+        positions = range(1, len(self._config.peers) + 1)
+        members = configuration.members or tuple(Member(node_id=position) for position in positions)
+        result: dict[int, tuple[str, ...]] = {}
         for member in members:
             addresses = (
-                self._book.announced_addresses(member.node_id)[0],
+                self._registry.announced_addresses(member.node_id)[0],
                 member.raft_addr,
-                self._by_flags(self._config.peers, member.node_id),
+                self._from_flags(self._config.peers, member.node_id),
             )
             if member.node_id != self._config.position and any(addresses):
-                found[member.node_id] = tuple(dict.fromkeys(filter(None, addresses)))
-        return found
+                result[member.node_id] = tuple(dict.fromkeys(filter(None, addresses)))
+        return result
 
     def http_addr(self, member: Member) -> str:
         """Return the address at which clients reach a member, or an empty string."""
         if member.node_id == self._config.position:
             return str(self._config.public_http_addr)
         return (
-            self._book.announced_addresses(member.node_id)[1]
+            self._registry.announced_addresses(member.node_id)[1]
             or member.http_addr
-            or self._by_flags(self._config.peer_http_addrs, member.node_id)
+            or self._from_flags(self._config.peer_http_addrs, member.node_id)
         )
 
     def leader(
@@ -74,14 +76,14 @@ class Directory:
         Prefer its former position, then its position in `--peers`, and then the next unused one.
         """
         taken = {member.node_id for member in configuration.members}
-        before = self._book.former_position(name)
-        if before is not None:
-            return before
-        flags = [str(address) for address in self._config.peers]
-        if raft_addr in flags and flags.index(raft_addr) + 1 not in taken:
-            return flags.index(raft_addr) + 1
-        return max(len(flags), *taken) + 1
+        former_position = self._registry.former_position(name)
+        if former_position is not None:
+            return former_position
+        peers = [str(address) for address in self._config.peers]
+        if raft_addr in peers and peers.index(raft_addr) + 1 not in taken:
+            return peers.index(raft_addr) + 1
+        return max(len(peers), *taken) + 1
 
     @staticmethod
-    def _by_flags(addresses: tuple[Address, ...], position: int) -> str:
+    def _from_flags(addresses: tuple[Address, ...], position: int) -> str:
         return str(addresses[position - 1]) if position <= len(addresses) else ""

@@ -13,18 +13,18 @@ from typing import TypeVar
 
 import msgspec
 
-from lock_manager.api.listing import NAMES
+from lock_manager.api.listing import NAMES_PER_STEP
 from lock_manager.core.locks.commands import LockType
 from lock_manager.core.locks.machine import LockMachine
 from lock_manager.core.locks.state import Lock, holder_views
 from lock_manager.core.locks.views import WaiterView, waiter_views
 
-PEOPLE = 5  # How many holders and how many waiters are listed for each lock.
+MAX_CLIENTS_SHOWN = 5  # How many holders and how many waiters are listed for each lock.
 T = TypeVar("T")
 _encode = msgspec.json.Encoder().encode
 
 
-class HolderInBrief(msgspec.Struct, omit_defaults=True):
+class HolderSummary(msgspec.Struct, omit_defaults=True):
     """A holder of a lock. `expires_in_ms` and `ttl_ms` are omitted if it has no lease."""
 
     client_id: str
@@ -35,11 +35,11 @@ class HolderInBrief(msgspec.Struct, omit_defaults=True):
     permits: int = 0
 
 
-class LockInBrief(msgspec.Struct, omit_defaults=True):
+class LockSummary(msgspec.Struct, omit_defaults=True):
     """A lock with its first few holders and waiters, and the total number of each."""
 
     lock_name: str
-    holders: list[HolderInBrief]
+    holders: list[HolderSummary]
     held_by: int
     waiters: list[WaiterView]
     waited_for_by: int
@@ -49,65 +49,69 @@ class LockInBrief(msgspec.Struct, omit_defaults=True):
 class Overview(msgspec.Struct):
     """The response of `GET /overview`. `matching` counts all locks that match the search."""
 
-    locks: list[LockInBrief]
+    locks: list[LockSummary]
     matching: int
 
 
-def overview(machine: LockMachine, now_ms: int, most: int, sought: str) -> Iterator[bytes]:
+def encode_overview(machine: LockMachine, now_ms: int, limit: int, search: str) -> Iterator[bytes]:
     """Encode up to `limit` locks whose name, holder or waiter contains `search`."""
-    table, sought = machine.table, sought.casefold()
-    waited: Counter[str] = Counter()
-    for waiters in _some(list(table.waiters.values())):
-        waited.update(ask.lock_name for waiter in waiters for ask in waiter.lock_requests)
+    table, search = machine.table, search.casefold()
+    waiter_counts: Counter[str] = Counter()
+    for waiters in _chunks(list(table.waiters.values())):
+        waiter_counts.update(
+            request.lock_name for waiter in waiters for request in waiter.lock_requests
+        )
         yield b""
-    of_clients: set[str] = set()
-    for clients in _some(list(table.clients.values()) if sought else []):
+    client_matches: set[str] = set()
+    for clients in _chunks(list(table.clients.values()) if search else []):
         for client in clients:
-            if sought in client.client_id.casefold():
-                of_clients.update(hold.lock_name for hold in client.iter_holds())
-                of_clients.update(client.waits or ())
+            if search in client.client_id.casefold():
+                client_matches.update(hold.lock_name for hold in client.iter_holds())
+                client_matches.update(client.waits or ())
         yield b""
-    first: list[str] = []
+    top_names: list[str] = []
     matching = 0
-    for names in _some(list(table.locks)):
-        if sought:
-            names = [name for name in names if sought in name.casefold() or name in of_clients]
+    for names in _chunks(list(table.locks)):
+        if search:
+            names = [name for name in names if search in name.casefold() or name in client_matches]
         matching += len(names)
-        first = nsmallest(most, first + names, key=lambda name: (-waited[name], name))
+        top_names = nsmallest(
+            limit, top_names + names, key=lambda name: (-waiter_counts[name], name)
+        )
         yield b""
     yield b'{"locks":['
-    comma = b""
-    for name in first:
+    separator = b""
+    for name in top_names:
         lock = table.locks.get(name)
         if lock is not None:  # The lock may have been deleted since the search.
-            yield comma + _encode(_brief(lock, now_ms))
-            comma = b","
+            yield separator + _encode(_summarize(lock, now_ms))
+            separator = b","
     yield b'],"matching":%d}' % matching
 
 
-def _some(things: list[T]) -> Iterator[list[T]]:
+def _chunks(items: list[T]) -> Iterator[list[T]]:
     """Split a list into slices that are small enough to scan in one step."""
-    return (things[at : at + NAMES] for at in range(0, len(things), NAMES))
+    return (items[start : start + NAMES_PER_STEP] for start in range(0, len(items), NAMES_PER_STEP))
 
 
-def _brief(lock: Lock, now_ms: int) -> LockInBrief:
+def _summarize(lock: Lock, now_ms: int) -> LockSummary:
     holders = lock.holders
-    holds = list(islice(lock.iter_holds(), PEOPLE))
-    return LockInBrief(
+    holds = list(islice(lock.iter_holds(), MAX_CLIENTS_SHOWN))
+    return LockSummary(
         lock.name,
         [
-            HolderInBrief(
-                seen.client_id,
-                seen.lock_type,
-                seen.fencing_token,
-                seen.expires_in_ms,
+            HolderSummary(
+                view.client_id,
+                view.lock_type,
+                view.fencing_token,
+                view.expires_in_ms,
                 hold.ttl_ms or None,
-                seen.permits,
+                view.permits,
             )
-            for hold, seen in zip(holds, holder_views(lock, holds, now_ms), strict=True)
+            for hold, view in zip(holds, holder_views(lock, holds, now_ms), strict=True)
         ],
         len(holders) if isinstance(holders, dict) else len(holds),
-        list(waiter_views(lock, islice(lock.queue_entries(), PEOPLE), now_ms)),
+        list(waiter_views(lock, islice(lock.queue_entries(), MAX_CLIENTS_SHOWN), now_ms)),
         len(lock.queue or ()) + len(lock.conversions or ()),
         lock.limit,
     )

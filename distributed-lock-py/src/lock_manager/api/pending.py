@@ -26,7 +26,7 @@ MAX_BATCH_COMMANDS = 1024
 MAX_INBOX = 50_000  # Further requests are rejected.
 
 
-class Telling:
+class GrantNotification:
     """A grant, and the number of connected clients to which it is being sent."""
 
     __slots__ = ("grant", "listeners")
@@ -52,17 +52,17 @@ class Listener(Protocol):
         """Receive the error with which the command failed."""
 
 
-class Pending:
+class PendingRequest:
     """One write request that has not been completed yet."""
 
-    __slots__ = ("abandoned", "command", "listener", "telling", "ticket")
+    __slots__ = ("abandoned", "command", "listener", "notification", "ticket")
 
     def __init__(self, command: Command, listener: Listener | None) -> None:
         self.command = command
         self.listener = listener  # None for commands that the leader proposes itself.
         self.abandoned = False
         self.ticket = 0
-        self.telling: Telling | None = None
+        self.notification: GrantNotification | None = None
 
     def fail(self, error: Exception) -> None:
         """Pass an error to the listener, if it is still waiting."""
@@ -70,23 +70,25 @@ class Pending:
             self.listener.set_exception(error)
 
 
-class Proposed(msgspec.Struct, frozen=True):
+class ProposedBatch(msgspec.Struct, frozen=True):
     """A batch that this leader has proposed but not applied yet."""
 
     term: int
     batch: Batch
-    pendings: list[Pending]  # In the same order as the batch's commands.
-    since_s: float  # From perf_counter, because uvloop's clock has only millisecond resolution.
+    requests: list[PendingRequest]  # In the same order as the batch's commands.
+    proposed_at_s: (
+        float  # From perf_counter, because uvloop's clock has only millisecond resolution.
+    )
 
 
 class Proposals:
     """All write requests on this node that have not been completed yet."""
 
     def __init__(self) -> None:
-        self._inbox: deque[Pending] = deque()
-        self._proposed: dict[int, Proposed] = {}  # By log index.
+        self._inbox: deque[PendingRequest] = deque()
+        self._proposed: dict[int, ProposedBatch] = {}  # By log index.
         # Requests that are waiting for a lock, by ticket.
-        self._queued: dict[int, list[Pending]] = {}
+        self._queued: dict[int, list[PendingRequest]] = {}
 
     @property
     def has_unproposed(self) -> bool:
@@ -94,84 +96,84 @@ class Proposals:
         return bool(self._inbox)
 
     @property
-    def unproposed(self) -> int:
+    def unproposed_count(self) -> int:
         """The number of requests in the inbox."""
         return len(self._inbox)
 
     @property
-    def batches_under_way(self) -> int:
+    def batches_in_flight(self) -> int:
         """The number of batches that are proposed but not applied."""
         return len(self._proposed)
 
     @property
-    def unanswered(self) -> int:
+    def pending_count(self) -> int:
         """The number of inbox requests, proposed requests and awaited tickets."""
         return (
             len(self._inbox)
             + len(self._queued)
-            + sum(len(proposed.pendings) for proposed in self._proposed.values())
+            + sum(len(proposed.requests) for proposed in self._proposed.values())
         )
 
     # Proposing
 
-    def submit(self, command: Command, listener: Listener | None) -> Pending:
+    def submit(self, command: Command, listener: Listener | None) -> PendingRequest:
         """Add a command to the inbox. Raise `ApiError` (503) if the inbox is full."""
         if len(self._inbox) >= MAX_INBOX and listener is not None:
             raise ApiError(503, "Too many requests are waiting", headers={"Retry-After": "1"})
-        pending = Pending(command, listener)
-        self._inbox.append(pending)
-        return pending
+        request = PendingRequest(command, listener)
+        self._inbox.append(request)
+        return request
 
-    def take_batch(self) -> list[Pending]:
+    def take_batch(self) -> list[PendingRequest]:
         """Remove and return the requests for the next batch, oldest first."""
         inbox = self._inbox
-        taken: list[Pending] = []
-        while inbox and len(taken) < MAX_BATCH_COMMANDS:
-            pending = inbox.popleft()
-            if not pending.abandoned:
-                taken.append(pending)
-        return taken
+        batch: list[PendingRequest] = []
+        while inbox and len(batch) < MAX_BATCH_COMMANDS:
+            request = inbox.popleft()
+            if not request.abandoned:
+                batch.append(request)
+        return batch
 
-    def put_back(self, pendings: list[Pending]) -> None:
+    def put_back(self, requests: list[PendingRequest]) -> None:
         """Return requests that could not be proposed to the front of the inbox."""
-        self._inbox.extendleft(reversed(pendings))
+        self._inbox.extendleft(reversed(requests))
 
-    def proposed(self, index: int, proposed: Proposed) -> None:
+    def add_proposed(self, index: int, proposed: ProposedBatch) -> None:
         """Record that a batch was proposed at `index`."""
         self._proposed[index] = proposed
 
     # Completing
 
-    def take_proposed(self, index: int, term: int) -> Proposed | None:
+    def take_proposed(self, index: int, term: int) -> ProposedBatch | None:
         """Return the batch committed at `index` in `term`, if this node proposed it.
 
         If this node proposed a batch at that index in another term, the batch was overwritten. Its
         requests fail with a definite error.
         """
-        found = self._proposed.pop(index, None)
-        if found is None or found.term == term:
-            return found
-        self._fail(found.pendings, not_leader_any_more(definite=True))
+        proposed = self._proposed.pop(index, None)
+        if proposed is None or proposed.term == term:
+            return proposed
+        self._fail(proposed.requests, leadership_lost_error(definite=True))
         return None
 
-    def answer(self, pendings: Iterable[Pending], outcomes: Outcomes) -> list[Command]:
+    def complete(self, requests: Iterable[PendingRequest], outcomes: Outcomes) -> list[Command]:
         """Deliver the replies of an applied batch, and return any follow-up commands."""
         follow_up: list[Command] = []
-        for pending, answer in zip(pendings, outcomes.replies, strict=True):
-            if isinstance(pending.command, Cancel):
+        for request, reply in zip(requests, outcomes.replies, strict=True):
+            if isinstance(request.command, Cancel):
                 # A retry may have attached to the ticket just before it was canceled. Propose that
                 # retry again as a new request.
-                for other in self._queued.pop(pending.command.ticket, ()):
+                for other in self._queued.pop(request.command.ticket, ()):
                     if not other.abandoned:
                         other.ticket = 0
                         self._inbox.append(other)
-            elif isinstance(answer, Queued):
-                pending.ticket = answer.ticket
-                self._queued.setdefault(answer.ticket, []).append(pending)
-                if pending.abandoned:
-                    follow_up.extend(self._withdraw(pending))
+            elif isinstance(reply, Queued):
+                request.ticket = reply.ticket
+                self._queued.setdefault(reply.ticket, []).append(request)
+                if request.abandoned:
+                    follow_up.extend(self._withdraw(request))
             else:
-                follow_up.extend(self._tell([pending], answer))
+                follow_up.extend(self._deliver([request], reply))
         return follow_up
 
     def resolve(self, resolutions: Iterable[Resolution]) -> list[Command]:
@@ -179,66 +181,72 @@ class Proposals:
         follow_up: list[Command] = []
         for resolution in resolutions:
             waiting = [
-                pending for ticket in resolution.tickets for pending in self._queued.pop(ticket, ())
+                request for ticket in resolution.tickets for request in self._queued.pop(ticket, ())
             ]
-            follow_up.extend(self._tell(waiting, resolution.reply))
+            follow_up.extend(self._deliver(waiting, resolution.reply))
         return follow_up
 
-    def _tell(self, pendings: list[Pending], reply: Reply) -> list[Command]:
+    def _deliver(self, requests: list[PendingRequest], reply: Reply) -> list[Command]:
         listening = [
-            p
-            for p in pendings
-            if not p.abandoned and p.listener is not None and not p.listener.done()
+            request
+            for request in requests
+            if not request.abandoned
+            and request.listener is not None
+            and not request.listener.done()
         ]
-        telling = Telling(reply, len(listening)) if isinstance(reply, Acquired) else None
-        for pending in listening:
-            pending.telling = telling
-            if pending.listener is not None:
-                pending.listener.set_result(reply)
-        if telling is not None and not listening and pendings:
-            return [_undelivered(telling.grant)]
+        notification = (
+            GrantNotification(reply, len(listening)) if isinstance(reply, Acquired) else None
+        )
+        for request in listening:
+            request.notification = notification
+            if request.listener is not None:
+                request.listener.set_result(reply)
+        if notification is not None and not listening and requests:
+            return [_undelivered(notification.grant)]
         return []
 
     # Failing
 
-    def abandon(self, pending: Pending) -> list[Command]:
+    def abandon(self, request: PendingRequest) -> list[Command]:
         """Handle the disconnection of a request's client, and return any follow-up commands."""
-        if pending.abandoned:
+        if request.abandoned:
             return []
-        pending.abandoned = True
-        if pending.telling is not None:
-            pending.telling.listeners -= 1
-            return [] if pending.telling.listeners else [_undelivered(pending.telling.grant)]
-        return self._withdraw(pending) if pending.ticket else []
+        request.abandoned = True
+        if request.notification is not None:
+            request.notification.listeners -= 1
+            return (
+                [] if request.notification.listeners else [_undelivered(request.notification.grant)]
+            )
+        return self._withdraw(request) if request.ticket else []
 
-    def _withdraw(self, pending: Pending) -> list[Command]:
+    def _withdraw(self, request: PendingRequest) -> list[Command]:
         """Cancel a wait, unless a retry of the request is still listening on the same ticket."""
-        waiting = self._queued.get(pending.ticket, [])
+        waiting = self._queued.get(request.ticket, [])
         if all(other.abandoned for other in waiting) and waiting:
-            return [Cancel(pending.ticket)]
+            return [Cancel(request.ticket)]
         return []
 
-    def leadership_lost(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Fail all proposed and waiting requests. Their outcome is unknown."""
         for proposed in self._proposed.values():
-            self._fail(proposed.pendings, not_leader_any_more(definite=False))
-        for pendings in self._queued.values():
-            self._fail(pendings, not_leader_any_more(definite=False))
+            self._fail(proposed.requests, leadership_lost_error(definite=False))
+        for requests in self._queued.values():
+            self._fail(requests, leadership_lost_error(definite=False))
         self._proposed.clear()
         self._queued.clear()
 
-    def refuse_unproposed(self, error: Exception) -> None:
+    def reject_unproposed(self, error: Exception) -> None:
         """Fail all requests in the inbox. They had no effect."""
         self._fail(self._inbox, error)
         self._inbox.clear()
 
     @staticmethod
-    def _fail(pendings: Iterable[Pending], error: Exception) -> None:
-        for pending in pendings:
-            pending.fail(error)
+    def _fail(requests: Iterable[PendingRequest], error: Exception) -> None:
+        for request in requests:
+            request.fail(error)
 
 
-def not_leader_any_more(*, definite: bool) -> ApiError:
+def leadership_lost_error(*, definite: bool) -> ApiError:
     """Build the 503 error for a request that was interrupted by a leader change.
 
     If `definite` is true, the request had no effect. Otherwise it may still take effect. A retry

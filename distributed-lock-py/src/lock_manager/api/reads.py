@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 
-class Reads:
+class PendingReads:
     """The reads that are waiting for this node's leadership to be confirmed.
 
     All reads that arrive in one event loop iteration share one ReadIndex request.
@@ -14,21 +14,21 @@ class Reads:
 
     def __init__(self) -> None:
         self._new: list[asyncio.Future[None]] = []
-        self._asked: dict[int, list[asyncio.Future[None]]] = {}  # By read ID.
+        self._in_flight: dict[int, list[asyncio.Future[None]]] = {}  # By read ID.
         self._confirmed: list[tuple[int, int]] = []  # (index that must be applied first, read ID)
         self._last_id = 0
 
-    def confirmation(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
+    def add(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
         """Return a future that completes when a read arriving now can be served."""
         future: asyncio.Future[None] = loop.create_future()
         self._new.append(future)
         return future
 
-    def ask(self, read_index: Callable[[int], None]) -> None:
+    def flush(self, read_index: Callable[[int], None]) -> None:
         """Start one ReadIndex request for all new reads."""
         if self._new:
             self._last_id += 1
-            self._asked[self._last_id] = self._new
+            self._in_flight[self._last_id] = self._new
             self._new = []
             read_index(self._last_id)
 
@@ -42,20 +42,20 @@ class Reads:
             return
         for index, read_id in self._confirmed:
             if index <= applied_index:
-                for future in self._asked.pop(read_id, ()):
+                for future in self._in_flight.pop(read_id, ()):
                     if not future.done():
                         future.set_result(None)
         self._confirmed = [row for row in self._confirmed if row[0] > applied_index]
 
-    def refuse(self, read_id: int, error: Exception) -> None:
+    def reject(self, read_id: int, error: Exception) -> None:
         """Fail the reads that share `read_id`."""
-        for future in self._asked.pop(read_id, ()):
+        for future in self._in_flight.pop(read_id, ()):
             if not future.done():
                 future.set_exception(error)
 
-    def refuse_all(self, error: Exception) -> None:
+    def reject_all(self, error: Exception) -> None:
         """Fail all reads."""
-        self._asked[0], self._new = self._new, []
-        for read_id in list(self._asked):
-            self.refuse(read_id, error)
+        self._in_flight[0], self._new = self._new, []
+        for read_id in list(self._in_flight):
+            self.reject(read_id, error)
         self._confirmed.clear()

@@ -6,7 +6,7 @@ import logging
 from time import monotonic
 
 from lock_manager.api import explain
-from lock_manager.api.member_addresses import Directory
+from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.config import Config
 from lock_manager.core.locks.commands import Acquire, Batch, Command, ForceRelease
 from lock_manager.core.locks.replies import (
@@ -41,15 +41,15 @@ from lock_manager.vendor.nodekit.observability.logs import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
-OFTEN = ("waiting", "released", "released_many", "granted", "timeout")
-REMEMBERED = ("leader", "expired", "deadlock", "forced")
+FREQUENT_EVENTS = ("waiting", "released", "released_many", "granted", "timeout")
+RETAINED_EVENTS = ("leader", "expired", "deadlock", "forced")
 
 
 class Reporter:
     """An observer that turns the node's activity into log lines, metrics and events."""
 
     def __init__(
-        self, config: Config, metrics: Metrics, events: EventHub, directory: Directory
+        self, config: Config, metrics: Metrics, events: EventHub, directory: MemberDirectory
     ) -> None:
         self._config = config
         self._metrics = metrics
@@ -57,13 +57,13 @@ class Reporter:
         self._directory = directory
         self._sparing = RateLimitedLogger()
         # Whether the current batch has an event that is retained for future subscribers.
-        self._is_rare = False
+        self._has_retained_event = False
         self.lecture = Explainer(log, events.publish)
 
-    def noted(self, note: Notification) -> None:
+    def on_notification(self, notification: Notification) -> None:
         """Report a notification from the Raft core."""
-        text = explain.raft(note, self.name) or ""
-        match note:
+        text = explain.describe_notification(notification, self.name) or ""
+        match notification:
             case ElectionStarted():
                 # Without a majority, this repeats several times per second for the same term.
                 self.lecture.event(text)
@@ -86,10 +86,10 @@ class Reporter:
                 self._events.publish("leader", term=term, leader_id=name)
             case TransferAborted(target):
                 log.warning("the leadership transfer to %s timed out", self._directory.name(target))
-            case InvalidMessage(sender, what):
-                self._complain(f"ignored a message from peer {sender}: it {what}")
+            case InvalidMessage(sender, problem):
+                self._log_error(f"ignored a message from peer {sender}: it {problem}")
             case PeerLostEntries(sender):
-                self._complain(
+                self._log_error(
                     f"{self._directory.name(sender) or f'peer {sender}'} lacks entries that it "
                     "acknowledged, so its disk has lost data. Remove the node and add it again "
                     "with an empty data directory."
@@ -101,11 +101,11 @@ class Reporter:
         """Return the name of the node at `position`, or a placeholder if it is unknown."""
         return self._directory.name(position) or f"node {position}"
 
-    def _complain(self, what: str) -> None:
-        if (text := self._sparing.filter(what, monotonic())) is not None:
+    def _log_error(self, message: str) -> None:
+        if (text := self._sparing.filter(message, monotonic())) is not None:
             log.error("%s", text)
 
-    def applied(self, batch: Batch, outcomes: Outcomes) -> None:
+    def on_applied(self, batch: Batch, outcomes: Outcomes) -> None:
         """Report an applied batch.
 
         Every node counts the same events, except for entries that it did not apply itself.
@@ -125,55 +125,58 @@ class Reporter:
                 fencing_token=expired.fencing_token,
                 reason="unclaimed" if expired.reaped else "lease",
             )
-        for answer in outcomes.replies:
-            self._count(answer)
+        for reply in outcomes.replies:
+            self._count(reply)
         for resolution in outcomes.resolutions:
             self._count(resolution.reply)
         if self.lecture.enabled:
             self._explain(batch, outcomes)
-        if self._events.has_subscribers or self._is_rare:
-            self._is_rare = False
-            all_of_it = self._events.wants(*OFTEN)
-            for command, answer in zip(batch.commands, outcomes.replies, strict=True):
-                if all_of_it or isinstance(answer, Deadlock | ReleasedMany):
-                    self._tell(command, answer)
-            for resolution in outcomes.resolutions if all_of_it else ():
-                self._tell(None, resolution.reply)
+        if self._events.has_subscribers or self._has_retained_event:
+            self._has_retained_event = False
+            wants_all = self._events.wants(*FREQUENT_EVENTS)
+            for command, reply in zip(batch.commands, outcomes.replies, strict=True):
+                if wants_all or isinstance(reply, Deadlock | ReleasedMany):
+                    self._publish(command, reply)
+            for resolution in outcomes.resolutions if wants_all else ():
+                self._publish(None, resolution.reply)
 
     def _explain(self, batch: Batch, outcomes: Outcomes) -> None:
-        answered = zip(batch.commands, outcomes.replies, strict=True)
+        results = zip(batch.commands, outcomes.replies, strict=True)
         for text in (
-            *map(explain.expired, outcomes.expired),
-            *(explain.outcome(command, answer) for command, answer in answered),
-            *(explain.outcome(None, resolution.reply) for resolution in outcomes.resolutions),
+            *map(explain.describe_expiry, outcomes.expired),
+            *(explain.describe_reply(command, reply) for command, reply in results),
+            *(
+                explain.describe_reply(None, resolution.reply)
+                for resolution in outcomes.resolutions
+            ),
         ):
             if text is not None:
                 self.lecture.step(text)
 
-    def _count(self, answer: Reply | Queued) -> None:
+    def _count(self, reply: Reply | Queued) -> None:
         """Update the counters. This is a hot path that runs for every command on every node."""
-        kind = type(answer)
+        kind = type(reply)
         if kind is Acquired:
             self._metrics.grants += 1
         elif kind is Released:
             self._metrics.releases += 1
         elif kind is Queued:
             self._metrics.waits += 1
-        elif isinstance(answer, ReleasedMany):
-            self._metrics.releases += answer.count
-            self._is_rare = True
+        elif isinstance(reply, ReleasedMany):
+            self._metrics.releases += reply.count
+            self._has_retained_event = True
         elif kind is TimedOut:
             self._metrics.timeouts += 1
         elif kind is Deadlock:
             self._metrics.deadlocks += 1
-            self._is_rare = True
+            self._has_retained_event = True
 
-    def _tell(self, command: Command | None, answer: Reply | Queued) -> None:
+    def _publish(self, command: Command | None, reply: Reply | Queued) -> None:
         publish = self._events.publish
-        match answer:
+        match reply:
             case Queued():
                 if isinstance(command, Acquire):
-                    names = [ask.lock_name for ask in command.lock_requests]
+                    names = [request.lock_name for request in command.lock_requests]
                     publish("waiting", client_id=command.client_id, locks=names)
             case Released(lock_name, client_id):
                 publish("released", lock_name=lock_name, client_id=client_id)
@@ -188,18 +191,18 @@ class Reporter:
                         count=count,
                     )
             case Acquired(client_id, locks):
-                for one in locks:
+                for grant in locks:
                     publish(
                         "granted",
-                        lock_name=one.lock_name,
+                        lock_name=grant.lock_name,
                         client_id=client_id,
-                        lock_type=one.lock_type,
-                        fencing_token=one.fencing_token,
+                        lock_type=grant.lock_type,
+                        fencing_token=grant.fencing_token,
                     )
             case TimedOut(lock_name):
                 publish("timeout", lock_name=lock_name)
             case Deadlock(cycle):
-                asked = command.lock_requests if isinstance(command, Acquire) else ()
-                publish("deadlock", cycle=cycle, locks=[ask.lock_name for ask in asked])
+                requests = command.lock_requests if isinstance(command, Acquire) else ()
+                publish("deadlock", cycle=cycle, locks=[request.lock_name for request in requests])
             case _:
                 pass

@@ -26,11 +26,11 @@ from lock_manager.core.locks.replies import (
 from lock_manager.vendor.nodekit.http.errors import ApiError
 
 
-def body_of(reply: Reply) -> dict[str, object]:
+def response_body(reply: Reply) -> dict[str, object]:
     """Return the JSON body for a successful reply, or raise `ApiError` for any other."""
     match reply:
         case Acquired():
-            return _acquired(reply)
+            return _acquired_body(reply)
         case Released(lock_name, client_id):
             return {"status": "released", "lock_name": lock_name, "client_id": client_id}
         case ReleasedMany(count):
@@ -66,8 +66,8 @@ def body_of(reply: Reply) -> dict[str, object]:
             raise ApiError(409, "Lock not held", lock_name=lock_name, client_id=client_id)
         case RequestReused(request_id):
             raise ApiError(422, "Request id reused with another body", request_id=request_id)
-        case Malformed(what):
-            raise ApiError(400, "Invalid field", detail=what)
+        case Malformed(problem):
+            raise ApiError(400, "Invalid field", detail=problem)
         case TooManyRequests():
             raise ApiError(503, "Too many request ids to remember", headers={"Retry-After": "10"})
         case Done():
@@ -76,23 +76,27 @@ def body_of(reply: Reply) -> dict[str, object]:
             assert_never(reply)
 
 
-def _acquired(reply: Acquired) -> dict[str, object]:
+def _acquired_body(reply: Acquired) -> dict[str, object]:
     common = {
         "client_id": reply.client_id,
         "fencing_token": reply.fencing_token,
         "expires_in_ms": reply.expires_in_ms,
     }
     if len(reply.locks) == 1:
-        return {"status": "acquired", **_granted(reply.locks[0]), **common}
-    return {"status": "acquired", "locks": [_granted(one) for one in reply.locks], **common}
-
-
-def _granted(one: Granted) -> dict[str, object]:
-    fields: dict[str, object] = {
-        "lock_name": one.lock_name,
-        "lock_type": one.lock_type,
-        "fencing_token": one.fencing_token,
+        return {"status": "acquired", **_grant_fields(reply.locks[0]), **common}
+    return {
+        "status": "acquired",
+        "locks": [_grant_fields(grant) for grant in reply.locks],
+        **common,
     }
-    if one.limit:
-        fields |= {"permits": one.permits, "limit": one.limit}
+
+
+def _grant_fields(grant: Granted) -> dict[str, object]:
+    fields: dict[str, object] = {
+        "lock_name": grant.lock_name,
+        "lock_type": grant.lock_type,
+        "fencing_token": grant.fencing_token,
+    }
+    if grant.limit:
+        fields |= {"permits": grant.permits, "limit": grant.limit}
     return fields

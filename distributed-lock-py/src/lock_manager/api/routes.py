@@ -12,11 +12,11 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from lock_manager.api import listing
-from lock_manager.api.admin import Operators
-from lock_manager.api.errors import NotLeader, redirection
-from lock_manager.api.overview import Overview, overview
-from lock_manager.api.pending import Pending
-from lock_manager.api.responses import body_of
+from lock_manager.api.admin import AdminOperations
+from lock_manager.api.errors import NotLeaderError, redirect_to_leader
+from lock_manager.api.overview import Overview, encode_overview
+from lock_manager.api.pending import PendingRequest
+from lock_manager.api.responses import response_body
 from lock_manager.api.schemas import (
     AcquireBody,
     ConsistencyQuery,
@@ -52,26 +52,26 @@ from lock_manager.vendor.nodekit.peers.proxy import PeerProxy
 
 log = logging.getLogger(__name__)
 
-_acquire = msgspec.json.Decoder(AcquireBody)
-_release = msgspec.json.Decoder(ReleaseBody)
-_release_all = msgspec.json.Decoder(ReleaseAllBody)
-_keepalive = msgspec.json.Decoder(KeepaliveBody)
-_force_release = msgspec.json.Decoder(ForceReleaseBody)
-_transfer = msgspec.json.Decoder(TransferBody)
-_members = msgspec.json.Decoder(MembersBody)
-_recover = msgspec.json.Decoder(RecoverBody)
+_acquire_decoder = msgspec.json.Decoder(AcquireBody)
+_release_decoder = msgspec.json.Decoder(ReleaseBody)
+_release_all_decoder = msgspec.json.Decoder(ReleaseAllBody)
+_keepalive_decoder = msgspec.json.Decoder(KeepaliveBody)
+_force_release_decoder = msgspec.json.Decoder(ForceReleaseBody)
+_transfer_decoder = msgspec.json.Decoder(TransferBody)
+_members_decoder = msgspec.json.Decoder(MembersBody)
+_recover_decoder = msgspec.json.Decoder(RecoverBody)
 _encode = msgspec.json.Encoder().encode
 
 Q = TypeVar("Q", bound=msgspec.Struct)
 T = TypeVar("T")
 
 
-class Service(Protocol):
+class LockService(Protocol):
     """The interface of the node that the HTTP handlers use."""
 
-    operators: Operators
+    admin: AdminOperations
 
-    def begin(self, command: Command, listener: Answer) -> Pending:
+    def submit(self, command: Command, listener: CommandResponder) -> PendingRequest:
         """Start committing and applying a command.
 
         `listener` later receives the reply or an error, but never during this call. For an acquire
@@ -82,10 +82,10 @@ class Service(Protocol):
             ApiError: The node cannot accept the command now.
         """
 
-    def abandon(self, pending: Pending) -> None:
+    def abandon(self, pending: PendingRequest) -> None:
         """Cancel a request whose client has disconnected."""
 
-    def confirmation(self) -> asyncio.Future[None]:
+    def confirm_read(self) -> asyncio.Future[None]:
         """Return a future that completes once `view` reflects all acknowledged writes.
 
         The future may fail with `NotLeaderError` or `ApiError`.
@@ -100,39 +100,41 @@ class Service(Protocol):
     def lock(self, lock_name: str) -> LockView:
         """Return a view of one lock."""
 
-    def is_crowded(self, lock_name: str) -> bool:
+    def is_large(self, lock_name: str) -> bool:
         """Return whether a lock has so many clients that it must be encoded in steps."""
 
     def validate(self, lock_name: str, fencing_token: int) -> bool:
         """Return whether the token belongs to a current hold on the lock."""
 
 
-class Answer:
+class CommandResponder:
     """A listener that sends the HTTP response for one command.
 
     Unlike a future, it responds in the same event loop iteration in which the reply is known.
     """
 
-    __slots__ = ("_call", "_crowd", "_pending", "_service")
+    __slots__ = ("_call", "_pending", "_service", "_waiter_limit")
 
-    def __init__(self, service: Service, call: Request, crowd: Crowd | None) -> None:
+    def __init__(
+        self, service: LockService, call: Request, waiter_limit: WaiterLimit | None
+    ) -> None:
         self._service = service
         self._call = call
-        self._crowd = crowd  # Set only if this request may wait for a lock.
-        self._pending: Pending | None = None
+        self._waiter_limit = waiter_limit  # Set only if this request may wait for a lock.
+        self._pending: PendingRequest | None = None
 
-    def begin(self, command: Command) -> None:
+    def submit(self, command: Command) -> None:
         """Submit the command. Raise `NotLeaderError` or `ApiError` if it is not accepted."""
-        self._pending = self._service.begin(command, self)
-        self._call.on_disconnect = self._hung_up
-        if self._crowd is not None:
-            self._crowd.waiting += 1
+        self._pending = self._service.submit(command, self)
+        self._call.on_disconnect = self._on_disconnect
+        if self._waiter_limit is not None:
+            self._waiter_limit.waiting += 1
 
-    def _hung_up(self) -> None:
-        self._over()
-        self._untell()
+    def _on_disconnect(self) -> None:
+        self._release_waiter_slot()
+        self._abandon()
 
-    def _untell(self) -> None:
+    def _abandon(self) -> None:
         if self._pending is not None:
             self._service.abandon(self._pending)
 
@@ -143,46 +145,46 @@ class Answer:
     def set_result(self, reply: Reply, /) -> None:
         """Send the response for a reply."""
         call, pending = self._call, self._pending
-        self._over()
+        self._release_waiter_slot()
         try:
-            body = _encode(body_of(reply))
-        except ApiError as e:
-            call.reject(e)
+            body = _encode(response_body(reply))
+        except ApiError as error:
+            call.reject(error)
             return
         if pending is not None and pending.ticket and isinstance(reply, Acquired):
             # The client's host may have died while the request was waiting, so check that the grant
             # is delivered. A client that did not wait was alive a moment ago.
-            call.on_undelivered = self._untell
+            call.on_undelivered = self._abandon
         call.respond(body)
 
     def set_exception(self, error: Exception, /) -> None:
         """Send the response for an error."""
-        self._over()
-        refuse(self._call, error)
+        self._release_waiter_slot()
+        respond_with_error(self._call, error)
 
-    def _over(self) -> None:
-        if self._crowd is not None:
-            self._crowd.waiting -= 1
-            self._crowd = None
+    def _release_waiter_slot(self) -> None:
+        if self._waiter_limit is not None:
+            self._waiter_limit.waiting -= 1
+            self._waiter_limit = None
 
 
-class Crowd:
+class WaiterLimit:
     """A limit on the number of requests that may wait for locks.
 
     Waiters must not use up all connections, because holders need one to release their locks.
     """
 
-    __slots__ = ("most", "waiting")
+    __slots__ = ("limit", "waiting")
 
-    def __init__(self, most: int) -> None:
-        self.most = most
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
         self.waiting = 0
 
 
-def refuse(call: Request, error: BaseException) -> None:
+def respond_with_error(call: Request, error: BaseException) -> None:
     """Send the response for a `NotLeaderError` or `ApiError`, and re-raise any other error."""
-    if isinstance(error, NotLeader):
-        call.reject(redirection(call.target, error))
+    if isinstance(error, NotLeaderError):
+        call.reject(redirect_to_leader(call.target, error))
     elif isinstance(error, ApiError):
         call.reject(error)
     else:
@@ -192,227 +194,238 @@ def refuse(call: Request, error: BaseException) -> None:
 class Handlers:
     """The request handlers. At most `max_waiting` requests may wait for locks at a time."""
 
-    def __init__(self, service: Service, most_waiting: int, neighbours: PeerProxy | None) -> None:
+    def __init__(
+        self, service: LockService, max_waiting: int, neighbours: PeerProxy | None
+    ) -> None:
         self._service = service
         self._neighbours = neighbours
-        self._crowd = Crowd(most_waiting)
+        self._waiter_limit = WaiterLimit(max_waiting)
         self._sparing = RateLimitedLogger()
 
     # Writes
 
-    def _command(self, call: Request, command: Command, crowd: Crowd | None = None) -> None:
+    def _submit(
+        self, call: Request, command: Command, waiter_limit: WaiterLimit | None = None
+    ) -> None:
         """Submit a command and respond with its reply."""
         try:
-            Answer(self._service, call, crowd).begin(command)
-        except NotLeader as e:
-            refuse(call, e)
+            CommandResponder(self._service, call, waiter_limit).submit(command)
+        except NotLeaderError as error:
+            respond_with_error(call, error)
 
     def acquire(self, call: Request) -> None:
         """Handle `POST /acquire`."""
-        command = acquire_command(json_body.decode(call.body, _acquire))
-        crowd = self._crowd if command.wait_ms else None
-        if crowd is not None and crowd.waiting >= crowd.most:
-            what = (
-                f"rejecting clients: {crowd.most} are already waiting, which is the most that "
+        command = acquire_command(json_body.decode(call.body, _acquire_decoder))
+        waiter_limit = self._waiter_limit if command.wait_ms else None
+        if waiter_limit is not None and waiter_limit.waiting >= waiter_limit.limit:
+            message = (
+                f"rejecting clients: {waiter_limit.limit} are already waiting, which is the most that "
                 "the file descriptor limit allows"
             )
-            if (text := self._sparing.filter(what, monotonic())) is not None:
+            if (text := self._sparing.filter(message, monotonic())) is not None:
                 log.warning("%s", text)
             raise ApiError(503, "Too many clients are waiting", headers={"Retry-After": "1"})
-        self._command(call, command, crowd)
+        self._submit(call, command, waiter_limit)
 
     def release(self, call: Request) -> None:
         """Handle `POST /release`."""
-        self._command(call, release_command(json_body.decode(call.body, _release)))
+        self._submit(call, release_command(json_body.decode(call.body, _release_decoder)))
 
     def release_all(self, call: Request) -> None:
         """Handle `POST /release_all`."""
-        body = json_body.decode(call.body, _release_all)
-        self._command(call, ReleaseAll(check_name(body.client_id, "client_id")))
+        body = json_body.decode(call.body, _release_all_decoder)
+        self._submit(call, ReleaseAll(check_name(body.client_id, "client_id")))
 
     def keepalive(self, call: Request) -> None:
         """Handle `POST /keepalive`."""
-        self._command(call, keepalive_command(json_body.decode(call.body, _keepalive)))
+        self._submit(call, keepalive_command(json_body.decode(call.body, _keepalive_decoder)))
 
     def force_release(self, call: Request) -> Any:
         """Handle `POST /admin/force_release`. Return a coroutine if the request is forwarded."""
-        body = json_body.decode(call.body, _force_release)
+        body = json_body.decode(call.body, _force_release_decoder)
         name = check_name(body.lock_name, "lock_name")
         try:
-            Answer(self._service, call, None).begin(
+            CommandResponder(self._service, call, None).submit(
                 ForceRelease(name, body.reason, body.client_id or "")
             )
-        except NotLeader as e:
-            if e.leader and self._neighbours and _query(call, ForwardQuery).forward:
-                return self._neighbours.forward(call, e.leader + call.target.partition("?")[0])
-            refuse(call, e)
+        except NotLeaderError as error:
+            if error.leader and self._neighbours and _parse_query(call, ForwardQuery).forward:
+                return self._neighbours.forward(call, error.leader + call.target.partition("?")[0])
+            respond_with_error(call, error)
         return None
 
     # Reads
 
-    def _read(self, call: Request, consistency: str, view: Callable[[], object]) -> None:
+    def _respond_to_read(self, call: Request, consistency: str, view: Callable[[], object]) -> None:
         """Respond with the result of `view` once the requested consistency is reached."""
         if consistency == "stale":
             call.respond(_encode(view()))
             return
         try:
-            confirmed = self._service.confirmation()
-        except NotLeader as e:
-            refuse(call, e)
+            confirmed = self._service.confirm_read()
+        except NotLeaderError as error:
+            respond_with_error(call, error)
             return
 
-        def answer(future: asyncio.Future[None]) -> None:
+        def on_confirmed(future: asyncio.Future[None]) -> None:
             if future.cancelled():
                 return
             error = future.exception()
             if error is None:
                 call.respond(_encode(view()))
             else:
-                refuse(call, error)
+                respond_with_error(call, error)
 
         call.on_disconnect = confirmed.cancel
-        confirmed.add_done_callback(answer)
+        confirmed.add_done_callback(on_confirmed)
 
-    async def _list(
-        self, call: Request, consistency: str, pieces: Callable[[LockMachine, int], Iterator[bytes]]
+    async def _respond_with_list(
+        self,
+        call: Request,
+        consistency: str,
+        encode_chunks: Callable[[LockMachine, int], Iterator[bytes]],
     ) -> None:
         """Serve a read whose response may be long enough to need incremental encoding."""
         try:
             if consistency == "linearizable":
-                await self._service.confirmation()
-        except NotLeader as e:
-            refuse(call, e)
+                await self._service.confirm_read()
+        except NotLeaderError as error:
+            respond_with_error(call, error)
             return
-        call.respond(await listing.in_steps(pieces(*self._service.view())))
+        call.respond(await listing.in_steps(encode_chunks(*self._service.view())))
 
     def validate(self, call: Request) -> None:
         """Handle `GET /validate`."""
-        query = _query(call, ValidateQuery)
+        query = _parse_query(call, ValidateQuery)
         valid = partial(self._service.validate, query.lock_name, query.fencing_token)
-        self._read(call, "linearizable", lambda: {"valid": valid()})
+        self._respond_to_read(call, "linearizable", lambda: {"valid": valid()})
 
     async def locks(self, call: Request) -> None:
         """Handle `GET /locks`."""
-        query = _query(call, LocksQuery)
-        await self._list(
+        query = _parse_query(call, LocksQuery)
+        await self._respond_with_list(
             call,
             query.consistency,
-            lambda machine, now_ms: listing.locks(machine, now_ms, query.most, query.after),
+            lambda machine, now_ms: listing.encode_locks(machine, now_ms, query.most, query.after),
         )
 
     def lock(self, call: Request) -> Any:
         """Handle `GET /locks/{lock_name}`. Return a coroutine if the lock is large."""
-        query = _query(call, ConsistencyQuery) if "?" in call.target else _LINEARIZABLE
+        query = _parse_query(call, ConsistencyQuery) if "?" in call.target else _LINEARIZABLE
         name = check_name(call.path_params["lock_name"], "lock_name")
-        if self._service.is_crowded(name):
-            return self._list(call, query.consistency, partial(listing.one, lock_name=name))
-        self._read(call, query.consistency, partial(self._service.lock, name))
+        if self._service.is_large(name):
+            return self._respond_with_list(
+                call, query.consistency, partial(listing.encode_lock, lock_name=name)
+            )
+        self._respond_to_read(call, query.consistency, partial(self._service.lock, name))
         return None
 
     async def wait_graph(self, call: Request) -> None:
         """Handle `GET /wait-graph`."""
-        query = _query(call, WaitGraphQuery)
-        await self._list(
+        query = _parse_query(call, WaitGraphQuery)
+        await self._respond_with_list(
             call,
             query.consistency,
-            lambda machine, _: listing.wait_graph(machine, query.most),
+            lambda machine, _: listing.encode_wait_graph(machine, query.most),
         )
 
     async def overview(self, call: Request) -> None:
         """Handle `GET /overview`."""
-        query = _query(call, OverviewQuery)
-        await self._list(
+        query = _parse_query(call, OverviewQuery)
+        await self._respond_with_list(
             call,
             "stale",
-            lambda machine, now_ms: overview(machine, now_ms, query.most, query.search),
+            lambda machine, now_ms: encode_overview(machine, now_ms, query.most, query.search),
         )
 
     # Administration
 
     async def transfer(self, call: Request) -> None:
         """Handle `POST /admin/transfer`."""
-        body = json_body.decode(call.body, _transfer)
-        leader_id = await self._service.operators.transfer(body.target)
+        body = json_body.decode(call.body, _transfer_decoder)
+        leader_id = await self._service.admin.transfer(body.target)
         call.respond(_encode({"status": "transferred", "leader_id": leader_id}))
 
     async def members(self, call: Request) -> None:
         """Handle `POST /admin/members`."""
-        body = json_body.decode(call.body, _members)
-        operators = self._service.operators
+        body = json_body.decode(call.body, _members_decoder)
+        admin = self._service.admin
         if body.action == "remove":
-            status, position = "removed", await operators.remove(body.id)
+            status, position = "removed", await admin.remove(body.id)
         else:
-            name = _checked("id", node_name, body.id)
-            raft_addr = _checked("raft_addr", parse_address, body.raft_addr)
-            http_addr = _checked("http_addr", parse_address, body.http_addr)
-            status, position = "added", await operators.add(name, str(raft_addr), str(http_addr))
+            name = _parse_field("id", node_name, body.id)
+            raft_addr = _parse_field("raft_addr", parse_address, body.raft_addr)
+            http_addr = _parse_field("http_addr", parse_address, body.http_addr)
+            status, position = "added", await admin.add(name, str(raft_addr), str(http_addr))
         call.respond(_encode({"status": status, "id": body.id, "position": position}))
 
     async def recover(self, call: Request) -> None:
         """Handle `POST /admin/recover`."""
-        left = await self._service.operators.recover(json_body.decode(call.body, _recover).lost)
-        call.respond(_encode({"status": "recovered", "members": left}))
+        remaining = await self._service.admin.recover(
+            json_body.decode(call.body, _recover_decoder).lost
+        )
+        call.respond(_encode({"status": "recovered", "members": remaining}))
 
 
 _LINEARIZABLE = ConsistencyQuery()
 
 
-def _query(call: Request, struct: type[Q]) -> Q:
+def _parse_query(call: Request, struct: type[Q]) -> Q:
     """Parse the query string into `struct`. Raise `ApiError` (400) if it is invalid."""
     try:
         return msgspec.convert(call.query(), struct, strict=False)
-    except msgspec.ValidationError as e:
-        raise json_body.field_error(e, struct) from None
+    except msgspec.ValidationError as error:
+        raise json_body.field_error(error, struct) from None
 
 
-def _checked(field: str, read: Callable[[str], T], value: str | None) -> T:
+def _parse_field(field: str, parse: Callable[[str], T], value: str | None) -> T:
     if value is None:
         raise ApiError(400, "Missing field", field=field)
     try:
-        return read(value)
-    except ValueError as e:
-        raise ApiError(400, "Invalid field", field=field, detail=str(e)) from None
+        return parse(value)
+    except ValueError as error:
+        raise ApiError(400, "Invalid field", field=field, detail=str(error)) from None
 
 
-def _redirects(handler: Callable[[Request], Coroutine[Any, Any, None]]) -> Handler:
+def _with_redirect(handler: Callable[[Request], Coroutine[Any, Any, None]]) -> Handler:
     """Wrap an async handler so that `NotLeaderError` results in a redirect."""
 
     @wraps(handler)
     async def handle(call: Request) -> None:
         try:
             await handler(call)
-        except NotLeader as e:
-            refuse(call, e)
+        except NotLeaderError as error:
+            respond_with_error(call, error)
 
     return handle
 
 
-def _answers(more: dict[int, str]) -> dict[int, str]:
+def _responses(extra: dict[int, str]) -> dict[int, str]:
     """Add the responses that most routes share to a route's OpenAPI description."""
     return {
         200: "Success",
         307: "This node is not the leader. The Location header points to the leader.",
         400: "Invalid request",
-        **more,
+        **extra,
         503: "There is no leader, or leadership was lost. If `definite` is false, the request "
         "may still take effect.",
     }
 
 
 def routes(
-    service: Service, most_waiting: int, neighbours: PeerProxy | None = None
+    service: LockService, max_waiting: int, neighbours: PeerProxy | None = None
 ) -> tuple[Route, ...]:
     """Return the lock manager's routes. The server adds the routes common to all services."""
-    on = Handlers(service, most_waiting, neighbours)
+    handlers = Handlers(service, max_waiting, neighbours)
     return (
         Route(
             "POST",
             "/acquire",
-            on.acquire,
+            handlers.acquire,
             "Acquire one lock, or several atomically",
             "write",
             body=AcquireBody,
-            responses=_answers(
+            responses=_responses(
                 {
                     409: "The lock is held or in use as another kind, the wait timed out or "
                     "would deadlock, or the lease was lost",
@@ -423,66 +436,68 @@ def routes(
         Route(
             "POST",
             "/release",
-            on.release,
+            handlers.release,
             "Release a lock",
             "write",
             body=ReleaseBody,
-            responses=_answers({409: "The client does not hold the lock, or not with this token"}),
+            responses=_responses(
+                {409: "The client does not hold the lock, or not with this token"}
+            ),
         ),
         Route(
             "POST",
             "/release_all",
-            on.release_all,
+            handlers.release_all,
             "Release all locks of a client",
             "write",
             body=ReleaseAllBody,
-            responses=_answers({}),
+            responses=_responses({}),
         ),
         Route(
             "POST",
             "/keepalive",
-            on.keepalive,
+            handlers.keepalive,
             "Renew a client's leases",
             "write",
             body=KeepaliveBody,
-            responses=_answers({409: "At least one lease was lost. The others were renewed."}),
+            responses=_responses({409: "At least one lease was lost. The others were renewed."}),
         ),
         Route(
             "GET",
             "/validate",
-            on.validate,
+            handlers.validate,
             "Check whether a fencing token belongs to a current hold",
             query=ValidateQuery,
-            responses=_answers({}),
+            responses=_responses({}),
         ),
         Route(
             "GET",
             "/locks",
-            on.locks,
+            handlers.locks,
             "List the locks in use, with pagination",
             query=LocksQuery,
-            responses=_answers({}),
+            responses=_responses({}),
         ),
         Route(
             "GET",
             "/locks/{lock_name}",
-            on.lock,
+            handlers.lock,
             "Get the holders and waiters of a lock",
             query=ConsistencyQuery,
-            responses=_answers({}),
+            responses=_responses({}),
         ),
         Route(
             "GET",
             "/wait-graph",
-            on.wait_graph,
+            handlers.wait_graph,
             "Get the wait-for graph",
             query=WaitGraphQuery,
-            responses=_answers({}),
+            responses=_responses({}),
         ),
         Route(
             "GET",
             "/overview",
-            on.overview,
+            handlers.overview,
             "Summarize the locks from this node's local state, most contended first",
             query=OverviewQuery,
             response_types=(Overview,),
@@ -491,35 +506,35 @@ def routes(
         Route(
             "POST",
             "/admin/force_release",
-            on.force_release,
+            handlers.force_release,
             "Release a lock on behalf of its holders",
             "admin",
             body=ForceReleaseBody,
             query=ForwardQuery,
-            responses=_answers({}),
+            responses=_responses({}),
         ),
         Route(
             "POST",
             "/admin/transfer",
-            _redirects(on.transfer),
+            _with_redirect(handlers.transfer),
             "Transfer leadership",
             "admin",
             body=TransferBody,
-            responses=_answers({409: "The transfer is not possible now"}),
+            responses=_responses({409: "The transfer is not possible now"}),
         ),
         Route(
             "POST",
             "/admin/members",
-            _redirects(on.members),
+            _with_redirect(handlers.members),
             "Add or remove a node",
             "admin",
             body=MembersBody,
-            responses=_answers({409: "The change is not possible now"}),
+            responses=_responses({409: "The change is not possible now"}),
         ),
         Route(
             "POST",
             "/admin/recover",
-            _redirects(on.recover),
+            _with_redirect(handlers.recover),
             "Recover from the permanent loss of a majority",
             "admin",
             body=RecoverBody,

@@ -30,7 +30,7 @@ Ttl = Annotated[int, Meta(ge=1, le=1 << 40)]
 Tokens = Annotated[dict[Name, Token], Meta(min_length=1, max_length=1000)]
 
 
-class LockAsk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class LockItem(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One element of `locks` in `POST /acquire`."""
 
     lock_name: Name
@@ -50,7 +50,7 @@ class AcquireBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lock_type: LockType = LockType.EXCLUSIVE
     permits: Permits | None = None
     limit: Permits | None = None
-    locks: Annotated[list[LockAsk], Meta(min_length=1, max_length=MAX_LOCKS)] | None = None
+    locks: Annotated[list[LockItem], Meta(min_length=1, max_length=MAX_LOCKS)] | None = None
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)] = 10_000
     ttl_ms: Ttl | None = None
     request_id: Name | None = None
@@ -156,8 +156,8 @@ def acquire_command(body: AcquireBody) -> Acquire:
     if body.locks is None:
         if body.lock_name is None:
             raise ApiError(400, "Missing field", field="lock_name")
-        asks: tuple[LockRequest, ...] = (
-            _ask(body.lock_name, body.lock_type, body.permits, body.limit, ""),
+        lock_requests: tuple[LockRequest, ...] = (
+            _lock_request(body.lock_name, body.lock_type, body.permits, body.limit, ""),
         )
     else:
         if body.lock_name is not None:
@@ -175,13 +175,15 @@ def acquire_command(body: AcquireBody) -> Acquire:
                 field=field,
                 detail="Belongs into locks",
             )
-        asks = tuple(
+        lock_requests = tuple(
             [
-                _ask(one.lock_name, one.lock_type, one.permits, one.limit, f"locks[{i}].")
-                for i, one in enumerate(body.locks)
+                _lock_request(
+                    item.lock_name, item.lock_type, item.permits, item.limit, f"locks[{i}]."
+                )
+                for i, item in enumerate(body.locks)
             ]
         )
-        if len({ask.lock_name for ask in asks}) < len(asks):
+        if len({request.lock_name for request in lock_requests}) < len(lock_requests):
             raise ApiError(
                 400,
                 "Must not contain the same lock twice",
@@ -189,25 +191,29 @@ def acquire_command(body: AcquireBody) -> Acquire:
                 detail="Names a lock twice",
             )
     request_id = check_name(body.request_id or "", "request_id")
-    command = Acquire(body.client_id, asks, body.wait_ms, body.ttl_ms or 0, request_id)
+    command = Acquire(body.client_id, lock_requests, body.wait_ms, body.ttl_ms or 0, request_id)
     if not request_id:
         return command
     return msgspec.structs.replace(command, fingerprint=fingerprint(command))
 
 
-def _ask(
-    name: str, lock_type: LockType, permits: int | None, limit: int | None, at: str
+def _lock_request(
+    name: str, lock_type: LockType, permits: int | None, limit: int | None, field_prefix: str
 ) -> LockRequest:
-    check_name(name, f"{at}lock_name")
+    check_name(name, f"{field_prefix}lock_name")
     if lock_type is not LockType.SEMAPHORE:
         if permits is not None or limit is not None:
             field = "limit" if permits is None else "permits"
-            raise ApiError(400, "Invalid field", field=at + field, detail="Only for a semaphore")
+            raise ApiError(
+                400, "Invalid field", field=field_prefix + field, detail="Only for a semaphore"
+            )
         return LockRequest(name, lock_type)
     if limit is None:
-        raise ApiError(400, "Missing field", field=f"{at}limit")
+        raise ApiError(400, "Missing field", field=f"{field_prefix}limit")
     if (permits or 1) > limit:
-        raise ApiError(400, "Invalid field", field=f"{at}permits", detail="Expected at most limit")
+        raise ApiError(
+            400, "Invalid field", field=f"{field_prefix}permits", detail="Expected at most limit"
+        )
     return LockRequest(name, lock_type, permits or 1, limit)
 
 

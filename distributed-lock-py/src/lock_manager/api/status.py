@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from lock_manager.api.member_addresses import Directory
+from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.core.raft import Role
 from lock_manager.core.raft.core import RaftCore
 
@@ -20,7 +20,9 @@ def raft_status(core: RaftCore) -> dict[str, object]:
     }
 
 
-def peers(core: RaftCore, directory: Directory, reached: frozenset[int]) -> list[dict[str, object]]:
+def peer_status(
+    core: RaftCore, directory: MemberDirectory, connected: frozenset[int]
+) -> list[dict[str, object]]:
     """Return one row per member. On the leader, rows include the replication progress."""
     progress = {peer.node_id: peer for peer in core.progress()}
     rows: list[dict[str, object]] = []
@@ -30,7 +32,7 @@ def peers(core: RaftCore, directory: Directory, reached: frozenset[int]) -> list
             "position": member.node_id,
             "voter": member.voter,
             "http_addr": directory.http_addr(member),
-            "connected": member.node_id in reached,
+            "connected": member.node_id in connected,
         }
         if (peer := progress.get(member.node_id)) is not None:
             row |= {
@@ -43,16 +45,16 @@ def peers(core: RaftCore, directory: Directory, reached: frozenset[int]) -> list
     return rows
 
 
-def why_no_leader(core: RaftCore, directory: Directory, missing: Mapping[int, str]) -> str:
+def no_leader_reason(core: RaftCore, directory: MemberDirectory, missing: Mapping[int, str]) -> str:
     """Return the likely reason why there is no leader, or an empty string.
 
     `missing` maps the position of each unreachable peer to its address and connection error.
     """
-    away = ", ".join(
-        f"{directory.name(position) or f'node {position}'} at {where}"
-        for position, where in missing.items()
+    unreachable = ", ".join(
+        f"{directory.name(position) or f'node {position}'} at {address}"
+        for position, address in missing.items()
     )
     if core.is_bootstrapping:
-        why = "a new cluster needs all of its nodes to bootstrap"
-        return f"{why}; missing: {away}" if away else why
-    return f"cannot reach {away}" if away else ""
+        reason = "a new cluster needs all of its nodes to bootstrap"
+        return f"{reason}; missing: {unreachable}" if unreachable else reason
+    return f"cannot reach {unreachable}" if unreachable else ""

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from lock_manager.config import Config
 
 
-def doubts(config: Config, raft_host: str, http_host: str) -> Iterator[str]:
+def address_warnings(config: Config, raft_host: str, http_host: str) -> Iterator[str]:
     """Yield a warning for each address that cannot work in a cluster of several machines.
 
     `raft_host` and `http_host` are the IP addresses that the listening sockets are bound to.
@@ -20,27 +20,31 @@ def doubts(config: Config, raft_host: str, http_host: str) -> Iterator[str]:
         )
     if len(config.peers) == 1:
         return
-    for kind, listened, public, host, named in (
+    for kind, listen_addr, public_addr, host, peer_addrs in (
         ("raft", config.raft_addr, config.public_raft_addr, raft_host, config.peers),
         ("http", config.http_addr, config.public_http_addr, http_host, config.peer_http_addrs),
     ):
-        if ipaddress.ip_address(host).is_loopback and not listened.is_loopback:
+        if ipaddress.ip_address(host).is_loopback and not listen_addr.is_loopback:
             yield (
-                f"--{kind}_addr: {listened.host} resolves to the loopback address {host}, which "
+                f"--{kind}_addr: {listen_addr.host} resolves to the loopback address {host}, which "
                 "other machines cannot reach: use a network address"
             )
-        if public.is_wildcard:
+        if public_addr.is_wildcard:
             yield (
-                f"--{kind}_addr: other machines cannot connect to {public}: set "
+                f"--{kind}_addr: other machines cannot connect to {public_addr}: set "
                 f"--advertise_{kind}_addr"
             )
-        astray = [str(one) for one in named if one.is_loopback and one not in (listened, public)]
-        if astray and not public.is_loopback:
+        loopback_peers = [
+            str(address)
+            for address in peer_addrs
+            if address.is_loopback and address not in (listen_addr, public_addr)
+        ]
+        if loopback_peers and not public_addr.is_loopback:
             yield (
-                f"{_flag(kind)}: {', '.join(astray)} is a loopback address, but this node is at "
-                f"{public}"
+                f"{_peers_flag(kind)}: {', '.join(loopback_peers)} is a loopback address, but this node is at "
+                f"{public_addr}"
             )
 
 
-def _flag(kind: str) -> str:
+def _peers_flag(kind: str) -> str:
     return "--peers" if kind == "raft" else "--peer_http_addrs"

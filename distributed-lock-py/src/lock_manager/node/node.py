@@ -20,14 +20,14 @@ from time import perf_counter
 
 from msgspec.structs import replace
 
-from lock_manager.api.admin import Operators
-from lock_manager.api.errors import NotLeader
-from lock_manager.api.member_addresses import Directory
-from lock_manager.api.pending import Listener, Pending, Proposals, Proposed
-from lock_manager.api.reads import Reads
+from lock_manager.api.admin import AdminOperations
+from lock_manager.api.errors import NotLeaderError
+from lock_manager.api.member_addresses import MemberDirectory
+from lock_manager.api.pending import Listener, PendingRequest, Proposals, ProposedBatch
+from lock_manager.api.reads import PendingReads
 from lock_manager.api.reporting import Reporter
-from lock_manager.api.status import peers, raft_status, why_no_leader
-from lock_manager.api.timer_trace import LOOK_S, Countdown
+from lock_manager.api.status import no_leader_reason, peer_status, raft_status
+from lock_manager.api.timer_trace import TRACE_INTERVAL_S, TimerTrace
 from lock_manager.config import Config
 from lock_manager.core.cluster_clock import ClusterClock
 from lock_manager.core.locks import views
@@ -73,19 +73,21 @@ log = logging.getLogger(__name__)
 
 # The limit on batches that are proposed but not applied. Allowing several lets the leader prepare
 # the next batch while the previous one is being written.
-BATCHES_UNDER_WAY = 4
+MAX_BATCHES_IN_FLIGHT = 4
 # While any deadline is pending, an idle leader appends the cluster time to the log at this interval
 # (guarantee 8).
-STAMP_EVERY_MS = 1_000
+STAMP_INTERVAL_MS = 1_000
 # The time per event loop iteration for applying entries or restoring a snapshot.
-CATCH_UP_S = 0.005
-TRANSFER_EVERY_S = 60.0  # The minimum time between leadership transfers caused by a full disk.
-CROWDED = 500  # A lock with more holders and waiters than this is encoded in steps.
+CATCH_UP_BUDGET_S = 0.005
+MIN_TRANSFER_INTERVAL_S = (
+    60.0  # The minimum time between leadership transfers caused by a full disk.
+)
+LARGE_LOCK_CLIENTS = 500  # A lock with more holders and waiters than this is encoded in steps.
 # After a snapshot, one tenth of `snapshot_entries` is kept for followers that lag slightly.
-KEEP_ONE_IN = 10
+KEPT_ENTRIES_DIVISOR = 10
 
 
-class Node:
+class LockNode:
     """One member of the cluster. All its methods run on one event loop."""
 
     def __init__(self, config: Config, store: Store, metrics: Metrics, events: EventHub) -> None:
@@ -95,12 +97,12 @@ class Node:
         # Resolves to (exit code, reason) when the node must stop.
         self.halted: asyncio.Future[tuple[int, str]] = asyncio.get_running_loop().create_future()
         self._loop = asyncio.get_running_loop()
-        self.me = introduction(config, store)
-        named = tuple(Member(node_id=i + 1) for i in range(len(config.peers)))
-        raft = RaftConfig(
+        self.me = build_hello(config, store)
+        members = tuple(Member(node_id=i + 1) for i in range(len(config.peers)))
+        raft_config = RaftConfig(
             node_id=config.position,
-            bootstrap=Configuration(() if config.join else named),
-            me=member_of(self.me),
+            bootstrap=Configuration(() if config.join else members),
+            me=member_from_hello(self.me),
             election_timeout_ms=config.election_timeout_ms,
             heartbeat_ms=config.heartbeat_ms,
             # No client waits for a follower to apply an entry, so the commit index can go with the
@@ -109,59 +111,65 @@ class Node:
             explain=log.isEnabledFor(LECTURE),
         )
         if config.classroom:  # As in the paper, only a timeout starts an election.
-            raft = replace(raft, reset_campaign_ms=None)
-        self._core = RaftCore(raft, store.restored, random.SystemRandom().randrange, self._now_ms())
+            raft_config = replace(raft_config, reset_campaign_ms=None)
+        self._core = RaftCore(
+            raft_config, store.restored, random.SystemRandom().randrange, self._now_ms()
+        )
         self._machine = LockMachine()
         self._applied = 0
-        self._behind: deque[LogEntry] = deque()  # Committed entries that are waiting to be applied.
+        self._unapplied: deque[LogEntry] = (
+            deque()
+        )  # Committed entries that are waiting to be applied.
         self._clock = ClusterClock()
         self._proposals = Proposals()
-        self._batching = BatchScheduler(self._loop, lambda: self._proposals.unproposed, self._wake)
-        self._reads = Reads()
-        self._begun_term = 0  # The last term in which this node was the leader.
-        self._logged_ms = 0  # The cluster time of the last batch that this node proposed.
-        self._snapshots = Snapshots(self._loop, self._take_snapshot)
+        self._batching = BatchScheduler(
+            self._loop, lambda: self._proposals.unproposed_count, self._wake
+        )
+        self._reads = PendingReads()
+        self._started_term = 0  # The last term in which this node was the leader.
+        self._last_stamp_ms = 0  # The cluster time of the last batch that this node proposed.
+        self._snapshots = Snapshots(self._loop, self._on_snapshot_encoded)
         self._flush_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._stopping = False
-        self._full = False
-        self._may_yield_s = 0.0
+        self._disk_full = False
+        self._next_transfer_s = 0.0
         self._transfer: asyncio.Task[None] | None = None
-        self.book = PeerRegistry(self.me, store.peers, store.bind_peer)
-        self._directory = Directory(config, self.book)
+        self.registry = PeerRegistry(self.me, store.peers, store.bind_peer)
+        self._directory = MemberDirectory(config, self.registry)
         self._reporter = Reporter(config, metrics, events, self._directory)
-        self.operators = Operators(
+        self.admin = AdminOperations(
             self._core,
             self._directory,
             self._now_ms,
             self._wake,
-            self._why_no_leader,
+            self._no_leader_reason,
             lambda: self.links.connected if self.links is not None else frozenset(),
         )
         self._sparing = RateLimitedLogger()
         self.links: Peers | None = None
 
     @property
-    def _leads(self) -> bool:
+    def _is_leader(self) -> bool:
         return self._core.role is Role.LEADER
 
     def start(self, links: Peers) -> None:
         """Start the store's writer, connect to the peers and begin to participate in Raft."""
         self.links = links
-        self._store.start(self._on_persisted, self._on_store_failed, self._on_full)
-        self._follow_configuration(self._core.configuration)
+        self._store.start(self._on_persisted, self._on_store_failed, self._on_disk_full)
+        self._apply_configuration(self._core.configuration)
         self._wake()
         if self._config.classroom:
             reporter, heartbeat_ms = self._reporter, self._config.heartbeat_ms
-            countdown = Countdown(self._core, heartbeat_ms, reporter.name, reporter.lecture.step)
-            self._count_down(countdown)
+            trace = TimerTrace(self._core, heartbeat_ms, reporter.name, reporter.lecture.step)
+            self._trace_timers(trace)
 
-    def _count_down(self, countdown: Countdown) -> None:
+    def _trace_timers(self, trace: TimerTrace) -> None:
         if not self._stopping:
-            countdown.look(self._now_ms())
+            trace.poll(self._now_ms())
             self._wake()  # Cluster time caps each step, so it must be read often.
-            self._loop.call_later(LOOK_S, self._count_down, countdown)
+            self._loop.call_later(TRACE_INTERVAL_S, self._trace_timers, trace)
 
     # Events
 
@@ -170,11 +178,14 @@ class Node:
 
         If the peer announces a new address, the connections are updated.
         """
-        before = self.book.announced_addresses(hello.position)
-        refusal = self.book.validate(hello)
-        if refusal is None and self.book.announced_addresses(hello.position) != before:
-            self._dial()
-        return refusal
+        previous_addresses = self.registry.announced_addresses(hello.position)
+        rejection = self.registry.validate(hello)
+        if (
+            rejection is None
+            and self.registry.announced_addresses(hello.position) != previous_addresses
+        ):
+            self._update_connections()
+        return rejection
 
     def on_messages(self, position: int, messages: Sequence[Message]) -> None:
         """Handle a batch of messages from the peer at `position`."""
@@ -195,7 +206,7 @@ class Node:
         """Log which peers are unreachable and why, at most once per minute."""
         missing = self.links.missing if self.links is not None else {}
         if missing and self._sparing.filter(str(list(missing)), self._loop.time()) is not None:
-            log.warning("%s", why_no_leader(self._core, self._directory, missing))
+            log.warning("%s", no_leader_reason(self._core, self._directory, missing))
 
     def on_broken(self, position: int) -> None:
         """Handle a broken connection to or from the peer at `position`."""
@@ -209,31 +220,35 @@ class Node:
     def _on_store_failed(self, error: StoreFailed) -> None:
         self.halt(f"the store failed, so writes are no longer durable: {error}")
 
-    def _on_full(self, full: bool) -> None:
+    def _on_disk_full(self, full: bool) -> None:
         """Handle a change in free disk space.
 
         While its disk is full, the node rejects acquires but still accepts commands that free
         space. A leader also transfers leadership, because another node may have space.
         """
-        self._full = full
+        self._disk_full = full
         if not full:
             log.warning("disk space is available again")
             return
         log.warning("the disk that holds %s is full: rejecting new locks", self._config.data_dir)
-        self._make_way()
+        self._transfer_if_allowed()
 
-    def _make_way(self) -> None:
+    def _transfer_if_allowed(self) -> None:
         """Start a leadership transfer because of a full disk, unless one was started recently."""
         now_s = self._loop.time()
-        if self._leads and now_s >= self._may_yield_s and len(self._core.configuration.voters) > 1:
+        if (
+            self._is_leader
+            and now_s >= self._next_transfer_s
+            and len(self._core.configuration.voters) > 1
+        ):
             # If every disk is full, the interval keeps leadership from rotating constantly.
-            self._may_yield_s = now_s + TRANSFER_EVERY_S
+            self._next_transfer_s = now_s + MIN_TRANSFER_INTERVAL_S
             self._transfer = self._loop.create_task(self._transfer_leadership())
 
     async def _transfer_leadership(self) -> None:
         try:
-            log.info("transferred leadership to %s", await self.operators.transfer(None))
-        except (ApiError, NotLeader) as error:
+            log.info("transferred leadership to %s", await self.admin.transfer(None))
+        except (ApiError, NotLeaderError) as error:
             log.warning("could not transfer leadership: %s", error)
 
     def _on_timer(self) -> None:
@@ -248,14 +263,14 @@ class Node:
         """Stop participating in the cluster, and make the server exit with `code`."""
         if not self.halted.done():
             self._snapshots.stop_writing()
-            self._take_leave()
+            self._stop_serving()
             self.halted.set_result((code, reason))
 
-    def _take_leave(self) -> None:
+    def _stop_serving(self) -> None:
         """Fail all pending requests and stop accepting new ones."""
         self._stopping = True
-        self._give_up_leadership()
-        self._proposals.refuse_unproposed(self.operators.elsewhere())
+        self._fail_leader_requests()
+        self._proposals.reject_unproposed(self.admin.not_leader_error())
 
     # Flushing
 
@@ -278,73 +293,75 @@ class Node:
         if self.halted.done() or self.links is None:
             return
         try:
-            self._do_what_is_due(self.links)
+            self._process_effects(self.links)
         except Exception as error:
             # After failing to apply an entry, this node's state would diverge from the others.
             log.exception("unexpected error: this is a bug, or this version cannot read the log")
             self.halt(f"cannot continue after {type(error).__name__}: {error}")
 
-    def _do_what_is_due(self, links: Peers) -> None:
+    def _process_effects(self, links: Peers) -> None:
         core = self._core
-        until_s = perf_counter() + CATCH_UP_S
-        if self._behind or self._snapshots.reading:
-            self._catch_up(until_s)
+        deadline_s = perf_counter() + CATCH_UP_BUDGET_S
+        if self._unapplied or self._snapshots.reading:
+            self._catch_up(deadline_s)
             self._reads.serve(self._applied)
-            self._compact()
+            self._snapshot_if_needed()
         self._propose()
-        self._reads.ask(core.read_index)
+        self._reads.flush(core.read_index)
         while core.has_effects:
             effects = core.drain()
             links.send(effects.messages)
             if effects.persist is not None:
-                self._store.submit(effects.persist, leading=self._leads)
+                self._store.submit(effects.persist, leading=self._is_leader)
             if effects.restore is not None:
                 self._restore(effects.restore.index, effects.restore.data)
-            for note in effects.notifications:
-                self._note(note)
-            self._behind.extend(effects.committed)
-            self._catch_up(until_s)
+            for notification in effects.notifications:
+                self._on_notification(notification)
+            self._unapplied.extend(effects.committed)
+            self._catch_up(deadline_s)
             for ready in effects.reads_ready:
                 self._reads.confirm(ready.read_id, ready.index)
             self._reads.serve(self._applied)
             for read_id in effects.reads_rejected:
-                self._reads.refuse(read_id, self.operators.elsewhere())
+                self._reads.reject(read_id, self.admin.not_leader_error())
             if effects.committed:
                 self._propose()
-                self._compact()
+                self._snapshot_if_needed()
         self._set_timer()
 
     def _propose(self) -> None:
         """Propose the waiting requests, or an empty batch if a deadline is due."""
-        if not self._leads:
+        if not self._is_leader:
             if self._proposals.has_unproposed:
-                self._proposals.refuse_unproposed(self.operators.elsewhere())
+                self._proposals.reject_unproposed(self.admin.not_leader_error())
             return
-        if self._begun_term != self._core.term:
-            self._begin_term()
+        if self._started_term != self._core.term:
+            self._start_term()
         cluster_ms = self._clock.observe(self._now_ms())
         self._core.advance_stamp(cluster_ms)
         while self._proposals.has_unproposed and self._may_propose():
-            pendings = self._proposals.take_batch()
-            if pendings and not self._propose_batch(pendings, cluster_ms):
+            requests = self._proposals.take_batch()
+            if requests and not self._propose_batch(requests, cluster_ms):
                 return
         due = self._stamp_due_ms()
         if due is not None and cluster_ms >= due:
             self._propose_batch([], cluster_ms)
 
     def _may_propose(self) -> bool:
-        return self._proposals.batches_under_way < BATCHES_UNDER_WAY and self._batching.is_ready()
+        return (
+            self._proposals.batches_in_flight < MAX_BATCHES_IN_FLIGHT and self._batching.is_ready()
+        )
 
-    def _begin_term(self) -> None:
+    def _start_term(self) -> None:
         """Resume cluster time and put `LeaderStarted` at the front of the inbox.
 
         It must precede all other commands of the term, including requests that arrived in the same
         event loop iteration as the election.
         """
-        self._begun_term = self._core.term
+        self._started_term = self._core.term
         self._clock.start_leading(max(self._core.stamp_ms, self._machine.now_ms), self._now_ms())
-        self._logged_ms = self._clock.now_ms
-        self._proposals.put_back([Pending(LeaderStarted(), None)])
+        self._last_stamp_ms = self._clock.now_ms
+        self._proposals.put_back([PendingRequest(LeaderStarted(), None)])
 
     def _stamp_due_ms(self) -> int | None:
         """Return the cluster time at which an empty batch is needed to advance time.
@@ -352,58 +369,58 @@ class Node:
         Return `None` if no deadline is pending or a batch in flight will advance time anyway.
         """
         due = self._machine.next_due_ms()
-        if due is None or self._proposals.batches_under_way or self._core.is_transferring:
+        if due is None or self._proposals.batches_in_flight or self._core.is_transferring:
             return None
-        return max(min(due, self._logged_ms + STAMP_EVERY_MS), self._machine.now_ms + 1)
+        return max(min(due, self._last_stamp_ms + STAMP_INTERVAL_MS), self._machine.now_ms + 1)
 
-    def _propose_batch(self, pendings: list[Pending], cluster_ms: int) -> bool:
-        commands = [pending.command for pending in pendings]
+    def _propose_batch(self, requests: list[PendingRequest], cluster_ms: int) -> bool:
+        commands = [request.command for request in requests]
         batch = Batch(cluster_ms, commands, self._config.lock_delay_ms, RULES_VERSION)
         result = self._core.propose([encode_batch(batch)])
         if isinstance(result, Accepted):
-            self._logged_ms = cluster_ms
-            self._batching.proposed(len(pendings))
-            self._proposals.proposed(
-                result.first_index, Proposed(result.term, batch, pendings, perf_counter())
+            self._last_stamp_ms = cluster_ms
+            self._batching.proposed(len(requests))
+            self._proposals.add_proposed(
+                result.first_index, ProposedBatch(result.term, batch, requests, perf_counter())
             )
             return True
         # The core is overloaded or is transferring leadership. The requests will soon be either
         # proposed or redirected.
-        self._proposals.put_back(pendings)
+        self._proposals.put_back(requests)
         return False
 
     # Applying
 
     def _apply(self, entry: LogEntry) -> None:
         self._applied = entry.index
-        own = self._proposals.take_proposed(entry.index, entry.term)
-        self.operators.applied(entry)
+        proposed = self._proposals.take_proposed(entry.index, entry.term)
+        self.admin.on_applied(entry)
         if entry.kind is not EntryKind.COMMAND:
             self._machine.applied_index = entry.index
             return
-        batch = own.batch if own is not None else decode_batch(entry.payload)
+        batch = proposed.batch if proposed is not None else decode_batch(entry.payload)
         outcomes = self._machine.apply(entry.index, batch)
         # After a restart, the log has the latest time.
         self._clock.advance_to(self._machine.now_ms)
         follow_up: list[Command] = []
-        if own is not None:
-            self._metrics.commit_ms.observe((perf_counter() - own.since_s) * 1000)
-            follow_up += self._proposals.answer(own.pendings, outcomes)
+        if proposed is not None:
+            self._metrics.commit_ms.observe((perf_counter() - proposed.proposed_at_s) * 1000)
+            follow_up += self._proposals.complete(proposed.requests, outcomes)
         if outcomes.resolutions:
             follow_up += self._proposals.resolve(outcomes.resolutions)
-        if self._leads:
+        if self._is_leader:
             for command in follow_up:
                 self._proposals.submit(command, None)
-        self._reporter.applied(batch, outcomes)
+        self._reporter.on_applied(batch, outcomes)
 
     # Snapshots
 
     def _restore(self, index: int, data: bytes) -> None:
         """Start restoring a snapshot. The current machine stays in place until that is done."""
         self._snapshots.read(index, data)
-        self._behind.clear()
+        self._unapplied.clear()
 
-    def _catch_up(self, until_s: float) -> None:
+    def _catch_up(self, deadline_s: float) -> None:
         """Apply committed entries or continue restoring a snapshot, until `deadline_s`.
 
         The deadline keeps a long backlog or a large snapshot from delaying peers and clients.
@@ -411,25 +428,25 @@ class Node:
         Raises:
             SnapshotError: This version cannot read the snapshot. The node then halts.
         """
-        while self._behind or self._snapshots.reading:
+        while self._unapplied or self._snapshots.reading:
             if not self._snapshots.reading:
-                self._apply(self._behind.popleft())
-            elif (read := self._snapshots.read_some()) is not None:
+                self._apply(self._unapplied.popleft())
+            elif (restored := self._snapshots.read_some()) is not None:
                 self._snapshots.scrap(self._machine)
-                self._applied, self._machine = read
+                self._applied, self._machine = restored
                 self._clock.advance_to(self._machine.now_ms)
-            if perf_counter() > until_s:
+            if perf_counter() > deadline_s:
                 self._wake()
                 return
 
-    def _compact(self) -> None:
+    def _snapshot_if_needed(self) -> None:
         """Start a snapshot if enough entries have been applied since the last one."""
-        grown = self._applied - self._core.snapshot_index
-        if grown >= self._config.snapshot_entries and not self._snapshots.writing:
+        entries_since_snapshot = self._applied - self._core.snapshot_index
+        if entries_since_snapshot >= self._config.snapshot_entries and not self._snapshots.writing:
             self._snapshots.write(self._machine)
 
-    def _take_snapshot(self, index: int, data: bytes) -> None:
-        keep = self._config.snapshot_entries // KEEP_ONE_IN
+    def _on_snapshot_encoded(self, index: int, data: bytes) -> None:
+        keep = self._config.snapshot_entries // KEPT_ENTRIES_DIVISOR
         self._core.snapshot_taken(index, data, keep)
         self._metrics.snapshots += 1
         log.info("snapshot at index %d, %d bytes", index, len(data))
@@ -437,71 +454,71 @@ class Node:
 
     # Notifications
 
-    def _note(self, note: Notification) -> None:
-        self._reporter.noted(note)
-        match note:
+    def _on_notification(self, notification: Notification) -> None:
+        self._reporter.on_notification(notification)
+        match notification:
             case WonElection():
                 self._record_members()
-                if self._full:
-                    self._make_way()
+                if self._disk_full:
+                    self._transfer_if_allowed()
             case SteppedDown():
-                if not self._leads:
+                if not self._is_leader:
                     self._clock.stop_leading()
-                self._give_up_leadership()
+                self._fail_leader_requests()
             case ConfigurationChanged(_, configuration):
-                self._follow_configuration(configuration)
+                self._apply_configuration(configuration)
             case ConfigurationCommitted(index, _, included):
                 if not included:
-                    self.operators.removed_itself(index)
+                    self.admin.on_self_removed(index)
                     self.halt("this node was removed from the cluster", code=0)
             case _:
                 pass
 
-    def _give_up_leadership(self) -> None:
-        self._proposals.leadership_lost()
-        self._reads.refuse_all(self.operators.elsewhere())
-        self.operators.leadership_lost()
+    def _fail_leader_requests(self) -> None:
+        self._proposals.on_leadership_lost()
+        self._reads.reject_all(self.admin.not_leader_error())
+        self.admin.on_leadership_lost()
 
-    def _follow_configuration(self, configuration: Configuration) -> None:
-        self.book.update_configuration(configuration)
-        self._dial()
+    def _apply_configuration(self, configuration: Configuration) -> None:
+        self.registry.update_configuration(configuration)
+        self._update_connections()
 
-    def _dial(self) -> None:
+    def _update_connections(self) -> None:
         if self.links is not None:
-            self.links.connect(self._directory.dialled(self._core.configuration))
+            self.links.connect(self._directory.raft_addresses(self._core.configuration))
 
     def _record_members(self) -> None:
         """Record any new identity or address of a member in the configuration (guarantee 10)."""
-        if self._leads:
-            member = self.book.unrecorded_member()
+        if self._is_leader:
+            member = self.registry.unrecorded_member()
             if member is not None:
                 self._core.update(member)
 
     # Timer
 
     def _set_timer(self) -> None:
-        at = self._core.next_deadline_ms / 1000
-        if self._leads:
+        when_s = self._core.next_deadline_ms / 1000
+        if self._is_leader:
             due = self._stamp_due_ms()
             if due is not None:
-                at = min(at, self._loop.time() + max(0, due - self._clock.now_ms) / 1000)
+                when_s = min(when_s, self._loop.time() + max(0, due - self._clock.now_ms) / 1000)
         if self._timer is not None:
-            if self._timer_at <= at:
+            if self._timer_at <= when_s:
                 return  # The existing timer fires first, and its flush sets the timer again.
             self._timer.cancel()
-        self._timer_at = at
-        self._timer = self._loop.call_at(at + 0.0005, self._on_timer)
+        self._timer_at = when_s
+        self._timer = self._loop.call_at(when_s + 0.0005, self._on_timer)
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
 
     # The interface used by the HTTP API
 
-    def begin(self, command: Command, listener: Listener) -> Pending:
+    def submit(self, command: Command, listener: Listener) -> PendingRequest:
         """Start committing a command. See `LockService.submit`."""
-        if self._stopping or not self._leads:
-            raise self.operators.elsewhere()
-        if self._full and isinstance(command, Acquire):
+        if self._stopping or not self._is_leader:
+            raise self.admin.not_leader_error()
+        if self._disk_full and isinstance(command, Acquire):
             raise ApiError(507, "Disk full", headers={"Retry-After": "5"}, definite=True)
         if isinstance(command, ForceRelease):
             log.warning(
@@ -510,34 +527,34 @@ class Node:
                 command.client_id or "*",
                 command.reason,
             )
-        pending = self._proposals.submit(command, listener)
+        request = self._proposals.submit(command, listener)
         self._wake()
-        return pending
+        return request
 
-    def abandon(self, pending: Pending) -> None:
+    def abandon(self, request: PendingRequest) -> None:
         """Cancel a request whose client has disconnected."""
-        for command_to_follow in self._proposals.abandon(pending):
-            self._proposals.submit(command_to_follow, None)
+        for follow_up in self._proposals.abandon(request):
+            self._proposals.submit(follow_up, None)
         self._wake()
 
-    def confirmation(self) -> asyncio.Future[None]:
+    def confirm_read(self) -> asyncio.Future[None]:
         """Return a future that completes once a linearizable read can be served."""
-        if not self._leads:
-            raise self.operators.elsewhere()
+        if not self._is_leader:
+            raise self.admin.not_leader_error()
         self._wake()
-        return self._reads.confirmation(self._loop)
+        return self._reads.add(self._loop)
 
     def lock(self, lock_name: str) -> views.LockView:
         """Return a view of one lock."""
         return views.lock_view(self._machine, lock_name, self._cluster_ms())
 
-    def is_crowded(self, lock_name: str) -> bool:
+    def is_large(self, lock_name: str) -> bool:
         """Return whether a lock has so many clients that it must be encoded in steps."""
         lock = self._machine.table.locks.get(lock_name)
         if lock is None:
             return False
         holders = len(lock.holders) if isinstance(lock.holders, dict) else 1
-        return holders + len(lock.queue or ()) + len(lock.conversions or ()) > CROWDED
+        return holders + len(lock.queue or ()) + len(lock.conversions or ()) > LARGE_LOCK_CLIENTS
 
     def view(self) -> tuple[LockMachine, int]:
         """Return the state machine, which must not be modified, and the cluster time."""
@@ -550,7 +567,7 @@ class Node:
     def status(self) -> dict[str, object]:
         """Return the body of `GET /status`."""
         leader_id, leader = self._leader()
-        reached = self.links.connected if self.links is not None else frozenset()
+        connected = self.links.connected if self.links is not None else frozenset()
         return {
             **raft_status(self._core),
             "id": self._config.node_id,
@@ -560,12 +577,16 @@ class Node:
             "cluster_time_ms": self._cluster_ms(),
             "locks": len(self._machine.table.locks),
             "waiters": len(self._machine.table.waiters),
-            "peers": peers(self._core, self._directory, reached | {self._config.position}),
+            "peers": peer_status(self._core, self._directory, connected | {self._config.position}),
         }
 
-    def others(self) -> dict[str, str]:
+    def peer_urls(self) -> dict[str, str]:
         """Return the URLs of the other members, by name."""
-        members = [m for m in self._core.configuration.members if m.node_id != self.me.position]
+        members = [
+            member
+            for member in self._core.configuration.members
+            if member.node_id != self.me.position
+        ]
         return {
             self._directory.name(member.node_id)
             or f"node {member.node_id}": f"{self._config.scheme}://{self._directory.http_addr(member)}"
@@ -574,15 +595,15 @@ class Node:
 
     def metrics_json(self) -> dict[str, object]:
         """Return the metrics as a JSON object."""
-        return self._measured().as_json()
+        return self._current_metrics().as_json()
 
     def metrics_prometheus(self) -> bytes:
         """Return the metrics in the Prometheus text format."""
-        return self._measured().as_prometheus()
+        return self._current_metrics().as_prometheus()
 
-    def _measured(self) -> Metrics:
+    def _current_metrics(self) -> Metrics:
         metrics = self._metrics
-        metrics.is_leader = int(self._leads)
+        metrics.is_leader = int(self._is_leader)
         metrics.term = self._core.term
         metrics.applied_index = self._applied
         metrics.locks = len(self._machine.table.locks)
@@ -597,36 +618,36 @@ class Node:
             return "The node is stopping"
         if self._snapshots.reading:
             return "The node is reading a snapshot"
-        if self._full and self._leads:
+        if self._disk_full and self._is_leader:
             return "Disk full"
         if self._core.leader_id is not None:
             return None
-        why = self._why_no_leader()
-        return f"No leader: {why}" if why else "No leader"
+        reason = self._no_leader_reason()
+        return f"No leader: {reason}" if reason else "No leader"
 
     async def stop(self) -> None:
         """Transfer leadership and fail the remaining requests. The caller closes the store."""
-        if self._leads and len(self._core.configuration.voters) > 1:
+        if self._is_leader and len(self._core.configuration.voters) > 1:
             await self._transfer_leadership()
-        self._take_leave()
+        self._stop_serving()
         if self._timer is not None:
             self._timer.cancel()
 
     def _cluster_ms(self) -> int:
-        if self._leads:
+        if self._is_leader:
             return self._clock.observe(self._now_ms())
         return max(self._core.stamp_ms, self._machine.now_ms)
 
-    def _why_no_leader(self) -> str:
+    def _no_leader_reason(self) -> str:
         missing = self.links.missing if self.links is not None else {}
-        why = why_no_leader(self._core, self._directory, missing)
-        return why or ("this node's disk is full" if self._full else "")
+        reason = no_leader_reason(self._core, self._directory, missing)
+        return reason or ("this node's disk is full" if self._disk_full else "")
 
     def _leader(self) -> tuple[str | None, str | None]:
         return self._directory.leader(self._core.configuration, self._core.leader_id)
 
 
-def introduction(config: Config, store: Store) -> Hello:
+def build_hello(config: Config, store: Store) -> Hello:
     """Build this node's handshake.
 
     It includes addresses only if the node has moved or advertises them explicitly. Otherwise they
@@ -647,7 +668,7 @@ def introduction(config: Config, store: Store) -> Hello:
     )
 
 
-def member_of(me: Hello) -> Member:
+def member_from_hello(me: Hello) -> Member:
     """Convert a handshake to the corresponding configuration member."""
     return Member(
         node_id=me.position,

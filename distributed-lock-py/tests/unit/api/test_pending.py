@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from lock_manager.api.errors import ApiError, NotLeader
-from lock_manager.api.pending import MAX_BATCH_COMMANDS, Pending, Proposals, Proposed
+from lock_manager.api.errors import ApiError, NotLeaderError
+from lock_manager.api.pending import MAX_BATCH_COMMANDS, PendingRequest, Proposals, ProposedBatch
 from lock_manager.core.locks.commands import Acquire, Batch, Cancel, LockRequest, Undelivered
 from lock_manager.core.locks.machine import LockMachine
 
@@ -22,7 +22,7 @@ class Bench:
         self.machine = LockMachine()
         self.index = 0
 
-    def ask(self, client: str, request_id: str = "") -> Pending:
+    def ask(self, client: str, request_id: str = "") -> PendingRequest:
         future = asyncio.get_running_loop().create_future()
         command = Acquire(client, LOCK, 10_000, 0, request_id)
         return self.proposals.submit(command, future)
@@ -31,7 +31,7 @@ class Bench:
         pendings = self.proposals.take_batch()
         self.index += 1
         batch = Batch(0, [pending.command for pending in pendings])
-        self.proposals.proposed(self.index, Proposed(1, batch, pendings, 0.0))
+        self.proposals.add_proposed(self.index, ProposedBatch(1, batch, pendings, 0.0))
 
     def commit(self, term: int = 1) -> list[object]:
         """Apply the last proposed batch; what must follow it is submitted, and returned."""
@@ -39,7 +39,7 @@ class Bench:
         if own is None:
             return []
         outcomes = self.machine.apply(self.index, own.batch)
-        follow_up = self.proposals.answer(own.pendings, outcomes)
+        follow_up = self.proposals.complete(own.requests, outcomes)
         follow_up += self.proposals.resolve(outcomes.resolutions)
         for command in follow_up:
             self.proposals.submit(command, None)
@@ -56,7 +56,7 @@ class Bench:
         return self.round()
 
 
-def answer(pending: Pending) -> object:
+def answer(pending: PendingRequest) -> object:
     assert pending.listener is not None
     return type(pending.listener.result()).__name__ if pending.listener.done() else None
 
@@ -87,7 +87,7 @@ async def test_who_left_while_waiting_is_cancelled() -> None:
     bench.proposals.submit(follow_up[0], None)
     bench.round()
     assert not bench.machine.table.waiters
-    assert bench.proposals.unanswered == 0
+    assert bench.proposals.pending_count == 0
 
 
 async def test_who_left_while_its_batch_was_under_way_is_cancelled_when_it_queues() -> None:
@@ -155,14 +155,14 @@ async def test_a_displaced_batch_is_definitely_lost_and_an_open_one_may_still_ha
     under_way = bench.ask("bob")
     bench.propose()
     in_inbox = bench.ask("cyd")
-    bench.proposals.leadership_lost()
-    bench.proposals.refuse_unproposed(NotLeader("node2", "http://127.0.0.1:1"))
+    bench.proposals.on_leadership_lost()
+    bench.proposals.reject_unproposed(NotLeaderError("node2", "http://127.0.0.1:1"))
     for pending, definite in ((displaced, True), (under_way, False)):
         error = pending.listener.exception()
         assert isinstance(error, ApiError)
         assert (error.status, error.details) == (503, {"definite": definite})
-    assert isinstance(in_inbox.listener.exception(), NotLeader)
-    assert bench.proposals.unanswered == 0
+    assert isinstance(in_inbox.listener.exception(), NotLeaderError)
+    assert bench.proposals.pending_count == 0
 
 
 async def test_batches_and_the_inbox_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

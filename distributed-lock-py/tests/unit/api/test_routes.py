@@ -14,8 +14,8 @@ import msgspec
 import pytest
 
 from lock_manager.api import listing
-from lock_manager.api.errors import ApiError, NotLeader
-from lock_manager.api.pending import Listener, Pending
+from lock_manager.api.errors import ApiError, NotLeaderError
+from lock_manager.api.pending import Listener, PendingRequest
 from lock_manager.api.routes import routes
 from lock_manager.core.locks import views
 from lock_manager.core.locks.commands import Acquire, Batch, Command, LockRequest, LockType
@@ -37,17 +37,17 @@ class FakeNode:
     def __init__(self) -> None:
         self.leads = True
         self.begun: list[Command] = []
-        self.waiting: list[tuple[Pending, Any]] = []
-        self.abandoned: list[Pending] = []
+        self.waiting: list[tuple[PendingRequest, Any]] = []
+        self.abandoned: list[PendingRequest] = []
         self.machine = LockMachine()
-        self.operators: Any = None
+        self.admin: Any = None
 
-    def begin(self, command: Command, listener: Listener) -> Pending:
+    def begin(self, command: Command, listener: Listener) -> PendingRequest:
         if not self.leads:
-            raise NotLeader("node2", "http://127.0.0.1:8001")
+            raise NotLeaderError("node2", "http://127.0.0.1:8001")
         soon = asyncio.get_running_loop().call_soon
         self.begun.append(command)
-        pending = Pending(command, listener)
+        pending = PendingRequest(command, listener)
         name = (
             command.lock_requests[0].lock_name
             if isinstance(command, Acquire)
@@ -67,12 +67,12 @@ class FakeNode:
             soon(listener.set_result, granted(name))
         return pending
 
-    def abandon(self, pending: Pending) -> None:
+    def abandon(self, pending: PendingRequest) -> None:
         self.abandoned.append(pending)
 
     def confirmation(self) -> asyncio.Future[None]:
         if not self.leads:
-            raise NotLeader(None, None, "nobody is there")
+            raise NotLeaderError(None, None, "nobody is there")
         future = asyncio.get_running_loop().create_future()
         future.set_result(None)
         return future
@@ -83,7 +83,7 @@ class FakeNode:
     def lock(self, lock_name: str) -> views.LockView:
         return views.lock_view(self.machine, lock_name, self.machine.now_ms)
 
-    def is_crowded(self, lock_name: str) -> bool:
+    def is_large(self, lock_name: str) -> bool:
         return lock_name.startswith("crowded")
 
     def validate(self, lock_name: str, fencing_token: int) -> bool:
@@ -335,8 +335,11 @@ async def test_the_overview_begins_with_what_is_waited_for() -> None:
 
 def test_a_list_is_made_in_small_pieces() -> None:
     machine = crowd()
-    for pieces in (listing.locks(machine, 1, 10_000, ""), listing.wait_graph(machine, 10_000)):
-        assert max(len(piece) for piece in pieces) < 200 * listing.ROWS
+    for pieces in (
+        listing.encode_locks(machine, 1, 10_000, ""),
+        listing.encode_wait_graph(machine, 10_000),
+    ):
+        assert max(len(piece) for piece in pieces) < 200 * listing.ROWS_PER_CHUNK
 
 
 async def until(condition: Any) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from lock_manager.api.member_addresses import Directory
+from lock_manager.api.member_addresses import MemberDirectory
 from lock_manager.config import parse
 from lock_manager.core.peer_registry import PROTOCOL, Hello, PeerIdentity, PeerRegistry
 from lock_manager.core.raft import Configuration, Member
@@ -86,7 +86,7 @@ def test_a_node_that_moved_is_dialled_there_before_any_leader_has_written_it_dow
     book = PeerRegistry(hello(1), {}, lambda peer: None)
     book.update_configuration(members)
     assert book.validate(hello(2, raft_addr="c:1", http_addr="c:2")) is None
-    assert Directory(config, book).dialled(members) == {2: ("c:1", "b:1")}
+    assert MemberDirectory(config, book).raft_addresses(members) == {2: ("c:1", "b:1")}
 
 
 def test_a_name_belongs_to_one_position() -> None:

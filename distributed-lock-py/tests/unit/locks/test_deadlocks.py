@@ -69,9 +69,9 @@ def test_the_wait_graph_names_holders_and_earlier_incompatible_waiters(locks: Dr
     locks.token("ann", "a:s")
     locks.ticket("bob", "a")
     locks.ticket("cyd", "a:s")
-    graph = json.loads(b"".join(listing.wait_graph(locks.machine, 100)))
+    graph = json.loads(b"".join(listing.encode_wait_graph(locks.machine, 100)))
     assert [(e["waiter"], e["blocker"]) for e in graph["edges"]] == [("bob", "ann"), ("cyd", "bob")]
-    first = json.loads(b"".join(listing.wait_graph(locks.machine, 1)))
+    first = json.loads(b"".join(listing.encode_wait_graph(locks.machine, 1)))
     assert first == {"edges": graph["edges"][:1], "truncated": True}
 
 

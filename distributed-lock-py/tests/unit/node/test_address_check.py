@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from lock_manager.config import parse
-from lock_manager.node.address_check import doubts
+from lock_manager.node.address_check import address_warnings
 
 
 def told(raft: str, peers: str, *more: str, listens: str = "10.0.0.1") -> list[str]:
     http, clients = raft.replace(":7", ":8"), peers.replace(":7", ":8")
     flags = [f"--raft_addr={raft}", f"--http_addr={http}", f"--peers={peers}"]
     config = parse(["--id=a", "--insecure", *flags, f"--peer_http_addrs={clients}", *more], {})
-    return list(doubts(config, listens, listens))
+    return list(address_warnings(config, listens, listens))
 
 
 @pytest.mark.parametrize(

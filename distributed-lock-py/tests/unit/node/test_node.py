@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lock_manager.api.errors import ApiError, NotLeader
+from lock_manager.api.errors import ApiError, NotLeaderError
 from lock_manager.config import parse
 from lock_manager.core.locks import snapshot
 from lock_manager.core.locks.commands import (
@@ -39,7 +39,7 @@ from lock_manager.core.raft import (
     Snapshot,
 )
 from lock_manager.metrics import Metrics
-from lock_manager.node.node import Node
+from lock_manager.node.node import LockNode
 from lock_manager.storage import Owner, Store, StoreFailed
 from lock_manager.vendor.nodekit.http.events import EventHub
 
@@ -70,7 +70,7 @@ class Alone:
         }
         config = self.config = parse([f"--{name}={value}" for name, value in flags.items()], {})
         self.store = Store.open(path, OWNER)
-        self.node = Node(config, self.store, Metrics(), EventHub())
+        self.node = LockNode(config, self.store, Metrics(), EventHub())
         self.batches: list[Batch] = []
         apply = self.node._apply
 
@@ -96,10 +96,10 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def execute(node: Node, command: Command) -> Reply:
+async def execute(node: LockNode, command: Command) -> Reply:
     """As a client's request that ends when it is cancelled."""
     future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-    pending = node.begin(command, future)
+    pending = node.submit(command, future)
     try:
         return await future
     except asyncio.CancelledError:
@@ -152,7 +152,7 @@ async def test_a_term_begins_with_its_leader_even_before_requests_of_the_same_tu
         persisted(seq)
         if node._core.role is Role.LEADER and not early:
             early.append(asyncio.get_running_loop().create_future())
-            node.begin(acquire("ann"), early[0])
+            node.submit(acquire("ann"), early[0])
 
     node._on_persisted = won_and_asked_at_once  # type: ignore[method-assign]
     alone.start()
@@ -197,13 +197,13 @@ async def test_nothing_is_acknowledged_after_a_failed_write(alone: Alone) -> Non
     asked = asyncio.create_task(execute(alone.node, acquire("ann")))
     await asyncio.sleep(0)
     alone.node._on_store_failed(StoreFailed("disk on fire"))
-    with pytest.raises((NotLeader, ApiError)) as refused:
+    with pytest.raises((NotLeaderError, ApiError)) as refused:
         await asked
     assert getattr(refused.value, "status", 503) == 503
     code, why = await alone.node.halted
     assert code == 1
     assert "disk on fire" in why
-    with pytest.raises(NotLeader):
+    with pytest.raises(NotLeaderError):
         await execute(alone.node, acquire("bob"))
 
 
@@ -246,7 +246,7 @@ async def test_a_large_snapshot_is_read_while_the_loop_goes_on_and_shows_only_wh
     machine.apply(1, Batch(1, [Acquire("ann", (LockRequest(name),)) for name in names]))
     await store_of(tmp_path / "data", machine)
     alone = Alone(tmp_path / "data")
-    monkeypatch.setattr("lock_manager.node.node.CATCH_UP_S", 0.0)  # one step a turn
+    monkeypatch.setattr("lock_manager.node.node.CATCH_UP_BUDGET_S", 0.0)  # one step a turn
     alone.start()
     turns = 0
     while alone.node.status()["applied_index"] == 0:
@@ -267,7 +267,7 @@ async def test_a_large_snapshot_is_read_while_the_loop_goes_on_and_shows_only_wh
 async def test_a_long_log_is_applied_in_parts_and_answers_wait_for_theirs(
     alone: Alone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lock_manager.node.node.CATCH_UP_S", 0.0)  # one entry a turn
+    monkeypatch.setattr("lock_manager.node.node.CATCH_UP_BUDGET_S", 0.0)  # one entry a turn
     alone.start()
     await alone.leads()
     node = alone.node
@@ -276,5 +276,5 @@ async def test_a_long_log_is_applied_in_parts_and_answers_wait_for_theirs(
     before = node.status()["applied_index"]
     answer = await execute(node, acquire("ann"))
     assert isinstance(answer, Acquired)
-    await node.confirmation()
+    await node.confirm_read()
     assert node.status()["applied_index"] >= before + 51
