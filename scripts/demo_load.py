@@ -22,6 +22,7 @@ from typing import Any
 from urllib.parse import quote, urlsplit
 
 from catalogue import Service, chosen
+
 from clusters import running
 from processes import say
 
