@@ -160,7 +160,7 @@ class MembershipChanges:
     def _record_peer(self, hello: Hello) -> None:
         first = {hello.name: hello.incarnation}
         self._require_peers().known_peers |= first
-        self._store_later(lambda state: replace(state, met={**first, **state.met}))
+        self._store_later(lambda state: replace(state, known_peers={**first, **state.known_peers}))
 
     def _store_later(self, update: Callable[[StoredMembership], StoredMembership]) -> None:
         self._spawn(self._try_store(update))
@@ -174,7 +174,7 @@ class MembershipChanges:
     def on_moved(self, name: str, url: str) -> None:
         """Store the new address of a member."""
         log.info("%s has moved to %s", self._machine.names.get(name, name), url)
-        self._store_later(lambda state: replace(state, places={**state.places, name: url}))
+        self._store_later(lambda state: replace(state, addresses={**state.addresses, name: url}))
 
     async def _discover_peers(self) -> None:
         """Resume grants once all peers were dialed. They may report a lost disk or a new list."""

@@ -282,8 +282,8 @@ class NodeDriver:
         loop = asyncio.get_running_loop()
         for key, operation in requests:
             future: asyncio.Future[Response] = loop.create_future()
-            if why := self._write_block_reason(key, operation):
-                future.set_result(Unavailable(True, why))
+            if blocked := self._write_block_reason(key, operation):
+                future.set_result(Unavailable(True, blocked))
             else:
                 self._calls[self._cache.submit(step, key, operation, once)] = future
             futures.append(future)

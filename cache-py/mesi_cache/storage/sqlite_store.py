@@ -500,9 +500,9 @@ class SqliteFile:
         if self._tombstone_count > MAX_TOMBSTONES:  # The estimate also counts overwritten rows.
             self._tombstone_count = self._count(_COUNT_TOMBSTONES)
         if self._tombstone_count > MAX_TOMBSTONES:  # The lowest versions raise the floors least.
-            tombstones = f"SELECT key FROM main_memory WHERE {condition} value IS NULL ORDER BY version LIMIT ?"  # noqa: S608 - constants
+            lowest = f"SELECT key FROM main_memory WHERE {condition} value IS NULL ORDER BY version LIMIT ?"  # noqa: S608 - constants
             self._tombstone_count -= self._remove_rows(
-                "main_memory", f"key IN ({tombstones})", (SWEEP_BATCH_SIZE,)
+                "main_memory", f"key IN ({lowest})", (SWEEP_BATCH_SIZE,)
             )
 
     def _remove_rows(self, table: str, condition: str, values: Sequence[object]) -> int:

@@ -239,8 +239,8 @@ class Peers:
         self._mark_tried(name)
         if self._unreachable.get(name) != reason:
             self._unreachable[name] = reason
-            why = f"no connection to {self.addresses.get(name, name)} ({reason})"
-            self.on_unreachable(name, why)
+            description = f"no connection to {self.addresses.get(name, name)} ({reason})"
+            self.on_unreachable(name, description)
 
     def _mark_tried(self, name: str) -> None:
         self._untried.discard(name)
