@@ -1,7 +1,9 @@
-"""A cache that several nodes share and that is never stale: MESI with a directory.
+"""A distributed cache that never returns stale values, based on directory MESI.
 
-Read `core/machine.py` first; DESIGN.md says why it is so. `CacheNode` (library/) is what a
-program imports to have a node of its own, `CacheClient` (client/__init__.py) to ask others by HTTP.
+Use `CacheNode` to run a node inside your program, or `CacheClient` to use a running cluster over
+HTTP. `mesi_cache.blocking` has the same classes for programs without asyncio.
+
+To study the protocol, read DESIGN.md and then `core/machine.py`.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """Import a public name when it is asked for: the core alone must not load the rest."""
+    """Import public names lazily, so that importing the core does not load other layers."""
     if name not in _PUBLIC:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_PUBLIC[name]}"), name)

@@ -1,4 +1,4 @@
-"""`python -m mesi_cache`: the same as the command `mesi-cache`."""
+"""Entry point for `python -m mesi_cache`, which is equivalent to the `mesi-cache` command."""
 
 from mesi_cache.cli.main import main
 

@@ -1,17 +1,20 @@
-"""The cache inside a program that is not asynchronous: the same names, arguments and errors.
+"""The cache for programs without asyncio, with the same methods and exceptions.
 
+Example:
     from mesi_cache.blocking import CacheNode
 
-    cache = CacheNode(addr=["127.0.0.1:9000", "127.0.0.1:9001"])  # as many as there are processes
+    cache = CacheNode(addr=["127.0.0.1:9000", "127.0.0.1:9001"])  # One per process.
 
     @cache.memoize(ttl=60)
     def profile(user: int) -> dict: ...
 
-    profile.invalidate(7)  # from here on no process shows the old one
+    profile.invalidate(7)  # After this, no process returns the old profile.
 
-Any thread may use it. Each process has a node of its own, which starts when it is first used: so a
-server may load the program and fork its workers afterwards. Close it when the process ends
-(`cache.close()`): for others, one that just ends was killed, and they wait 2 s for its keys.
+The classes are thread-safe. Each process gets its own node, which starts on first use, so a server
+can import the program before it forks its workers.
+
+Call `cache.close()` before the process exits. Otherwise the other nodes treat the exit as a crash
+and wait 2 s for its leases.
 """
 
 from __future__ import annotations
@@ -62,11 +65,11 @@ __all__ = [
 
 P = ParamSpec("P")
 T = TypeVar("T")
-INTERRUPTED = "the thread that computed this was interrupted"
+INTERRUPTED = "the thread that was computing this result was interrupted"
 
 
 class CacheClient(Blocking[client.CacheClient]):
-    """Asks the cluster by HTTP, and is no member of it."""
+    """A blocking HTTP client. See `mesi_cache.CacheClient` for the arguments and methods."""
 
     @signature_of(client.CacheClient)
     def __init__(self, *arguments: Any, **named: Any) -> None:
@@ -84,7 +87,7 @@ class CacheClient(Blocking[client.CacheClient]):
 
 
 class CacheNode(Blocking[embedded.CacheNode]):
-    """One member of the cluster, in this process."""
+    """A blocking embedded node. See `mesi_cache.CacheNode` for the arguments and methods."""
 
     closes_at_exit = False
 
@@ -94,16 +97,16 @@ class CacheNode(Blocking[embedded.CacheNode]):
 
     @property
     def url(self) -> str:
-        """This member's name, and where its HTTP API is."""
+        """The URL of this node's HTTP API."""
         return self.inner().url
 
     def start(self) -> Self:
-        """Take the port and the data directory, and serve. (The first call does it, too.)"""
+        """Start the node and return it. The first use of the node also starts it."""
         self.inner()
         return self
 
     def stop(self) -> None:
-        """Give the lines back, store what is logged, free the port; within 5 s."""
+        """Evict all lines, save logged writes and release the port, within 5 s."""
         self.close()
 
     home = wrap_method(embedded.CacheNode.home)
@@ -125,16 +128,26 @@ class CacheNode(Blocking[embedded.CacheNode]):
     @overload
     def memoize(self, /, **how: Any) -> Callable[[Callable[P, T]], Memoized[P, T]]: ...
     def memoize(self, function: Any = None, /, **how: Any) -> Any:
-        """Decorate a function: its results are kept, and computed once for all nodes. Takes what
-        the asynchronous one takes: `ttl` (seconds), `prefix`, `key`, `type`."""
+        """Cache the results of a regular function, and compute each one on a single node.
+
+        Args:
+            function: The function, if the decorator is used without arguments.
+            **options: `ttl`, `prefix`, `key` and `type`, as for `mesi_cache.CacheNode.memoize`.
+
+        Returns:
+            A `Memoized` function, or a decorator that returns one.
+        """
         return (
             partial(Memoized, self, how=how) if function is None else Memoized(self, function, how)
         )
 
 
 class Memoized(Generic[P, T]):
-    """The function as the decorator leaves it. It is computed in the thread that calls it (so it
-    has that one's database connection), unless another one computes the same already."""
+    """A memoized function.
+
+    The function runs in the calling thread, so it can use thread-local state such as a database
+    connection. If another thread is already computing the same result, the caller waits for it.
+    """
 
     def __init__(self, cache: CacheNode, function: Callable[P, T], how: dict[str, Any]) -> None:
         given: Any = function
@@ -144,7 +157,7 @@ class Memoized(Generic[P, T]):
         functools.update_wrapper(self, function)
         self._cache = cache
         self._how = how
-        self._of: embedded.CacheNode | None = None  # a forked process has another one
+        self._of: embedded.CacheNode | None = None  # Changes after a fork.
         self._inner: AsyncMemoized[P, T]
 
         @functools.wraps(function)
@@ -154,14 +167,14 @@ class Memoized(Generic[P, T]):
         self._computed = computed
 
     def __call__(self, *arguments: P.args, **named: P.kwargs) -> T:
-        """The kept result of this call, or a new one."""
+        """Return the cached result, or compute and cache it."""
         memoized = self._memoized()
         caller = _Caller()
         _caller.set(caller)
         return caller.wait(submit(memoized(*arguments, **named)))
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
-        """Of a method: `api.page(2)` and `api.page.invalidate(2)` are about that `api`."""
+        """Bind a method, so that `key` and `invalidate` also receive the instance."""
         first: Any = owner if self._kind is classmethod else instance
         if first is None or self._kind is staticmethod:
             return self
@@ -170,11 +183,11 @@ class Memoized(Generic[P, T]):
         return bound
 
     def key(self, *arguments: P.args, **named: P.kwargs) -> str:
-        """Under which key this call's result is kept."""
+        """Return the cache key for a call with these arguments."""
         return self._memoized().key(*arguments, **named)
 
     def invalidate(self, *arguments: P.args, **named: P.kwargs) -> bool:
-        """Forget this call's result on all nodes, before this returns. False if there was none."""
+        """Delete the result for these arguments on all nodes. Return whether there was one."""
         return run(self._memoized().invalidate(*arguments, **named))
 
     def _memoized(self) -> AsyncMemoized[P, T]:
@@ -186,14 +199,14 @@ class Memoized(Generic[P, T]):
 
 
 class _Caller:
-    """A thread that waits for a result, and computes it if it is asked to."""
+    """A calling thread that waits for a result and runs the function when requested."""
 
     def __init__(self) -> None:
         self._asked: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._left = False
 
     async def compute(self, function: Callable[[], T]) -> T:
-        """What `function` gives in that thread. Called in the background."""
+        """Run `function` in the calling thread. This is awaited on the background loop."""
         result: Future[T] = Future()
         self._asked.put(partial(self._compute, function, result))
         if self._left:
@@ -201,16 +214,16 @@ class _Caller:
         return await asyncio.wrap_future(result)
 
     def wait(self, future: Future[T]) -> T:
-        """The result. Called in that thread."""
+        """Run submitted jobs in the calling thread until `future` is done, and return its result."""
         future.add_done_callback(lambda _: self._asked.put(None))
         try:
             while (compute := self._asked.get()) is not None:
                 compute()
             return future.result()
         finally:
-            future.cancel()  # unless it is done
+            future.cancel()  # Has no effect if it is done.
             self._left = True
-            self._refuse()  # others may wait for what an interrupted thread was to compute
+            self._refuse()  # Other callers may be waiting for this thread's jobs.
 
     def _refuse(self) -> None:
         with suppress(Empty):
@@ -225,7 +238,7 @@ class _Caller:
             if self._left:
                 raise RuntimeError(INTERRUPTED)
             value = function()
-        except Exception as e:  # noqa: BLE001 - it goes to whoever waits for it
+        except Exception as e:  # noqa: BLE001 - passed to the waiting callers
             result.set_exception(e)
         except BaseException:
             result.set_exception(RuntimeError(INTERRUPTED))

@@ -1,8 +1,8 @@
-"""The clock that leases are counted on: it only goes forward, also while the machine sleeps (a
-lease must not outlive a closed lid).
+"""The clock for leases, which is monotonic and keeps running while the machine is suspended.
 
-Linux has CLOCK_BOOTTIME for that, read without a system call. macOS's CLOCK_MONOTONIC counts sleep
-(`time.monotonic` there does not: it reads mach_absolute_time). Windows' monotonic clocks count it.
+A lease must expire even if a laptop sleeps. Linux provides CLOCK_BOOTTIME, which is read without a
+system call. On macOS, CLOCK_MONOTONIC includes sleep, but `time.monotonic` uses mach_absolute_time,
+which does not. On Windows, `time.monotonic` includes sleep.
 """
 
 from __future__ import annotations
@@ -24,5 +24,5 @@ seconds = _source()
 
 
 def now_ms() -> float:
-    """Milliseconds since some time in the past."""
+    """Return the time in milliseconds since an arbitrary point in the past."""
     return seconds() * 1000

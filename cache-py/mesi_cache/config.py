@@ -1,7 +1,7 @@
-"""What a cache node is told when it starts, on top of what every node is (nodekit/config/settings.py).
+"""The flags of a cache node, in addition to the common ones in nodekit's settings module.
 
-A start-up mistake is a `ConfigError`: one line on stderr and exit code 2, before anything was
-written.
+An invalid configuration raises `ConfigError` before anything is written to disk. The server prints
+it as one line on stderr and exits with status 2.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _NO_SUCH = "expected memory, sqlite:PATH, redis://… or http(s)://…, got {!r}
 
 
 def _members(text: str) -> tuple[str, ...]:
-    """URLs of members. The seed's own manual names a node among its own peers: that is ignored."""
+    """Parse member URLs. The node's own URL is allowed here, and `Config` removes it later."""
     try:
         return parse_urls(text)
     except ValueError as e:
@@ -59,7 +59,7 @@ def _dialled(text: str) -> tuple[str, str]:
 
 
 def _store(text: str) -> str:
-    """Checked as far as that goes without asking it."""
+    """Validate `--store` as far as possible without connecting to it."""
     text = strip_markdown_links(text)
     if text in ("", "memory"):
         return text
@@ -81,88 +81,90 @@ def _check_store_url(store: str) -> None:
     except ValueError:
         port = 0
     if not parts.hostname or port == 0 or parts.fragment:
-        raise ValueError(f"expected {parts.scheme}://host, and perhaps a port and a path")
+        raise ValueError(f"expected {parts.scheme}://host, optionally with a port and a path")
     if parts.scheme in ("redis", "rediss"):
         if find_spec("redis") is None:
-            raise ValueError("redis needs redis-py: pip install redis")
+            raise ValueError("Redis requires redis-py: pip install redis")
         names = {name for name, _ in parse_qsl(parts.query, keep_blank_values=True)}
         if names - {"prefix"}:
-            raise ValueError("of the options in a redis URL, only ?prefix= is known")
+            raise ValueError("a Redis URL accepts only the option ?prefix=")
         if parts.path.strip("/") and not parts.path.strip("/").isdigit():
             raise ValueError("expected redis://host:port/NUMBER")
     elif parts.query or parts.username is not None:
-        raise ValueError("an origin's URL takes no query and no user")
+        raise ValueError("an origin's URL must not contain a query or a user name")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config(settings.NodeConfig):
-    """One node's settings."""
+    """The configuration of one cache node."""
 
-    addr: Address = setting(parse_address, "host:port for clients and peers")
+    addr: Address = setting(parse_address, "host:port on which to listen for clients and peers")
     advertise_addr: Address | None = setting(
         parse_advertised_address,
-        "where others reach --addr, if that is elsewhere (NAT, published ports)",
+        "host:port at which peers reach this node, if it differs from --addr (NAT, published "
+        "ports)",
         default=None,
         default_text="--addr",
     )
     peers: tuple[str, ...] = setting(
         _members,
-        "URLs of the other members, separated by commas; at the first start the same set "
-        "everywhere, later only where others may be found",
+        "comma-separated URLs of the other members; all nodes must list the same members at the "
+        "first start, and later the URLs are only used to find members that have moved",
         default=(),
     )
     join: tuple[str, ...] = setting(
         _members,
-        "URL of any member (or several), instead of --peers: become one too; the data "
-        "directory is empty",
+        "URL of one or more members through which to join a running cluster; replaces --peers "
+        "and requires an empty data directory at the first start",
         default=(),
     )
-    capacity: int = setting(positive_int, "lines in the cache", default=1024)
+    capacity: int = setting(positive_int, "maximum number of cached lines", default=1024)
     capacity_bytes: int = setting(
         positive_int,
-        "most bytes of values in the cache; one that is larger has it for itself",
+        "maximum total size of cached values; a larger value is cached on its own",
         default=256 << 20,
     )
     store: str = setting(
         _store,
-        "main memory: sqlite:PATH, memory (forgets at a restart), redis://HOST:PORT/DB, or "
-        "the URL of an HTTP origin",
+        "backing store: sqlite:PATH, memory (lost on restart), redis://HOST:PORT/DB, or the URL "
+        "of an HTTP origin",
         default="",
         default_text="SQLite in --data_dir",
     )
     lease_ms: int = setting(
         whole(100, 600_000),
-        "how long a copy lives without a word from its home: a writer waits "
-        "for an unreachable sharer at most so long",
+        "how long a copy stays valid without renewal, which is also the longest that a write "
+        "waits for an unreachable sharer",
         default=2000,
         classroom_default=9000,
     )
     flush_ms: int = setting(
-        positive_int, "how often the write log is synced: what a power cut may cost", default=200
+        positive_int,
+        "interval between syncs of the write log; a power failure can lose this much",
+        default=200,
     )
     fsync: str = setting(
         one_of("interval", "always"),
-        "when the write log is synced: `interval`, every "
-        "--flush_ms, or `always`, before every answer",
+        "when to sync the write log: `interval` (every --flush_ms) or `always` (before every "
+        "response)",
         default="interval",
     )
     write_policy: str = setting(
         one_of("back", "through", "back_unsafe"),
-        "when the store gets what is written: "
-        "`back`, within a second, `through`, before each answer, or `back_unsafe`, within a second "
-        "and without a log (a killed home loses what it has not stored yet)",
+        "when writes reach the store: `back` (within a second), `through` (before the response), "
+        "or `back_unsafe` (like back but without a log, so a crash loses unsaved writes)",
         default="back",
     )
     policy: Policy = setting(
         one_of(*get_args(Policy)),
-        "which line goes when the cache is full: `lru`, exactly, or "
-        "`s3fifo` (better with scans and many keys used once)",
+        "eviction policy: `lru` (exact) or `s3fifo` (better for scans and keys that are used once)",
         default="lru",
     )
     classroom: bool = setting(yes_or_no, CLASSROOM_HELP, default=False)
     dials: tuple[tuple[str, str], ...] = setting(
         _dialled,
-        "http://member=http://where: reach a member through a proxy or tunnel; may be repeated",
+        "http://MEMBER=http://PROXY: connect to a member through a proxy or tunnel; may be "
+        "repeated",
         flag="dial",
         many=True,
     )
@@ -172,60 +174,67 @@ class Config(settings.NodeConfig):
         vars(self)["peers"] = tuple(peer for peer in self.peers if peer != self.url)
         vars(self)["join"] = tuple(member for member in self.join if member != self.url)
         if self.join and self.peers:
-            raise ConfigError("--join: is instead of --peers")
+            raise ConfigError("--join: cannot be combined with --peers")
         for flag, urls in (("--peers", self.peers), ("--join", self.join)):
             for url in urls:
                 if url.replace("//localhost:", "//127.0.0.1:") == self.url:
-                    raise ConfigError(f"{flag}: {url} is this node: spell members as in --addr")
+                    raise ConfigError(f"{flag}: {url} is this node: write its address as in --addr")
         for member, _ in self.dials:
             if member not in self.peers:
                 raise ConfigError(f"--dial: {member} is not among --peers")
         if self.write_policy == "back_unsafe" and self.fsync == "always":
-            raise ConfigError("--fsync: always has no log to sync under --write_policy=back_unsafe")
+            raise ConfigError(
+                "--fsync: always needs a write log, which --write_policy=back_unsafe disables"
+            )
 
     @property
     def url(self) -> str:
-        """Where others reach this node."""
+        """The URL at which other members reach this node."""
         return f"{self.scheme}://{self.advertise_addr or self.addr}"
 
     @property
     def dial(self) -> Mapping[str, str]:
-        """Where to reach a member, if not at its URL."""
+        """The proxy URL of each member that is not dialed directly."""
         return dict(self.dials)
 
     @property
     def members(self) -> tuple[str, ...]:
-        """Every member's URL, this node's included, in an order that all members share."""
+        """The sorted URLs of all members, including this node."""
         return tuple(sorted({self.url, *self.peers}))
 
 
 def parse(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
-    """`read`, and `warn`."""
+    """Read the configuration and log any warnings about it."""
     config = read(argv, environ)
     warn(config)
     return config
 
 
 def read(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
-    """Read and validate `argv`; raises ConfigError (bad flag, file, or combination of them)."""
-    config = settings.load(Config, argv, environ, "MESI_CACHE", "One node of the coherent cache.")
+    """Read the configuration from `argv` and `environ`, or raise `ConfigError`."""
+    config = settings.load(
+        Config, argv, environ, "MESI_CACHE", "Run one node of the coherent cache."
+    )
     config.require_cluster_secret("--addr", config.addr)
     return config
 
 
 def warn(config: Config) -> None:
-    """Log what is allowed, but seldom meant."""
+    """Log warnings about settings that are valid but probably unintended."""
     if config.lacks_tokens(config.addr):
         log.warning(
-            "clients need no token (--tokens_file): whoever reaches %s can do everything",
+            "clients need no token (--tokens_file): anyone who can reach %s has full access",
             config.addr,
         )
     for url in (*config.peers, *config.join):
         if not url.startswith(f"{config.scheme}:"):
             log.warning(
-                "%s is named, but this node speaks %s: do all have --tls_cert, or none?",
+                "peer %s does not use this node's scheme, %s: set --tls_cert on all nodes or on "
+                "none",
                 url,
                 config.scheme,
             )
     if config.addr.is_wildcard and not config.advertise_addr and (config.peers or config.join):
-        log.warning("others cannot dial %s: name this node by --advertise_addr", config.addr)
+        log.warning(
+            "peers cannot connect to the wildcard address %s: set --advertise_addr", config.addr
+        )

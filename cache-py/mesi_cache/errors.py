@@ -1,4 +1,4 @@
-"""What Python callers give and get: checks of keys, values and durations, and the exceptions."""
+"""The exceptions and result types of the Python API."""
 
 from __future__ import annotations
 
@@ -10,7 +10,13 @@ from mesi_cache.core.step import Unavailable
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A value with what belongs to it. `ttl`: seconds left, None for ever."""
+    """A cached value with its metadata.
+
+    Attributes:
+        value: The decoded value.
+        version: The version, which can be passed to `cas`.
+        ttl: Seconds until the value expires, or None if it does not expire.
+    """
 
     value: Any
     version: int
@@ -18,15 +24,23 @@ class Entry:
 
 
 class CacheError(Exception):
-    """Why a call has no result."""
+    """Base class of the cache's exceptions."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Process pools pickle errors; by default that calls `__init__` with the message alone."""
+        """Support pickling. The default would call `__init__` with only the message."""
         return type(self).__new__, (type(self), *self.args), vars(self)
 
 
 class CacheUnavailable(CacheError):
-    """No answer in time, rather than an old one. `definite`: nothing happened and nothing will."""
+    """The cache could not serve a request in time.
+
+    The cache raises this exception instead of returning a value that might be stale.
+
+    Attributes:
+        definite: True if the request had no effect and will not take effect later. If it is False,
+            a write may have been applied.
+        key: The affected key.
+    """
 
     def __init__(self, answer: Unavailable, key: str) -> None:
         super().__init__(f"{key!r}: {answer.reason}")
@@ -35,7 +49,7 @@ class CacheUnavailable(CacheError):
 
 
 class NotRunning(CacheUnavailable, RuntimeError):
-    """The node has been stopped, or does not run in this process."""
+    """The node has been stopped, or is running in another process."""
 
     def __init__(self, why: str) -> None:
         RuntimeError.__init__(self, why)
@@ -44,7 +58,12 @@ class NotRunning(CacheUnavailable, RuntimeError):
 
 
 class VersionMismatch(CacheError):
-    """`cas` found another version: `version` (0: the key is absent)."""
+    """`cas` failed because the key is at a different version.
+
+    Attributes:
+        key: The affected key.
+        version: The current version, or 0 if the key is absent.
+    """
 
     def __init__(self, key: str, version: int) -> None:
         super().__init__(f"{key!r} is at version {version}")
@@ -53,8 +72,8 @@ class VersionMismatch(CacheError):
 
 
 class NotAnInteger(CacheError):
-    """`incr` found something else, or the sum is beyond 64 bits."""
+    """`incr` failed because the value is not an integer or the sum exceeds 64 bits."""
 
 
 class KeyReused(CacheError):
-    """An idempotency key came with another change than before: nothing was done."""
+    """An idempotency key was reused for a different write, which was not applied."""

@@ -1,4 +1,4 @@
-"""What happens to a line and between nodes, in the words of the textbook's MESI table."""
+"""Explanations of line transitions and messages in textbook MESI terms, for classroom logs."""
 
 from __future__ import annotations
 
@@ -20,68 +20,75 @@ from mesi_cache.core.step import Transition
 
 Name = Callable[[str], str]
 
-# States on the way between two of the textbook's: which of them a reader or writer still meets.
+# The stable state that each transient state looks like to a client.
 _LETTER = {"IS_D": "I", "IS_D_I": "I", "IM_D": "I", "SM_D": "S", "MI_A": "I", "EI_A": "I",
            "SI_A": "I", "II_A": "I"}  # fmt: skip
 
 _REASONS = {
-    "data_s": "read here, and others may have it",
-    "data_e": "read here, and nobody else has it",
-    "data_m": "written here",
-    "commit": "written here",
-    "evict": "its slot is needed, or this node stops",
-    "erased": "deleted here",
-    "refused": "its home took it back",
-    "ask_home": "only its home knows",
-    "passed": "its own deadline is near",
-    "lost": "its home began anew",
-    "give_up": "nobody waits for it any more",
-    "data_dead": "written elsewhere meanwhile",
+    "data_s": "read locally, and other nodes may share it",
+    "data_e": "read locally, and no other node has a copy",
+    "data_m": "written locally",
+    "commit": "written locally",
+    "evict": "evicted to free a slot or at shutdown",
+    "erased": "deleted locally",
+    "refused": "the home rejected the write",
+    "ask_home": "the home must check the idempotency key",
+    "passed": "the value is about to expire",
+    "lost": "the home restarted",
+    "give_up": "the request was abandoned",
+    "data_dead": "invalidated before the grant arrived",
 }
 
 
 def letter(state: str) -> str:
-    """M, E, S or I."""
+    """Return the MESI letter for a stable or transient state."""
     return _LETTER.get(state, state)
 
 
 def transition(note: Transition) -> str | None:
-    """`nama-kota: S -> I, nodeA writes`; None if it is the same letter as before."""
+    """Explain a transition, or return None if the MESI letter did not change.
+
+    An example is `nama-kota: S -> I, nodeA writes`.
+    """
     before, after = letter(note.before), letter(note.after)
     if before == after:
         return None
     does = "reads" if note.event == "fetch_keep" else "writes"
-    whose = f"{note.origin} {does}" if note.origin else "its home takes it back"
+    whose = f"{note.origin} {does}" if note.origin else "revoked by the home"
     reason = _REASONS.get(note.event, whose)
     return f"{note.key}: {before} -> {after}, {reason}"
 
 
 def message(to: str, sent: Message, name: Name) -> str | None:
-    """What this node tells a member, as the directory protocol calls it; None for what is about no
-    key."""
+    """Explain an outgoing message, or return None if it does not concern a key."""
     other = name(to)
     match sent:
         case GetS(key):
-            return f"{key}: asks its home {other} for a copy to read (GetS)"
+            return f"{key}: requests a readable copy from its home {other} (GetS)"
         case GetM(key):
-            return f"{key}: asks its home {other} to write (GetM)"
+            return f"{key}: sends a write to its home {other} (GetM)"
         case Inv(key, _, ""):
-            return f"{key}: {other} is silent until its lease is over: its copy is void (Inv)"
+            return (
+                f"{key}: the lease of {other} expired without a response, so its copy is "
+                "invalid (Inv)"
+            )
         case Inv(key, _, origin):
-            return f"{key}: {origin} writes, {other} shall drop its copy (Inv)"
+            return f"{key}: {origin} writes, so {other} must drop its copy (Inv)"
         case InvAck(key):
-            return f"{key}: has no copy any more, tells its home {other} (InvAck)"
+            return f"{key}: confirms the invalidation to its home {other} (InvAck)"
         case Fetch(key, _, keep, origin):
-            left = "keeps a shared copy" if keep else "keeps none"
+            left = "keeps a shared copy" if keep else "drops its copy"
             does = "reads" if keep else "writes"
-            return f"{key}: {origin or 'somebody'} {does}, its owner {other} {left} (Fetch)"
+            return f"{key}: {origin or 'a node'} {does}, so its owner {other} {left} (Fetch)"
         case FetchAck(key):
-            return f"{key}: owns it no more, tells its home {other} (FetchAck)"
+            return f"{key}: returns ownership to its home {other} (FetchAck)"
         case Grant(key, _, _, state):
-            return f"{key}: {other} gets it in state {state} (Grant)"
+            return f"{key}: grants state {state} to {other} (Grant)"
         case Put(key, _, state):
-            return f"{key}: gives its {state} copy back to its home {other} (Put{state})"
+            return (
+                f"{key}: reports the eviction of its {state} copy to its home {other} (Put{state})"
+            )
         case Backup(key):
-            return f"{key}: tells its home {other} the new value (Backup)"
+            return f"{key}: sends the new value to its home {other} (Backup)"
         case _:
             return None

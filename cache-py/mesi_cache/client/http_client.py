@@ -1,11 +1,7 @@
-"""The cache by HTTP, for a program that is no member: the calls and errors of `CacheNode`.
+"""An HTTP client with the same methods and exceptions as `CacheNode`.
 
-    async with CacheClient("http://127.0.0.1:8000,http://127.0.0.1:8001", token=token) as cache:
-        await cache.set("city", "Balikpapan")
-
-It keeps no copies. A call begins at the node that answered last and asks each node once. A change
-that may have happened goes on to the next only if `once` names it. (A name for every change would
-use up the homes' room for names, at 28 changes a second.)
+The client does not add idempotency keys by itself. A home retains 100,000 of them for an hour, so a
+key on every write would fill that table at only 28 writes per second.
 """
 
 from __future__ import annotations
@@ -35,13 +31,16 @@ from mesi_cache.vendor.nodekit.client import admin_client
 from mesi_cache.vendor.nodekit.config.addresses import strip_markdown_links
 
 MAX_BATCH = 1000
-BATCH_BYTES = 1 << 19  # half of what a node takes by default
-ANY_SIZE = 1 << 62  # only the node knows its --max_body_bytes
+BATCH_BYTES = 1 << 19  # Half of a node's default --max_body_bytes.
+ANY_SIZE = 1 << 62  # Only the node knows its --max_body_bytes.
 
 
 class Row(msgspec.Struct, frozen=True):
-    """What a node says about one key, or about a whole request. `value` is JSON text, empty if
-    there is none. `definite` is None unless the key is unavailable."""
+    """A node's result for one key or for a whole request.
+
+    `value` is JSON text, and is empty if the key is absent. `definite` is None unless the key is
+    unavailable. In that case it indicates whether the request certainly had no effect.
+    """
 
     key: str = ""
     value: msgspec.Raw = msgspec.Raw()
@@ -61,11 +60,24 @@ _decode_row = msgspec.json.Decoder(Row).decode
 
 
 class CacheClient:
-    """`urls`: one node or several, as a list or with commas. `token`: for nodes with a
-    --tokens_file. `tls`: for https with a private authority. `timeout_s`: for each node asked.
+    """An asyncio client for a running cache cluster.
 
-    Every call raises CacheUnavailable if no node can do it now, CacheError if the token does not
-    allow it, and ValueError or TypeError for what is no key or value.
+    The client caches nothing locally. Each request starts at the node that responded last, and
+    tries every node at most once. A write that may have been applied is retried on the next node
+    only if it has an idempotency key.
+
+    Every method can raise `CacheUnavailable` if no node can serve the request, `CacheError` if the
+    token lacks the permission, and `TypeError` or `ValueError` for an invalid key or value.
+
+    Example:
+        async with CacheClient("127.0.0.1:8000,127.0.0.1:8001") as cache:
+            await cache.set("city", "Balikpapan")
+
+    Args:
+        urls: The URLs of one or more nodes, as a list or a comma-separated string.
+        token: A bearer token, for nodes that use `--tokens_file`.
+        tls: An SSL context, for example to trust a private certificate authority.
+        timeout_s: The timeout of each attempt on one node.
     """
 
     def __init__(
@@ -97,19 +109,34 @@ class CacheClient:
         await self.close()
 
     async def close(self) -> None:
-        """Disconnect. It connects again if it is used again."""
+        """Close all connections. The client reconnects if it is used again."""
         session, self._session = self._session, None
         if session is not None:
             await session.close()
 
-    # --- reading ------------------------------------------------------------------------------
+    # --- Reading ---
 
     async def get(self, key: str, default: Any = None) -> Any:
-        """The value of `key`, or `default` if it is absent."""
+        """Read a value.
+
+        Args:
+            key: The key to read.
+            default: The value to return if the key is absent.
+
+        Returns:
+            The decoded value, or `default`.
+        """
         return (await self.get_many((key,))).get(key, default)
 
     async def entry(self, key: str) -> Entry | None:
-        """The value with its version and time left; None if the key is absent."""
+        """Read a value together with its version and remaining time to live.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            The entry, or None if the key is absent.
+        """
         row = _available((await self.rows((key,)))[key])
         if not row.value:
             return None
@@ -117,20 +144,46 @@ class CacheClient:
         return Entry(decode(row.value), row.version, ttl)
 
     async def ttl(self, key: str) -> float | None:
-        """Seconds until `key` is forgotten, None for never; KeyError if it is absent."""
+        """Read the remaining time to live of a value.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            The seconds until the value expires, or None if it does not expire.
+
+        Raises:
+            KeyError: The key is absent.
+        """
         entry = await self.entry(key)
         if entry is None:
             raise KeyError(key)
         return entry.ttl
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        """The values of those keys that are not absent."""
+        """Read several values.
+
+        Args:
+            keys: The keys to read.
+
+        Returns:
+            The decoded values by key. Absent keys are omitted.
+        """
         rows = await self.rows(keys)
         return {key: decode(row.value) for key, row in rows.items() if _available(row).value}
 
     async def rows(self, keys: Iterable[str]) -> dict[str, Row]:
-        """What is stored, as JSON text, or why each key is unavailable. Raises CacheUnavailable
-        only if no node answers at all."""
+        """Read several keys without decoding their values or raising for individual keys.
+
+        Args:
+            keys: The keys to read.
+
+        Returns:
+            A `Row` for each key, with its JSON text or the reason why it is unavailable.
+
+        Raises:
+            CacheUnavailable: No node responded at all.
+        """
         left = dict.fromkeys(map(check_key, keys))
         rows: dict[str, Row] = {}
         order, trouble = list(left), []
@@ -155,15 +208,26 @@ class CacheClient:
                 raise CacheUnavailable(Unavailable(True, "; ".join(trouble)), key)
         return {key: rows[key] for key in order}
 
-    # --- changing -----------------------------------------------------------------------------
+    # --- Writing ---
 
     async def set(
         self, key: str, value: Any, *, ttl: float | None = None, once: str | None = None
     ) -> int:
-        """Write `value`, for `ttl` seconds (None: for ever). Returns its version.
+        """Write a value.
 
-        `once`, here and in the next three, is an idempotency key of visible ASCII: the same call
-        again within an hour has the same result and no further effect; another raises KeyReused."""
+        Args:
+            key: The key to write.
+            value: Any JSON-serializable value.
+            ttl: Seconds until the value expires, or None for no expiry.
+            once: An idempotency key of visible ASCII characters. Repeating the call with the same
+                key within an hour returns the same result and has no further effect.
+
+        Returns:
+            The new version.
+
+        Raises:
+            KeyReused: `once` was already used for a different write.
+        """
         return (await self._change("/write", key, once, **_value(value, ttl))).version
 
     async def cas(
@@ -175,8 +239,23 @@ class CacheClient:
         ttl: float | EllipsisType | None = ...,
         once: str | None = None,
     ) -> int:
-        """Write `value` if the key is still at `expected_version` (0: absent). Without `ttl` its
-        deadline stays. Returns the new version; raises VersionMismatch."""
+        """Write a value if the key is at the expected version (compare-and-set).
+
+        Args:
+            key: The key to write.
+            expected_version: The required current version, or 0 if the key must be absent.
+            value: Any JSON-serializable value.
+            ttl: Seconds until the value expires, or None for no expiry. By default, the current
+                expiry time is kept.
+            once: An idempotency key. See `set`.
+
+        Returns:
+            The new version.
+
+        Raises:
+            VersionMismatch: The key is at a different version.
+            KeyReused: `once` was already used for a different write.
+        """
         fields = _value(value, None if isinstance(ttl, EllipsisType) else ttl)
         if ttl is None:
             fields["ttl_ms"] = 0
@@ -186,24 +265,54 @@ class CacheClient:
         return said.version
 
     async def delete(self, key: str, *, once: str | None = None) -> bool:
-        """Forget `key`, on every node, before this returns. False if there was nothing."""
+        """Delete a key. When this returns, no node serves the old value.
+
+        Args:
+            key: The key to delete.
+            once: An idempotency key. See `set`.
+
+        Returns:
+            Whether the key existed.
+        """
         return (await self._change("/delete", key, once)).deleted
 
     async def incr(
         self, key: str, by: int = 1, *, ttl: float | None = None, once: str | None = None
     ) -> int:
-        """Add `by` to an integer. An absent key counts as 0, and lives for `ttl` seconds from then
-        on. Returns the sum; raises NotAnInteger."""
+        """Atomically add to an integer. An absent key counts as 0.
+
+        Args:
+            key: The key to increment.
+            by: The amount to add, which may be negative.
+            ttl: Seconds until the value expires. This applies only if the key is created.
+            once: An idempotency key. See `set`.
+
+        Returns:
+            The new value.
+
+        Raises:
+            NotAnInteger: The value is not an integer, or the sum is out of range.
+        """
         said = await self._change("/incr", key, once, by=by, ttl_ms=milliseconds(ttl) or None)
         if said.error:
-            raise NotAnInteger(f"{key!r} holds no integer in range")
+            raise NotAnInteger(f"the value of {key!r} is not an integer in range")
         return int(bytes(said.value))
 
     async def set_many(
         self, values: Mapping[str, Any], *, ttl: float | None = None
     ) -> dict[str, int]:
-        """Write all of them; a batch, not a transaction. Returns their versions; CacheUnavailable
-        names one that failed, the others may have been written."""
+        """Write several values. The batch is not a transaction.
+
+        Args:
+            values: The values by key.
+            ttl: Seconds until the values expire, or None for no expiry.
+
+        Returns:
+            The new versions by key.
+
+        Raises:
+            CacheUnavailable: At least one write failed. The others may have been applied.
+        """
         items = {k: _encode({"key": check_key(k), **_value(v, ttl)}) for k, v in values.items()}
         versions: dict[str, int] = {}
         for keys in _batches(items):
@@ -213,7 +322,8 @@ class CacheClient:
                 rows = said.results or [msgspec.structs.replace(said, key=key) for key in keys]
                 versions |= {row.key: row.version for row in rows if row.definite is None}
                 keys = [row.key for row in rows if row.definite is not None]
-                # No Idempotency-Key covers a batch: what may have happened is not sent again.
+                # Batches have no idempotency key, so never resend a write that may have been
+                # applied.
                 for row in rows:
                     if row.definite is False:
                         _available(row)
@@ -239,16 +349,22 @@ class CacheClient:
                 break
         raise CacheUnavailable(Unavailable(definite, "; ".join(trouble)), key)
 
-    # --- asking -------------------------------------------------------------------------------
+    # --- Transport ---
 
     async def _post(self, url: str, path: str, body: object, name: str | None = None) -> Row:
-        """A success, a 409, or why this node cannot do it now. Raises for other refusals."""
+        """Send one request, and return a row for a success, a 409 or an unavailable node.
+
+        Any other response raises an exception.
+        """
         here = os.getpid(), asyncio.get_running_loop()
         if self._session is None:
             self._session = aiohttp.ClientSession(headers=self._headers, timeout=self._timeout)
             self._opened_in = here
-        elif here != self._opened_in:  # on a shared connection each would read the other's answers
-            raise RuntimeError("this client is open in another process or event loop: make another")
+        elif here != self._opened_in:
+            # Users of a shared connection would receive each other's responses.
+            raise RuntimeError(
+                "this client is open in another process or event loop: create a separate client"
+            )
         try:
             async with self._session.post(
                 url + path,
@@ -261,25 +377,25 @@ class CacheClient:
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as e:
             return Row(definite=True, reason=str(e))
         except (aiohttp.ClientError, OSError) as e:
-            return Row(definite=False, reason=str(e) or "no answer in time")
+            return Row(definite=False, reason=str(e) or "the request timed out")
         try:
             said = _decode_row(text)
-        except (msgspec.MsgspecError, UnicodeError):  # a proxy's page
+        except (msgspec.MsgspecError, UnicodeError):  # For example, an error page from a proxy.
             said = Row()
         if status >= 500:
-            reason = said.reason or said.error or f"answered {status}"
+            reason = said.reason or said.error or f"HTTP status {status}"
             return Row(definite=bool(said.definite), reason=reason)
         if status in (200, 409) and (said.key or said.results):
             return said
         if status == 422:
-            raise KeyReused(f"{name!r} was used for another change")
+            raise KeyReused(f"{name!r} was already used for a different write")
         why = ": ".join(filter(None, (said.error, said.field, said.detail)))
         raise (ValueError if status in (400, 413) else CacheError)(
-            why or f"{url} answered {status}, and not as a cache does"
+            why or f"{url} returned HTTP {status}, which is not a response of the cache"
         )
 
     def _prefer(self, url: str) -> None:
-        if url != self._urls[0]:  # a new list: other calls are going through the old one
+        if url != self._urls[0]:  # Build a new list, because other calls may be iterating.
             self._urls = [url, *(each for each in self._urls if each != url)]
 
 

@@ -1,7 +1,8 @@
-"""A node inside another program. Begin with cache_node.py, which is what that program calls.
+"""A cache node that runs inside another program.
 
-embedded.py starts and stops its member, on the event loop of host_loop.py, at an address that
-places.py picks from the program's list (address_list.py).
+`cache_node.py` is the public API. `lifecycle.py` starts and stops the member on the event loop
+tracked by `host_loop.py`. `address_slots.py` chooses the member's address from the program's list,
+and `address_list.py` handles changes to that list.
 """
 
 from mesi_cache.embedded.cache_node import CacheNode

@@ -1,8 +1,8 @@
-"""A program's list of addresses that is another one than at its last start.
+"""Handling of an address list that has changed since the program last ran.
 
-The members of a cluster stay what they are until one joins or leaves. So an address that is new in
-the list asks the others to be let in, and one that is not in it any more has to hand over its keys:
-somebody serves it until it has left.
+Cluster membership changes only through joins and leaves. An address that was added to the list must
+therefore join the cluster. An address that was removed must hand over its keys, so a stand-in
+serves it until it has left.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from mesi_cache.vendor.nodekit.system import files
 
 
 def as_they_begin(places: Sequence[Config]) -> list[Config]:
-    """The whole list as it is today: members of the cluster first, then those who have to join."""
+    """Return the configuration for each slot: existing members first, then joining ones."""
     known = {url for place in places for url in _members(place)}
     if not known or len(places) == 1:
-        return list(places)  # the first start of all, or a member that may have moved
+        return list(places)  # Either the first start, or a single member that may have moved.
     begin = [
         place if place.url in known else replace(place, peers=(), join=tuple(sorted(known)))
         for place in places
@@ -31,18 +31,18 @@ def as_they_begin(places: Sequence[Config]) -> list[Config]:
 
 
 def was_here(place: Config) -> bool:
-    """Whether a member at this address has its data on this machine."""
+    """Return whether a member at this address has a data directory on this machine."""
     return bool(_members(place))
 
 
 def put_away(place: Config) -> None:
-    """It has left and handed over what it had; to come back it needs an empty directory."""
+    """Rename the directory of a member that has left, because a rejoin needs an empty one."""
     left = f"{place.data_dir.name}-left-{time.time_ns() // 1_000_000_000}"
     files.replace(place.data_dir, place.data_dir.with_name(left))
 
 
 def _members(place: Config) -> set[str]:
-    """Whose addresses the data directory of `place` knows."""
+    """Return the member URLs that are stored in the data directory of `slot`."""
     try:
         kept = msgspec.json.decode(
             (place.data_dir / MEMBERS_FILE).read_bytes(), type=StoredMembership

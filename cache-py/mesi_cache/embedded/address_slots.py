@@ -1,13 +1,13 @@
-"""Which address a process serves, when several share a list of them.
+"""Assignment of addresses to the worker processes that share a list of them.
 
-Each worker of a program is given the addresses of all, and takes the first that is free. Members
-are fixed, and each is the home of its share of the keys, so every address has to be served all the
-time, however many workers there are:
+Each address in the list is a *slot*. Every worker gets the whole list and claims the first free
+slot. Each slot is a member and the home of some keys, so all slots must be served at all times,
+regardless of the number of workers:
 
-* An address that nobody serves is served by a worker that has one already (StandIns): when there
-  are fewer workers than addresses, or one has died. Who comes for it asks for it, and gets it.
-* When there are more (servers that reload start the new workers beside the old ones), the new one
-  waits for an old one to leave: first its port, then, within 5 s, its data directory.
+* If there are fewer workers than slots, or a worker has died, a running worker serves the vacant
+  slot as a *stand-in*. The stand-in releases the slot when a new worker requests it.
+* If there are more workers than slots, as during a reload, a new worker waits for an old one to
+  exit. The old worker releases its port first, and its data directory within 5 s.
 """
 
 from __future__ import annotations
@@ -31,13 +31,17 @@ log = logging.getLogger(__name__)
 
 LOOK_AGAIN_S = 0.1
 ASK_AGAIN_S = 0.5
-ABSENT_S = 0.25  # who serves an address must have been absent for between one and two of these
+ABSENT_S = 0.25  # A slot gets a stand-in after two consecutive checks find it vacant.
 ROOM_PATH = "/peer/room"
 
 
 async def take(places: Sequence[Config], within_s: float) -> MemberResources:
-    """The first of `places` that is free or gets free. Raises PlaceTaken if none does, ConfigError
-    for what waiting does not help."""
+    """Open the first slot that is free or becomes free within `timeout_s`.
+
+    Raises:
+        SlotInUseError: All slots stayed in use.
+        ConfigError: A slot cannot be opened for a reason that waiting does not fix.
+    """
     loop = asyncio.get_running_loop()
     began = asked = loop.time()
     while True:
@@ -65,13 +69,13 @@ async def _open(place: Config) -> MemberResources:
 
 
 def _close_after_all(opening: asyncio.Future[MemberResources]) -> None:
-    """Whoever started it has gone meanwhile."""
+    """Release the resources that were opened for a caller that has been canceled."""
     if not opening.cancelled() and opening.exception() is None:
         opening.result().close()
 
 
 async def _ask_for(place: Config) -> None:
-    """If somebody only stands in there, it leaves."""
+    """Request `slot` from its current holder, which releases it only if it is a stand-in."""
     secret = (place.cluster_secret or b"").decode("latin-1")
     context = TlsContexts(place.tls).client if place.tls else True
     try:
@@ -81,13 +85,13 @@ async def _ask_for(place: Config) -> None:
                 place.url + ROOM_PATH, headers={CLUSTER_SECRET_HEADER: secret}, ssl=context
             ) as said,
         ):
-            log.debug("%s: %s to a request for its place", place.url, said.status)
+            log.debug("%s responded to a release request with status %s", place.url, said.status)
     except (aiohttp.ClientError, OSError, TimeoutError) as e:
         log.debug("%s: %s", place.url, e)
 
 
 class _StandIn:
-    """A member for an address that is another process's by right."""
+    """A member that serves a vacant slot until a worker requests it."""
 
     def __init__(self, opened: MemberResources) -> None:
         self.opened = opened
@@ -115,8 +119,13 @@ class _StandIn:
 
 
 class StandIns:
-    """Those of one process, which serves an address of its own as `member`. `place_at` says what
-    a member at another address would be."""
+    """The stand-ins of one process.
+
+    Args:
+        slots: The configuration of each address in the list.
+        config_for: Returns the configuration for an address that is not in the list.
+        member: The member in this process's own slot.
+    """
 
     def __init__(
         self, places: Sequence[Config], place_at: Callable[[str], Config], member: Member
@@ -129,11 +138,11 @@ class StandIns:
 
     @property
     def opened(self) -> list[MemberResources]:
-        """What they hold."""
+        """The resources that the stand-ins hold."""
         return [each.opened for each in self._members.values()]
 
     async def watch(self) -> None:
-        """For as long as the process serves."""
+        """Start and stop stand-ins as slots become vacant or are requested, until canceled."""
         absent: set[str] = set()
         while True:
             await asyncio.sleep(ABSENT_S)
@@ -148,7 +157,7 @@ class StandIns:
                     elif place in former and not changing:
                         if url in members:
                             await self._member.node.change_members("leave", url, lost=False)
-                        else:  # it has handed over its keys
+                        else:  # It has handed over its keys.
                             await self._part(standing)
                             await asyncio.to_thread(put_away, place)
                 elif url in (
@@ -163,7 +172,7 @@ class StandIns:
                     await self._stand_in(place)
 
     def _former(self, members: set[str]) -> list[Config]:
-        """Members whose addresses are not on the list any more, with data on this machine."""
+        """Return the members that are no longer in the list but have data on this machine."""
         listed = {place.url for place in self._places}.union(self._places[0].peers)
         left = sorted({*members, *self._members} - listed)
         places = [self._place_at(url.partition("://")[2]) for url in left]
@@ -180,14 +189,14 @@ class StandIns:
             begins = next((each for each in today if each.url == place.url), place)
             standing = _StandIn(await _open(begins))
         except ConfigError as e:
-            log.debug("%s", e)  # somebody was quicker
+            log.debug("%s", e)  # Another process claimed the slot first.
             return
         self._members[place.url] = standing
-        log.info("nobody serves %s: this process does until somebody comes", place.url)
+        log.info("no process is serving %s: standing in until a worker claims it", place.url)
         await standing.start()
 
     async def stop(self) -> None:
-        """All leave; what they hold is still to be closed."""
+        """Stop all stand-ins. The caller must still close their resources."""
         await asyncio.gather(*(each.leave() for each in self._members.values()))
         if self._parting is not None:
             await self._parting
@@ -201,8 +210,7 @@ async def _close(standing: _StandIn) -> None:
 
 
 def _members(member: Member) -> tuple[set[str], bool]:
-    """The addresses of the cluster's members, also of those who are leaving, and whether one
-    is."""
+    """Return the URLs of current and leaving members, and whether a change is in progress."""
     shown: Any = member.node.members()
     change = shown["change"]
     urls = {each["url"] for each in shown["members"]}

@@ -1,14 +1,12 @@
-"""The cache inside your own process: a hit is a look into a dict, and never an old value.
+"""`CacheNode`, a cache node that runs inside your own process.
 
-    async with CacheNode(addr="127.0.0.1:9000", peers=["http://127.0.0.1:9001"]) as cache:
-        await cache.set("city", "Balikpapan")
-        await cache.get("city")
+This is the same node that `main.py` runs. It uses the program's event loop, and listens on its own
+port for other members and HTTP clients. It does not install signal handlers, configure logging or
+set an event loop policy.
 
-It is the same node that `main.py` runs, on the event loop of the process that embeds it, with a
-port of its own for the other members (and for anyone who prefers HTTP). It installs no signal
-handler, no logging, no event loop policy. All of it happens on the event loop that started it;
-calls from other loops, in other threads, are done there. A process that forks starts its node
-afterwards: in a copy of a running one, it says so.
+The node runs on the event loop that started it, and calls from other threads' loops are forwarded
+there. A program that forks must start the node after the fork. In a child of a process with a
+running node, calls raise `NotRunning`.
 """
 
 from __future__ import annotations
@@ -54,12 +52,12 @@ from mesi_cache.validation import MAX_KEY_BYTES, check_key, decode, encode, mill
 
 log = logging.getLogger(__name__)
 
-TIMED_MS = 10  # so often a hit is timed: timing each would double it
+TIMED_MS = 10  # Timing every hit would double its cost.
 
 P = ParamSpec("P")
 T = TypeVar("T")
-# What a hit needs, as near as it gets: the lines, how to touch one, what is counted, members with
-# another list, the thread, the decoder.
+# Everything that a hit needs, in one tuple for speed: the lines, their `touch` method, the
+# counters, the node's conflicts, the ID of its thread, and the JSON decoder.
 _Hit = tuple[
     Slots | dict[str, Line],
     Callable[[str], None],
@@ -73,11 +71,19 @@ _NO_HIT: _Hit = ({}, lambda _: None, Counters(), {}, 0, _decode)
 
 
 class CacheNode:
-    """One member of the cluster. Values are whatever JSON can carry, and every read gives a copy of
-    its own. Keys are 1 to 256 bytes of text without NUL.
+    """A member of the cache cluster, running in this process.
 
-    Every call raises CacheUnavailable within 5 s if its key's home does not answer, and ValueError
-    or TypeError for what is no key or value.
+    A hit is a dictionary lookup, and never returns a stale value. Keys are strings of 1 to 256
+    bytes without NUL. Values can be anything that is JSON-serializable, and every read returns a
+    new copy.
+
+    Every method that accesses a key can raise `CacheUnavailable`, within 5 s, if the key's home
+    does not respond. An invalid key or value raises `TypeError` or `ValueError`.
+
+    Example:
+        async with CacheNode(addr="127.0.0.1:9000", peers=["http://127.0.0.1:9001"]) as cache:
+            await cache.set("city", "Balikpapan")
+            await cache.get("city")
     """
 
     def __init__(
@@ -89,20 +95,25 @@ class CacheNode:
         data_dir: str | Path | None = None,
         **flags: object,
     ) -> None:
-        """`addr` is `host:port`, `peers` are the URLs of the other members; every flag of `main.py`
-        may be given by its name (`capacity=…`, `store=…`, `lease_ms=…`, `insecure=True`).
-        `id` defaults to the address, `data_dir` to `data/<id>`.
+        """Configure the node. It does not run until it is started.
 
-        One node per worker process: give the addresses of all of them as a list, in every worker
-        the same. Each takes the first that is free, the rest are its peers.
+        Args:
+            addr: The `host:port` to listen on. For a program with several worker processes, pass
+                the same list of addresses in every worker. Each worker claims the first free
+                address and uses the others as peers.
+            peers: The URLs of the other members.
+            id: The node's ID. The default is derived from the address.
+            data_dir: The data directory. The default is `data/<id>`.
+            **flags: Any flag of `main.py`, such as `capacity=10_000` or `insecure=True`.
 
-        Raises ConfigError for what `main.py` would refuse, here or when it starts.
+        Raises:
+            ConfigError: The configuration is invalid. `start` can raise this too.
         """
         addrs = [addr] if isinstance(addr, str) else list(addr)
         others = [peers] if isinstance(peers, str) else list(peers)
         urls = [f"{'https' if flags.get('tls_cert') else 'http'}://{each}" for each in addrs]
         if not addrs:
-            raise ConfigError("addr: no address")
+            raise ConfigError("addr: expected at least one address")
 
         def place(addr: str) -> Config:
             return configuration.parse(
@@ -119,26 +130,35 @@ class CacheNode:
 
         places = [place(each) for each in addrs]
         if len(addrs) > 1 and (id is not None or data_dir is not None):
-            raise ConfigError("id and data_dir belong to one node: leave them out for several")
+            raise ConfigError("id and data_dir cannot be used with several addresses: omit them")
         self.memoized = Shared()
         shared = None if isinstance(addr, str) else place
         self._member = EmbeddedMember(places, shared, self._changed)
         self._hit: _Hit = _NO_HIT
         self._timed_ms = 0.0
 
-    # --- its life -----------------------------------------------------------------------------
+    # --- Lifecycle ---
 
     async def start(self) -> Self:
-        """Take the port and the data directory, and serve. (`async with` does it.)"""
+        """Bind the port, open the data directory and start serving.
+
+        Entering the node with `async with` calls this method.
+
+        Returns:
+            The node itself.
+
+        Raises:
+            ConfigError: The port or the data directory is unavailable.
+        """
         await self._member.start()
         return self
 
     async def stop(self) -> None:
-        """Give the lines back, store what is logged, free the port; within 5 s."""
+        """Evict all lines, save logged writes and release the port, within 5 s."""
         await self._member.stop()
 
     def _changed(self) -> None:
-        """There is a node, or none any more."""
+        """Refresh the fast path after the node has started, stopped or halted."""
         node, host = self._member.node, self._member.host
         if node is None or host is None or self._member.halted:
             self._hit = _NO_HIT
@@ -155,33 +175,44 @@ class CacheNode:
         await self.stop()
 
     async def cleanup_ctx(self, app: object) -> AsyncIterator[None]:
-        """For aiohttp: `app.cleanup_ctx.append(cache.cleanup_ctx)`."""
+        """Run the node for the lifetime of an aiohttp application.
+
+        Register it with `app.cleanup_ctx.append(cache.cleanup_ctx)`.
+        """
         async with self:
             yield
 
     @property
     def url(self) -> str:
-        """This member's name, and where its HTTP API is."""
+        """The URL of this node's HTTP API."""
         return self._member.config.url
 
     def home(self, key: str) -> str:
-        """The URL of the member that keeps `key`; "" while this node is none."""
+        """Return the member name (a URL) of the key's home, or "" if the node is not running."""
         node = self._member.node
         return "" if node is None else node.machine.placement.home(check_key(key))
 
     def status(self) -> dict[str, object]:
-        """What GET /status says."""
+        """Return the same data as `GET /status`."""
         return self._member.running().status()
 
     def metrics(self) -> dict[str, object]:
-        """What GET /metrics says."""
+        """Return the same data as `GET /metrics`."""
         return self._member.running().metrics_json()
 
-    # --- reading ------------------------------------------------------------------------------
+    # --- Reading ---
 
     async def get(self, key: str, default: Any = None) -> Any:
-        """The value of `key`, or `default` if it is absent."""
-        # All of a hit stands here, for speed; `Node.lookup` is the same in readable form.
+        """Read a value.
+
+        Args:
+            key: The key to read.
+            default: The value to return if the key is absent.
+
+        Returns:
+            The decoded value, or `default`.
+        """
+        # This is `NodeDriver.lookup`, inlined for speed.
         lines, touch, counts, differ, thread, quickly = self._hit
         line = lines.get(key)
         if line is not None and get_ident() == thread:
@@ -199,28 +230,52 @@ class CacheNode:
                     self._timed_ms = now_ms + TIMED_MS
                     self._member.running().record_hit_latency(now_ms)
                 try:
-                    return quickly(line.record.value)  # type: ignore[arg-type]  # a slot has one
+                    return quickly(line.record.value)  # type: ignore[arg-type]  # never None
                 except msgspec.ValidationError:
-                    pass  # `decode` can
+                    pass  # Fall back to `decode`, which handles huge numbers.
         found = await self.read(key)
         return decode(found.value) if found is not None else default
 
     async def entry(self, key: str) -> Entry | None:
-        """The value with its version and time left; None if the key is absent."""
+        """Read a value together with its version and remaining time to live.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            The entry, or None if the key is absent.
+        """
         found = await self.read(key)
         if found is None:
             return None
         return Entry(decode(found.value), found.version, _ttl(found))
 
     async def ttl(self, key: str) -> float | None:
-        """Seconds until `key` is forgotten, None for never; KeyError if it is absent."""
+        """Read the remaining time to live of a value.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            The seconds until the value expires, or None if it does not expire.
+
+        Raises:
+            KeyError: The key is absent.
+        """
         found = await self.read(key)
         if found is None:
             raise KeyError(key)
         return _ttl(found)
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        """The values of those keys that are not absent; one round to each home."""
+        """Read several values, with one round trip to each home.
+
+        Args:
+            keys: The keys to read.
+
+        Returns:
+            The decoded values by key. Absent keys are omitted.
+        """
         names = [check_key(key) for key in dict.fromkeys(keys)]
         node = self._member.here()
         if node is None:
@@ -239,7 +294,14 @@ class CacheNode:
         return values
 
     async def read(self, key: str) -> Found | None:
-        """What is stored, as JSON text: for those who decode it themselves."""
+        """Read a value without decoding it.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            The JSON text with its metadata, or None if the key is absent.
+        """
         check_key(key)
         node = self._member.here()
         if node is None:
@@ -252,22 +314,32 @@ class CacheNode:
         return None if isinstance(answer, Missing) else answer
 
     def held(self, key: str) -> Found | None:
-        """`read` without waiting: what this node may show at once, None if it has to ask."""
+        """Return the result of `read` if it is a local hit, or else None, without waiting."""
         node = self._member.node
         if node is None or get_ident() != self._hit[4]:
             return None
         return node.lookup(key)
 
-    # --- changing -----------------------------------------------------------------------------
+    # --- Writing ---
 
     async def set(
         self, key: str, value: Any, *, ttl: float | None = None, once: str | None = None
     ) -> int:
-        """Write `value`, for `ttl` seconds (None: for ever). Returns its version.
+        """Write a value. When this returns, no node serves the previous value.
 
-        `once`, here and in the next three, is an idempotency key: the same call again with the same
-        key, on any node, within an hour, has the same result and no further effect. Another call
-        with that key raises KeyReused."""
+        Args:
+            key: The key to write.
+            value: Any JSON-serializable value.
+            ttl: Seconds until the value expires, or None for no expiry.
+            once: An idempotency key. Repeating the call with the same key on any node within an
+                hour returns the same result and has no further effect.
+
+        Returns:
+            The new version.
+
+        Raises:
+            KeyReused: `once` was already used for a different write.
+        """
         operation = Write(self._value(value), milliseconds(ttl))
         return (await self.change(key, operation, once)).version
 
@@ -280,8 +352,23 @@ class CacheNode:
         ttl: float | EllipsisType | None = ...,
         once: str | None = None,
     ) -> int:
-        """Write `value` if the key is still at `expected_version` (0: absent). Without `ttl` its
-        deadline stays. Returns the new version; raises VersionMismatch."""
+        """Write a value if the key is at the expected version (compare-and-set).
+
+        Args:
+            key: The key to write.
+            expected_version: The required current version, or 0 if the key must be absent.
+            value: Any JSON-serializable value.
+            ttl: Seconds until the value expires, or None for no expiry. By default, the current
+                expiry time is kept.
+            once: An idempotency key. See `set`.
+
+        Returns:
+            The new version.
+
+        Raises:
+            VersionMismatch: The key is at a different version.
+            KeyReused: `once` was already used for a different write.
+        """
         ttl_ms = KEEP_TTL if isinstance(ttl, EllipsisType) else milliseconds(ttl)
         operation = Cas(expected_version, self._value(value), ttl_ms)
         outcome = await self.change(key, operation, once)
@@ -290,26 +377,56 @@ class CacheNode:
         return outcome.version
 
     async def delete(self, key: str, *, once: str | None = None) -> bool:
-        """Forget `key`, on every node, before this returns. False if there was nothing."""
+        """Delete a key. When this returns, no node serves the old value.
+
+        Args:
+            key: The key to delete.
+            once: An idempotency key. See `set`.
+
+        Returns:
+            Whether the key existed.
+        """
         return (await self.change(key, Delete(), once)).status == "done"
 
     async def incr(
         self, key: str, by: int = 1, *, ttl: float | None = None, once: str | None = None
     ) -> int:
-        """Add `by` to an integer, at once for all nodes. An absent key counts as 0, and lives for
-        `ttl` seconds from then on. Returns the sum; raises NotAnInteger."""
-        if type(by) is not int or abs(by) > 1 << 53:  # a bool is no number here
-            raise ValueError("by: expected a whole number within 53 bits")
+        """Atomically add to an integer. An absent key counts as 0.
+
+        Args:
+            key: The key to increment.
+            by: The amount to add, which may be negative.
+            ttl: Seconds until the value expires. This applies only if the key is created.
+            once: An idempotency key. See `set`.
+
+        Returns:
+            The new value.
+
+        Raises:
+            NotAnInteger: The value is not an integer, or the sum is out of range.
+        """
+        if type(by) is not int or abs(by) > 1 << 53:  # `isinstance` would accept a bool.
+            raise ValueError(f"by: expected an integer of at most 53 bits, got {by!r}")
         outcome = await self.change(key, Incr(by, milliseconds(ttl)), once)
         if outcome.status == "not_integer" or outcome.value is None:
-            raise NotAnInteger(f"{key!r} holds no integer in range")
+            raise NotAnInteger(f"the value of {key!r} is not an integer in range")
         return int(outcome.value)
 
     async def set_many(
         self, values: Mapping[str, Any], *, ttl: float | None = None
     ) -> dict[str, int]:
-        """Write all of them, one round to each home; a batch, not a transaction. Returns their
-        versions; CacheUnavailable names one that failed, the others may have been written."""
+        """Write several values, with one round trip to each home. This is not a transaction.
+
+        Args:
+            values: The values by key.
+            ttl: Seconds until the values expire, or None for no expiry.
+
+        Returns:
+            The new versions by key.
+
+        Raises:
+            CacheUnavailable: At least one write failed. The others may have been applied.
+        """
         ttl_ms = milliseconds(ttl)
         changes: list[tuple[str, Operation]] = [
             (check_key(key), Write(self._value(v), ttl_ms)) for key, v in values.items()
@@ -326,7 +443,7 @@ class CacheNode:
         }
 
     async def change(self, key: str, operation: Operation, once: str | None = None) -> Outcome:
-        """One change in the core's own words."""
+        """Apply a low-level operation from `core.records`, and return its outcome."""
         if once is not None and not 0 < len(once) <= MAX_KEY_BYTES:
             raise ValueError(f"once: expected 1 to {MAX_KEY_BYTES} characters")
         check_key(key)
@@ -337,10 +454,10 @@ class CacheNode:
             node = await self._member.arrived()
         outcome = _outcome(await node.change(key, operation, once), key)
         if outcome.status == "reused":
-            raise KeyReused(f"{once!r} was used for another change")
+            raise KeyReused(f"{once!r} was already used for a different write")
         return outcome
 
-    # --- functions ----------------------------------------------------------------------------
+    # --- Memoization ---
 
     @overload
     def memoize(self, function: Callable[P, Awaitable[T]], /) -> Memoized[P, T]: ...
@@ -364,14 +481,28 @@ class CacheNode:
         key: Callable[..., str] | None = None,
         type: Any = Any,
     ) -> Any:
-        """Decorate a coroutine function: its results are kept for `ttl` seconds (None: until
-        `f.invalidate(…)`), computed once for all nodes. `prefix` names the function, `key` makes a
-        text of its arguments, `type` says what to make of a result's JSON; see memoize/."""
+        """Cache the results of a coroutine function, and compute each one on a single node.
+
+        Call `invalidate(...)` on the decorated function to delete the result for some arguments.
+
+        Args:
+            function: The function, if the decorator is used without arguments.
+            ttl: Seconds until a result expires, or None to keep it until it is invalidated.
+            prefix: The prefix of the cache keys. The default is the function's qualified name.
+            key: A function that takes the same arguments and returns a string that identifies them.
+            type: The type to decode results as. The default is based on the return annotation.
+
+        Returns:
+            A `Memoized` function, or a decorator that returns one.
+
+        Raises:
+            TypeError: The function is not a coroutine function, or its name is ambiguous.
+        """
         decorate = memoize(self, ttl=ttl, prefix=prefix, key=key, type=type)
         return decorate if function is None else decorate(function)
 
     async def changed(self, key: str, within_s: float) -> None:
-        """Wait until the line of `key` changes its state on this node, or `within_s` is over."""
+        """Wait until this node's line for `key` changes state, for at most `within_s` seconds."""
         if not self._member.is_here():
             return await self._member.call(self.changed, key, within_s)
         watcher = self._member.running().watch(key)
@@ -382,7 +513,7 @@ class CacheNode:
             pass
         return None
 
-    # --- small parts --------------------------------------------------------------------------
+    # --- Helpers ---
 
     def _value(self, value: Any) -> bytes:
         return encode(value, self._member.config.max_body_bytes)
@@ -394,7 +525,7 @@ _FOLDER = str.maketrans({":": "-", "[": "", "]": ""})
 def _argv(flags: Mapping[str, object]) -> list[str]:
     argv: list[str] = []
     for name, value in flags.items():
-        if isinstance(value, list | tuple):  # `dial`, which may be repeated
+        if isinstance(value, list | tuple):  # A repeatable flag, such as `dial`.
             argv += [f"--{name}={each}" for each in value]
         elif value is True:
             argv.append(f"--{name}")

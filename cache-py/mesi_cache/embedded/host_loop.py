@@ -1,8 +1,8 @@
-"""The event loop that a node runs on, seen from elsewhere in the program.
+"""Access to a node's event loop from other threads, and detection of forks.
 
-All of a node happens on the loop that started it. Calls from other loops, in other threads, are
-done there and waited for here. Where that loop is none any more (it has ended, or this process is a
-fork of the one that has it) nothing can be done, and that is said at once.
+A node runs entirely on the event loop that started it. A call from another thread's loop is
+forwarded to that loop. If the loop has ended, or the process is a fork of the one that owns it,
+calls fail immediately.
 """
 
 from __future__ import annotations
@@ -14,42 +14,42 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
-ANSWER_S = 5.0  # every call is answered within that, so who waits longer waits for a blocked loop
+ANSWER_S = 5.0  # The node responds within this time unless its loop is blocked.
 
 T = TypeVar("T")
 
 
 class HostLoop:
-    """The running event loop."""
+    """A handle on the event loop that was running when this object was created."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self.thread = threading.get_ident()
 
     def is_here(self) -> bool:
-        """Whether it is the caller's."""
+        """Return whether the caller is running on this loop."""
         return threading.get_ident() == self.thread and self._loop.is_running()
 
     def has_ended(self) -> bool:
-        """Whether nothing will ever happen on it."""
+        """Return whether the loop has stopped running."""
         return not self._loop.is_running()
 
     async def call(self, work: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
-        """Have it do `work`, and wait for that. Raises TimeoutError if it does not get to it."""
+        """Run `function` on this loop. Raise TimeoutError if the loop is blocked."""
         doing = asyncio.run_coroutine_threadsafe(work(*arguments), self._loop)
         async with asyncio.timeout(ANSWER_S):
             return await asyncio.wrap_future(doing)
 
 
 class Host(Protocol):
-    """Somebody with a loop."""
+    """An object that must be notified when the process forks."""
 
     def forked(self) -> None:
-        """This process is a copy: the original goes on elsewhere."""
+        """Release inherited resources. This is called in the child process."""
 
 
 hosts: weakref.WeakSet[Host] = weakref.WeakSet()
-"""Those that run in this process."""
+"""The embedded members that are running in this process."""
 
 
 def _tell_hosts() -> None:

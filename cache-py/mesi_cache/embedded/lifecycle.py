@@ -1,7 +1,8 @@
-"""The life of a member inside somebody else's process: a place, an event loop, an end.
+"""Startup and shutdown of a member inside another program.
 
-It belongs to the event loop that starts it (host_loop.py) and takes one of the addresses that it is
-given (places.py). If none is free for a while it begins without: whoever calls waits for it.
+The member belongs to the event loop that starts it (see `host_loop.py`) and claims one of the
+configured addresses (see `address_slots.py`). If no address is free, it keeps trying in the
+background, and calls wait for it.
 """
 
 from __future__ import annotations
@@ -21,19 +22,23 @@ from mesi_cache.node.member import Member, MemberResources, SlotInUseError
 
 log = logging.getLogger(__name__)
 
-TAKE_ONLY_PLACE_S = 25.0  # gunicorn kills a worker that has not begun to serve after 30
-TAKE_PLACE_S = 0.5  # uvicorn stops the old worker only when the new one has begun
-USUAL_S = 6.0  # after which people are told why a place is still taken
+TAKE_ONLY_PLACE_S = 25.0  # gunicorn kills a worker that is not serving after 30 s.
+TAKE_PLACE_S = 0.5  # uvicorn stops the old worker only after the new one has started.
+USUAL_S = 6.0  # Log a warning after waiting this long for a slot.
 LET_IN_S = 3.0
-ARRIVE_S = 4.0  # how long a call waits for a place, as for a home that does not answer
+ARRIVE_S = 4.0  # How long a call waits for a slot. Matches the core's call timeout.
 
 T = TypeVar("T")
 
 
 class EmbeddedMember:
-    """`places` are the addresses. If it is a list that workers share, `place_at` says what a member
-    at another address would be. `changed` is called when there is a node, and when there is none
-    any more."""
+    """The lifecycle of the member behind a `CacheNode`.
+
+    Args:
+        slots: The configuration of each address that the member may claim.
+        config_for: Returns the configuration for any address. None unless workers share a list.
+        on_change: Called when the node becomes available or unavailable.
+    """
 
     def __init__(
         self,
@@ -53,23 +58,23 @@ class EmbeddedMember:
         self._arrived = asyncio.Event()
         self.halted = False
         self._why_not = "it has not been started"
-        self._was_started = False  # never to have been is a mistake, to be no longer is none
+        self._was_started = False  # Use before the first start is a programming error.
         self._of_parent: list[MemberResources] = []
 
     @property
     def config(self) -> Config:
-        """That of the address taken, or of the first one."""
+        """The configuration of the claimed slot, or else of the first one."""
         return self._opened.config if self._opened is not None else self._places[0]
 
-    # --- beginning ------------------------------------------------------------------------------
+    # --- Startup ---
 
     async def start(self) -> None:
-        """Take a place and serve. Raises ConfigError."""
+        """Claim a slot and start serving. Raise `ConfigError` if that is impossible."""
         if self.host is not None:
-            raise RuntimeError("this node has been started already")
+            raise RuntimeError("this node has already been started")
         self.host, self._was_started = HostLoop(), True
         several = len(self._places) > 1
-        # Other nodes of this process will not leave for its own sake.
+        # Do not wait for slots that other nodes in this same process hold.
         ours = {each.config.url for each in hosts if isinstance(each, EmbeddedMember)}
         here = ours.issuperset(place.url for place in self._places)
         within_s = 0.0 if here else TAKE_PLACE_S if several else TAKE_ONLY_PLACE_S
@@ -79,7 +84,7 @@ class EmbeddedMember:
             if here or not several:
                 self.host = None
                 raise
-            self._why_not = "no address is free: give as many as there are processes"
+            self._why_not = "no address is free: list one address for each process"
             self._begin(self._seek())
         except BaseException:
             self.host = None
@@ -97,11 +102,11 @@ class EmbeddedMember:
         except ConfigError as e:
             log.exception("the cache node cannot start")
             self._why_not = str(e)
-            self._tasks.clear()  # nobody need wait for it
+            self._tasks.clear()  # Make calls fail instead of waiting.
 
     async def _serve(self, opened: MemberResources) -> None:
         try:
-            # In somebody else's log, each line's life is a detail.
+            # Keep line transitions out of the host program's INFO log.
             shared = self._place_at is not None
             member = await Member.start(
                 opened, self._halt, transition_log_level=logging.DEBUG, expect_replacement=shared
@@ -123,10 +128,15 @@ class EmbeddedMember:
         task.add_done_callback(_complain)
         self._tasks.append(task)
 
-    # --- being there ----------------------------------------------------------------------------
+    # --- Access to the node ---
 
     def running(self) -> NodeDriver:
-        """The node. Raises RuntimeError if it is not running, CacheUnavailable if it has failed."""
+        """Return the node.
+
+        Raises:
+            RuntimeError: The node is not running.
+            CacheUnavailable: The node has halted after a storage error.
+        """
         if self.halted:
             raise CacheUnavailable(Unavailable(True, "The data directory failed"), self.config.url)
         if self.node is None:
@@ -135,7 +145,7 @@ class EmbeddedMember:
         return self.node
 
     async def arrived(self) -> NodeDriver:
-        """`running`, after a wait for a place if it has none yet."""
+        """Return the node like `require_node`, but first wait for a slot if necessary."""
         if self.node is None and self._tasks:
             try:
                 async with asyncio.timeout(ARRIVE_S):
@@ -145,12 +155,12 @@ class EmbeddedMember:
         return self.running()
 
     def here(self) -> NodeDriver | None:
-        """The node, if the caller can use it as it stands: all that most calls need to know."""
+        """Return the node if the caller can use it directly, or None. This is the fast path."""
         host = self.host
         return None if host is None or self.halted or not host.is_here() else self.node
 
     def is_here(self) -> bool:
-        """Whether it runs on the caller's event loop. Raises NotRunning if that has ended."""
+        """Return whether the caller is on the node's loop. Raise `NotRunning` if that has ended."""
         if self.host is None or self.host.is_here():
             return True
         if self.host.has_ended():
@@ -158,7 +168,7 @@ class EmbeddedMember:
         return False
 
     async def call(self, work: Callable[..., Coroutine[Any, Any, T]], *arguments: Any) -> T:
-        """Do `work` on the node's own event loop, from another one."""
+        """Run `function` on the node's event loop, on behalf of a caller on another loop."""
         if self.host is None:
             raise NotRunning(self._why_not)
         try:
@@ -168,15 +178,15 @@ class EmbeddedMember:
             raise CacheUnavailable(blocked, self.config.url) from None
 
     def _halt(self) -> None:
-        """The disk failed: nothing may be shown any more, as after a crash."""
+        """Stop serving after a storage error, as if the process had crashed."""
         log.error("the cache node has stopped: its data directory failed")
         self.halted = True
         self._changed()
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- Shutdown ---
 
     async def stop(self) -> None:
-        """Give the lines back, store what is logged, free the port; within 5 s."""
+        """Evict all lines, save logged writes and release the port, within 5 s."""
         host = self.host
         if host is None:
             return
@@ -188,7 +198,8 @@ class EmbeddedMember:
         try:
             if host.has_ended():
                 log.warning(
-                    "the event loop ended before the cache node: others wait for its leases"
+                    "the event loop ended before the cache node was stopped: other nodes will "
+                    "wait for its leases"
                 )
                 return
             for task in tasks:
@@ -201,14 +212,14 @@ class EmbeddedMember:
                 await asyncio.to_thread(each.close)
 
     def forked(self) -> None:
-        """This process is a fork of the one whose node it is, which goes on there."""
+        """Detach from the node, which keeps running in the parent process."""
         self._of_parent = self._leave("it runs in the process that this one was forked from")
-        for opened in self._of_parent:  # SQLite's files must not be closed here
-            opened.listener.close()  # or the port would stay taken for as long as this process is
+        for opened in self._of_parent:  # SQLite files must not be closed in a child.
+            opened.listener.close()  # Otherwise the child would keep the port bound.
             opened.data_dir.close()
 
     def _leave(self, why: str) -> list[MemberResources]:
-        """Nothing is shown from here on. What is still to be closed."""
+        """Stop serving from the node, and return the resources that must still be closed."""
         opened = [self._opened] if self._opened is not None else []
         if self._stand_ins is not None:
             opened += self._stand_ins.opened
@@ -222,7 +233,7 @@ class EmbeddedMember:
 
 
 async def _let_in(member: Member) -> None:
-    """A newcomer on the list has to become a member first, which takes all others."""
+    """Wait for a new address to join the cluster, which requires all other members."""
     for _ in range(100):
         if member.node.membership.rejection_reason() is None:
             return
@@ -231,4 +242,4 @@ async def _let_in(member: Member) -> None:
 
 def _complain(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        log.error("the cache node does not look after its addresses any more", exc_info=error)
+        log.error("the cache node has stopped managing its addresses", exc_info=error)

@@ -1,4 +1,4 @@
-"""`@cache.memoize`: a function computed once for all nodes. Begin with decorator.py."""
+"""The implementation of `@cache.memoize`. Start with `decorator.py`."""
 
 from mesi_cache.memoize.decorator import Cache, Memoized, Shared, memoize
 

@@ -1,17 +1,23 @@
-"""A call's arguments as text: equal arguments give equal texts in every process, and no two others
-share one.
+"""Canonical text for the arguments of a memoized call.
 
-JSON alone cannot do that: it writes a date, a UUID and some text alike, a tuple as a list, a set in
-any order. So each place has an *owner* for each form of JSON: the type that the parameter's
-annotation names (`day: date`), or else what JSON itself means by it (str, list, dict). The owner's
-values stand there as plain JSON, all others with their type before it:
+Equal arguments produce the same text in every process, and different arguments never share a text.
+JSON alone is not enough for that: it encodes a date, a UUID and a string alike, turns a tuple into
+a list, and writes a set in arbitrary order.
 
-    f("2026-12-18")        ["2026-12-18"]
-    f(date(2026, 12, 18))  [datetime.date("2026-12-18")]        f(day)
-    f(date(2026, 12, 18))  ["2026-12-18"]                       f(day: date)
+At each position, one Python type is therefore *expected* for each kind of JSON value. It is the
+type in the parameter's annotation (`day: date`), or else JSON's natural type (str, int, list or
+dict). A value of the expected type is written as plain JSON. Any other value is tagged with its
+type:
 
-Equal is what Python calls equal within one type; 1, 1.0 and True are three arguments, and so is one
-moment at two offsets from UTC, for a function can tell them apart.
+    Signature      Call                   Text
+    f(day)         f("2026-12-18")        ["2026-12-18"]
+    f(day)         f(date(2026, 12, 18))  [datetime.date("2026-12-18")]
+    f(day: date)   f(date(2026, 12, 18))  ["2026-12-18"]
+
+Arguments are equal if they have the same type and compare equal. 1, 1.0 and True are different
+arguments, and so is the same instant with two UTC offsets, because a function can distinguish them.
+
+This text is part of the cache keys, so the format must not change.
 """
 
 from __future__ import annotations
@@ -33,7 +39,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 SCALARS: Final = frozenset({str, int, bool, types.NoneType})
-"""Types whose JSON means nothing else."""
+"""Types whose JSON encoding is unambiguous."""
 
 _encode = msgspec.json.Encoder().encode
 _DICTS: Final = frozenset({dict, defaultdict, Counter})
@@ -66,11 +72,14 @@ _BASES: Final[dict[type, Callable[[Any], Any]]] = {
 
 
 class Unspeakable(TypeError):
-    """A value that cannot be told from others by what is known of its type."""
+    """A value whose type provides no reliable way to compare it across processes."""
 
 
 class Place(NamedTuple):
-    """Who owns which form of JSON here; `within` are the annotations of what it contains."""
+    """The type that is written untagged for each kind of JSON value at one position.
+
+    `item_types` holds the annotations of a container's items.
+    """
 
     text: type = str
     number: type = int
@@ -83,7 +92,7 @@ ANYWHERE: Final = Place()
 
 
 def are_plain(values: Iterable[Any]) -> bool:
-    """Whether their JSON is their text wherever `means_json` is true."""
+    """Return whether all values are scalars or flat lists of scalars."""
     for each in values:
         kind = type(each)
         if kind not in SCALARS and not (kind is list and SCALARS.issuperset(map(type, each))):
@@ -92,13 +101,13 @@ def are_plain(values: Iterable[Any]) -> bool:
 
 
 def means_json(here: Place) -> bool:
-    """Whether text, numbers and lists stand for themselves here."""
+    """Return whether plain values at this position are written as untagged JSON."""
     owners = (here.text, here.number, here.array)
     return owners == (str, int, list) and all(means_json(place(each)) for each in here.within)
 
 
 def spell(value: Any, here: Place = ANYWHERE) -> str:
-    """The text of `value` as an argument. Raises Unspeakable."""
+    """Return the canonical text of `value`, or raise `UnsupportedArgumentError`."""
     kind: Any = type(value)
     if kind in SCALARS:
         owner = here.text if kind is str else here.number if kind is int else kind
@@ -106,7 +115,7 @@ def spell(value: Any, here: Place = ANYWHERE) -> str:
     if kind is float:
         if not math.isfinite(value):
             return f'float("{value}")'
-        return _json(value + 0.0)  # -0.0 is 0.0
+        return _json(value + 0.0)  # Adding 0.0 turns -0.0 into 0.0.
     if kind in _AS_TEXT:
         return _typed(kind, _json(_normal(value)), here.text)
     if kind in _DICTS:
@@ -115,7 +124,7 @@ def spell(value: Any, here: Place = ANYWHERE) -> str:
         return _typed(kind, _array(value, here if kind is here.array else ANYWHERE), here.array)
     if kind is set or kind is frozenset:
         within = _each(here) if kind is here.array else ANYWHERE
-        # Shorter texts first: so small numbers stand in their own order.
+        # Sort by length first, so that small integers appear in numeric order.
         texts = sorted((spell(each, within) for each in value), key=lambda text: (len(text), text))
         return _typed(kind, f"[{','.join(texts)}]", here.array)
     if isinstance(value, Enum):
@@ -132,7 +141,7 @@ def spell(value: Any, here: Place = ANYWHERE) -> str:
 
 
 def qualified(named: Any) -> str:
-    """By which name a class or function is known to the program."""
+    """Return the dotted name of a class or function, without the module for built-ins."""
     module = named.__module__
     return named.__qualname__ if module == "builtins" else f"{module}.{named.__qualname__}"
 
@@ -149,7 +158,7 @@ def _json(value: Any) -> str:
 
 
 def _normal(value: Any) -> Any:
-    """Of several equal spellings the usual one: 1.50 is 1.5."""
+    """Return the canonical form of a Decimal, such as 1.5 for 1.50. Other values pass through."""
     if type(value) is not decimal.Decimal or not value.is_finite():
         return value
     shortest = value.normalize(decimal.Context(prec=decimal.MAX_PREC))
@@ -173,8 +182,11 @@ def _array(values: Sequence[Any], here: Place) -> str:
 
 
 def _mapping(value: Mapping[Any, Any], here: Place) -> str:
-    """In the order of the keys' texts. Keys of numbers and the like stand as text only where they
-    are expected."""
+    """Return the text of a mapping, sorted by key.
+
+    It is written as a JSON object only if all keys have the expected type, and as a list of pairs
+    otherwise.
+    """
     owned = here.object is dict and len(here.within) == 2
     key_type, value_type = here.within if owned else (Any, Any)
     keys, values = place(key_type), place(value_type)
@@ -200,30 +212,32 @@ def _member(value: Enum, here: Place) -> str:
 
 
 def _based(value: Any) -> Any:
-    """A driver's own UUID, an ORM's own list: equal to Python's, and so are they here."""
+    """Convert a subclass instance, such as a database driver's UUID, to its base type."""
     based = next(make(value) for base, make in _BASES.items() if isinstance(value, base))
     if based == value:
         return based
-    # It knows more, as a time with nanoseconds.
-    raise Unspeakable(f"nothing tells one {qualified(type(value))} from another")
+    # The conversion lost information, such as nanoseconds.
+    raise Unspeakable(f"cannot derive a key from a {qualified(type(value))}")
 
 
 def _number(value: Any) -> Any:
-    """A scalar of numpy as Python's own number or text."""
+    """Convert a NumPy scalar to the equivalent Python number or string."""
     if getattr(getattr(value, "dtype", None), "kind", "") in tuple("biufSU") and not value.ndim:
         plain = value.item()
         if type(plain) in (bool, int, float, str, bytes):
             return plain
-    raise Unspeakable(f"nothing tells one {qualified(type(value))} from another")
+    raise Unspeakable(f"cannot derive a key from a {qualified(type(value))}")
 
 
 def _fields(value: Any, here: Place) -> str:
-    """Dataclasses, msgspec's Structs, pydantic's models, attrs' classes and named tuples, by the
-    fields that they are compared by."""
+    """Return the text of an object from the fields that determine its equality.
+
+    This supports dataclasses, msgspec structs, pydantic models, attrs classes and named tuples.
+    """
     kind: Any = type(value)
     names = field_names(kind)
     if names is None or getattr(value, "model_extra", None):
-        raise Unspeakable(f"nothing tells one {qualified(kind)} from another")
+        raise Unspeakable(f"cannot derive a key from a {qualified(kind)}")
     places = {name: place(annotation) for name, annotation in _annotations(kind).items()}
     if isinstance(value, tuple):
         texts = [
@@ -237,7 +251,7 @@ def _fields(value: Any, here: Place) -> str:
 
 @cache
 def field_names(kind: Any) -> tuple[str, ...] | None:
-    """By which fields a value of this class is compared; None if nobody knows."""
+    """Return the fields that determine the equality of `cls`, or None if they are unknown."""
     if dataclasses.is_dataclass(kind):
         return tuple(each.name for each in dataclasses.fields(kind) if each.send_member_list)
     if issubclass(kind, msgspec.Struct):
@@ -256,7 +270,7 @@ def _has_fields(kind: Any) -> bool:
 
 @cache
 def _is_plain(kind: Any) -> bool:
-    """Whether its JSON is the object of these very fields."""
+    """Return whether `cls` encodes as a JSON object with exactly its comparison fields."""
     if issubclass(kind, msgspec.Struct):
         config = kind.__struct_config__
         same = kind.__struct_encode_fields__ == kind.__struct_fields__
@@ -270,12 +284,12 @@ def _is_plain(kind: Any) -> bool:
 def _annotations(kind: Any) -> dict[str, Any]:
     try:
         return typing.get_type_hints(kind)
-    except (NameError, TypeError, AttributeError):  # names that only a type checker sees
+    except (NameError, TypeError, AttributeError):  # Names imported only for type checking.
         return {}
 
 
 def annotated(function: Callable[..., Any]) -> dict[str, Any]:
-    """What each parameter is annotated with; names that only a type checker sees say nothing."""
+    """Return the annotations of `function`, with Any for those that cannot be resolved."""
     if sys.version_info >= (3, 14):
         import annotationlib
 
@@ -293,16 +307,16 @@ def annotated(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 def place(annotation: Any) -> Place:
-    """Who owns which form of JSON where this annotation stands."""
+    """Return the types that `annotation` leads us to expect."""
     try:
         return _place(annotation)
-    except TypeError:  # one that cannot be hashed: Annotated[int, {}]
+    except TypeError:  # An unhashable annotation, such as Annotated[int, {}].
         return ANYWHERE
 
 
 @cache
 def _place(annotation: Any) -> Place:
-    while True:  # names for another annotation
+    while True:  # Unwrap NewType, type aliases and Annotated.
         inner = getattr(annotation, "__supertype__", None) or getattr(annotation, "__value__", None)
         if typing.get_origin(annotation) is typing.Annotated:
             inner = typing.get_args(annotation)[0]
@@ -320,7 +334,7 @@ def _place(annotation: Any) -> Place:
     if kind in (list, tuple, set, frozenset):
         return Place(array=kind, within=within)
     if kind in (Sequence, Collection, Iterable):
-        return Place(within=within)  # a list is what JSON means
+        return Place(within=within)  # The default, list, is expected.
     if kind in (dict, Mapping):
         return Place(within=within)
     if issubclass(kind, Enum):
@@ -334,7 +348,11 @@ def _place(annotation: Any) -> Place:
 
 
 def _either(members: Sequence[Any]) -> Place:
-    """`date | None` is as good as `date`; `date | str` says nothing about text."""
+    """Combine the members of a union.
+
+    `date | None` is treated like `date`. In `date | str`, a JSON string is ambiguous, so dates are
+    tagged.
+    """
     places = [place(each) for each in members if each is not types.NoneType]
     if len(places) == 1:
         return places[0]

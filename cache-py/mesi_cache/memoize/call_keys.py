@@ -1,19 +1,21 @@
-"""Under which key the result of a call is kept: `name:arguments`.
+"""Cache keys for memoized calls, which have the form `name:arguments`.
 
-The name is the function's module and qualified name, unless `prefix=` gives one. That is not always
-who a function is, so it carries more where there is more to know:
+The name is the function's module and qualified name, unless `prefix=` overrides it. In two cases
+that does not identify the function, so the name is extended:
 
-* a function made inside another one: the plain values that it uses of it (`loader("users")` and
-  `loader("orders")` are two functions);
-* a method of a subclass: that class, not the one which defines the method; of a class made inside
-  a function also its plain attributes.
+* For a nested function, it includes the immutable values in its closure. `loader("users")` and
+  `loader("orders")` thus return functions with different names.
+* For a method, it uses the class of the instance rather than the class that defines the method. For
+  a class defined inside a function, it also includes the class's immutable attributes.
 
-What nobody can compare across processes, like a database connection, is not in the name. So two
-functions of one name that differ in it cannot be memoized on one node: the second is refused. Once
-the first is gone another may take its name, and its results, unless it visibly has other data.
+Values that cannot be compared across processes, such as a database connection, are left out. Two
+functions that differ only in such a value would share their results, so memoizing the second one on
+the same node raises TypeError. After the first has been garbage collected, another function can
+reuse its name and results, unless its closure visibly holds different data.
 
-The arguments are their texts (arguments.py) in the order of the signature, defaults filled in;
-beyond 200 bytes, a 128-bit BLAKE2 hash of them. `key=` makes the text instead.
+The arguments are written as canonical text (see `arguments.py`) in the order of the signature, with
+defaults filled in. `key=` replaces that text. Text longer than 200 bytes is replaced by its 128-bit
+BLAKE2 hash.
 """
 
 from __future__ import annotations
@@ -44,21 +46,21 @@ from mesi_cache.memoize.arguments import (
 
 MAX_ARGUMENTS_BYTES: Final = 200
 MAX_PREFIX_BYTES: Final = 55
-MOST_NAMES: Final = 1_000  # whose data is remembered: a program may make a function per request
+MOST_NAMES: Final = 1_000  # Bounded, because a program may create a function per request.
 
 _encode = msgspec.json.Encoder().encode
 _INSIDE: Final = "<locals>"
 
 
 class CallKeys:
-    """From a call's arguments to its key."""
+    """A callable that maps the arguments of one function to a cache key."""
 
     def __init__(
         self, function: Callable[..., Any], prefix: str | None, given: Callable[..., str] | None
     ) -> None:
         self._name = prefix or name_of(function)
         self._head = _short(self._name)
-        self._heads: dict[type, str] = {}  # of a method, for each class that has it
+        self._heads: dict[type, str] = {}  # For a method: one per class.
         self._renamed = prefix is not None
         self._function = function
         self._given = given
@@ -67,18 +69,20 @@ class CallKeys:
         kinds = [each.kind for each in self._signature.parameters.values()]
         plain = inspect.Parameter.POSITIONAL_OR_KEYWORD
         self._all_plain = all(kind is plain for kind in kinds)
-        # Only then could keyword arguments be taken for one more positional dict.
+        # Only with this signature could keyword arguments be confused with a trailing positional
+        # dict.
         self._ambiguous = (
             inspect.Parameter.VAR_POSITIONAL in kinds
             and inspect.Parameter.VAR_KEYWORD in kinds
             and inspect.Parameter.KEYWORD_ONLY not in kinds
         )
-        # Known at the first call, for annotations may name what is defined below the function.
+        # Resolved at the first call, because annotations may refer to names defined later.
         self._places: dict[str, Place] | None = None
-        self._in_order: tuple[Place, ...] | None = None  # of calls by position alone
-        self._json_count = -1  # with so many arguments, their JSON may be their text
+        self._in_order: tuple[Place, ...] | None = None  # For positional calls.
+        self._json_count = -1  # Argument count at which plain JSON can be used.
 
     def __call__(self, *args: Any, **kwargs: Any) -> str:
+        """Return the cache key for a call with these arguments."""
         head = self._head_for(args) if self.is_method else self._head
         if (
             len(args) == self._json_count
@@ -96,7 +100,9 @@ class CallKeys:
         if self._given is not None:
             text = self._given(*args, **kwargs)
             if not isinstance(text, str):
-                raise TypeError(f"memoize: {self._name}: `key=` made {text!r}, which is no text")
+                raise TypeError(
+                    f"memoize: {self._name}: `key=` returned {text!r}, which is not a string"
+                )
             return text
         places = self._places
         if places is None:
@@ -107,7 +113,8 @@ class CallKeys:
             return self._bound(args, kwargs, places)
         except (Unspeakable, RecursionError) as e:
             raise TypeError(
-                f"memoize: {self._name}: {e}; give `key=`, which makes the arguments' text"
+                f"memoize: {self._name}: {e}; pass `key=`, a function that returns a string for "
+                "the arguments"
             ) from None
 
     def _look_up_places(self) -> dict[str, Place]:
@@ -144,9 +151,9 @@ class CallKeys:
         return f"[{','.join(positional)}]"
 
     def _head_for(self, args: tuple[Any, ...]) -> str:
-        """A method's name with the class whose method it is for this object."""
+        """Return the name part of a method's key, based on the class of its receiver."""
         if not args:
-            raise TypeError(f"memoize: {self._name}: called without its object")
+            raise TypeError(f"memoize: {self._name}: called without an instance")
         kind = args[0] if isinstance(args[0], type) else type(args[0])
         head = self._heads.get(kind)
         if head is None:
@@ -157,8 +164,9 @@ class CallKeys:
                 for each in kind.__mro__
             ):
                 raise TypeError(
-                    f"memoize: {function.__qualname__} got {args[0]!r} for its object: call it, "
-                    "`key` and `invalidate` on the object, and put @classmethod under the decorator"
+                    f"memoize: {function.__qualname__} received {args[0]!r} as its instance: call "
+                    "the method, `key` and `invalidate` on an instance, and put @classmethod "
+                    "below the decorator"
                 )
             name = self._name if self._renamed else _of_class(kind, function)
             head = self._heads[kind] = _short(name)
@@ -166,7 +174,7 @@ class CallKeys:
 
 
 def is_method(function: Callable[..., Any]) -> bool:
-    """Whether it is defined in a class, to get its object first."""
+    """Return whether `function` is an unbound method that takes `self` or `cls`."""
     outer = getattr(function, "__qualname__", "").rpartition(".")[0]
     first = next(iter(inspect.signature(function).parameters), "")
     return (
@@ -178,10 +186,13 @@ def is_method(function: Callable[..., Any]) -> bool:
 
 
 def name_of(function: Callable[..., Any]) -> str:
-    """Who the function is, for every process of the program. Raises TypeError for what has no
-    name."""
+    """Return a name that identifies `function` in every process of the program.
+
+    Raises:
+        TypeError: The callable has no qualified name.
+    """
     if not hasattr(function, "__qualname__"):
-        raise TypeError(f"memoize: {function!r} has no name of its own: give `prefix=`")
+        raise TypeError(f"memoize: {function!r} has no qualified name: pass `prefix=`")
     if inspect.ismethod(function):
         owner = function.__self__
         name = _of_class(owner if isinstance(owner, type) else type(owner), function)
@@ -198,7 +209,7 @@ def _of_class(kind: type, function: Callable[..., Any]) -> str:
 
 
 def _attributes(holder: Any) -> str:
-    """Its public attributes that are plain values, as far as it shows them."""
+    """Return the text of the public attributes of `holder` that have immutable values."""
     own = getattr(holder, "__dict__", {}).items()
     public = [(n, v) for n, v in own if not n.startswith("_") and not inspect.isfunction(v)]
     return _texts(public)
@@ -210,13 +221,12 @@ def _texts(variables: Iterable[tuple[str, Any]]) -> str:
 
 
 def _surroundings(function: Any, seen: frozenset[int] = frozenset()) -> Iterator[tuple[str, Any]]:
-    """What a function has from where it was made: the variables of functions around it, its
-    object, and the same of the functions among these."""
+    """Yield the closure variables and bound instance of `function`, recursively."""
     if id(function) in seen:
         return
     seen |= {id(function)}
     if inspect.ismethod(function):
-        if not isinstance(function.__self__, type):  # a class is in the name
+        if not isinstance(function.__self__, type):  # A class is already part of the name.
             yield "self", function.__self__
         function = function.__func__
     code, cells = getattr(function, "__code__", None), getattr(function, "__closure__", None)
@@ -224,23 +234,23 @@ def _surroundings(function: Any, seen: frozenset[int] = frozenset()) -> Iterator
         try:
             value = cell.cell_contents
         except ValueError:
-            continue  # not there yet: the function itself, as a rule
-        if name != "__class__":  # that is for super()
+            continue  # Not assigned yet. Usually this is the function itself.
+        if name != "__class__":  # Added by the compiler for super().
             yield name, value
         if isinstance(value, types.FunctionType | types.MethodType):
             yield from _surroundings(value, seen)
 
 
 def _plain(value: Any) -> str:
-    """The text of a value that cannot change; "" for any other."""
+    """Return the text of an immutable value, or "" for any other value."""
     if value is None:
-        return ""  # as a rule a variable that gets its value later
+        return ""  # Usually a placeholder for a value that is assigned later.
     if isinstance(value, types.ModuleType):
         return value.__name__
     if isinstance(value, types.FunctionType):
         if value.__name__ != "<lambda>":
             return qualified(value)
-        code = value.__code__  # all have one name: what it does says which it is
+        code = value.__code__  # All lambdas have the same name, so identify them by their code.
         does = (code.co_code, code.co_names, [_plain(each) for each in code.co_consts])
         return f"lambda#{_hash(_encode(does))}"
     if isinstance(value, PurePath):
@@ -254,23 +264,23 @@ def _plain(value: Any) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Maker:
-    """What tells two functions of one name apart inside one process."""
+    """The properties that distinguish two functions with the same name in one process."""
 
     code: object
-    source: tuple[str, object]  # file, and which execution of it
+    source: tuple[str, object]  # The file, and the ID of one execution of it.
     surroundings: frozenset[tuple[str, str | int]]
 
 
 class _Data:
-    """What one variable of a function showed when that was memoized."""
+    """The content of a captured variable at the time when its function was memoized."""
 
     def __init__(self, value: Any) -> None:
         self._text = _shown(value)
-        self.tells = self._text not in ("", "[]", "{}")  # what is empty is there to be filled
+        self.tells = self._text not in ("", "[]", "{}")  # Empty ones get filled later.
         self._value: Callable[[], Any]
         try:
             self._value = weakref.ref(value)
-        except TypeError:  # a list, a dict
+        except TypeError:  # Lists and dicts do not support weak references.
             self._value = lambda: value
 
     def differs_from(self, value: Any) -> bool:
@@ -278,7 +288,7 @@ class _Data:
 
 
 def _shown(value: Any) -> str:
-    """What can be seen now of a value, also of one that may change."""
+    """Return a best-effort text for the current content of a possibly mutable value."""
     try:
         return _plain(value) or ("" if value is None else spell(value))
     except (TypeError, RecursionError, UnicodeEncodeError):
@@ -286,20 +296,21 @@ def _shown(value: Any) -> str:
 
 
 class Names:
-    """The names that functions on one node go by. A function that is no more frees its name
-    for those that were made with the same data."""
+    """The names of the memoized functions on one node, used to detect collisions.
+
+    The name of a garbage-collected function can be reused by a function with the same data.
+    """
 
     def __init__(self) -> None:
         self._users: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._makers: weakref.WeakKeyDictionary[Any, _Maker] = weakref.WeakKeyDictionary()
-        self._data: dict[tuple[str, object], dict[str, _Data]] = {}  # by name and source
+        self._data: dict[tuple[str, object], dict[str, _Data]] = {}
 
     def take(self, name: str, function: Callable[..., Any], memoized: Any) -> None:
-        """Note that `memoized` keeps results of `function` under `name`. Raises TypeError if those
-        of another function are there."""
+        """Register `memoized` under `name`, or raise TypeError if another function has it."""
         maker = _maker(function)
         if self._is_taken(name, maker):
-            gc.collect()  # what is in a cycle, as an application with its handlers, may be no more
+            gc.collect()  # The other function may be garbage in a reference cycle.
         variables = dict(_surroundings(function))
         earlier = self._data.get((name, maker.source), {})
         if self._is_taken(name, maker) or any(
@@ -308,8 +319,8 @@ class Names:
             if each in variables
         ):
             raise TypeError(
-                f"memoize: another function called {name} is memoized already, and may give "
-                "other results: give each a `prefix=` of its own"
+                f"memoize: a different function named {name} is already memoized and may return "
+                "other results: give each its own `prefix=`"
             )
         if not earlier:
             self._data[name, maker.source] = {
@@ -331,7 +342,7 @@ class Names:
 def _maker(function: Callable[..., Any]) -> _Maker:
     inner = inspect.unwrap(function)
     code = getattr(inner, "__code__", inner)
-    # A module that is loaded again, or a notebook's cell that is run again, defines anew.
+    # Reloading a module or rerunning a notebook cell redefines a function without a conflict.
     execution = id(getattr(inner, "__globals__", {}).get("__spec__"))
     return _Maker(
         code,

@@ -1,8 +1,8 @@
-"""What an outage of the cache costs the memoized functions: one short wait.
+"""A circuit breaker that limits the cost of a cache outage to one short wait.
 
-While a home does not answer, its keys are not asked for: the circuit is open, and whoever calls
-goes straight to the function. One task asks on behalf of all of them and closes the circuit when
-there is an answer. A key that fails while its home is well has a circuit of its own.
+While a home is not responding, its circuit is open: requests for its keys fail immediately, and
+`memoize` calls the function directly. One background task probes the home and closes the circuit
+when it responds. A key that fails while its home is healthy has a circuit of its own.
 """
 
 from __future__ import annotations
@@ -23,46 +23,50 @@ T = TypeVar("T")
 
 
 class Cache(Protocol):
-    """What this needs of CacheNode."""
+    """The part of `CacheNode` that the circuit breaker uses."""
 
     async def read(self, key: str) -> Found | None:
-        """The value as JSON text with its version; raises CacheUnavailable."""
+        """Return the JSON text and version of `key`, or raise `CacheUnavailable`."""
 
     async def change(self, key: str, operation: Operation) -> Outcome:
-        """Do `operation`; raises CacheUnavailable."""
+        """Apply `operation`, or raise `CacheUnavailable`."""
 
     def home(self, key: str) -> str:
-        """The member that keeps `key`."""
+        """Return the name of the key's home."""
 
 
 class CircuitBreaker:
-    """A cache that says within PATIENCE_S that it is away, and from then on at once."""
+    """A cache wrapper that detects an outage within `REQUEST_TIMEOUT_S` and then fails fast."""
 
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
-        self._homes: set[str] = set()  # open circuits
-        self._keys: dict[str, str] = {}  # open circuits of single keys, with their homes
-        self._watches: dict[str, asyncio.Task[None]] = {}  # who asks, for each home
+        self._homes: set[str] = set()
+        self._keys: dict[str, str] = {}  # Key -> its home.
+        self._watches: dict[str, asyncio.Task[None]] = {}  # One task per home.
 
     async def read(self, key: str) -> Found | None:
-        """As Cache.read."""
+        """Read `key` through the breaker."""
         return await self._ask(key, lambda: self._cache.read(key))
 
     async def change(self, key: str, operation: Operation) -> Outcome:
-        """As Cache.change. It may still happen after an error that is not `definite`."""
+        """Write through the breaker. After an indefinite failure, the write may still apply."""
         return await self._ask(key, lambda: self._cache.change(key, operation))
 
     async def _ask(self, key: str, ask: Callable[[], Awaitable[T]]) -> T:
         if self._keys and (key in self._keys or self._cache.home(key) in self._homes):
-            raise CacheUnavailable(Unavailable(True, "Its home has not answered lately"), key)
+            raise CacheUnavailable(
+                Unavailable(True, "The key's home has not responded recently"), key
+            )
         try:
             async with asyncio.timeout(PATIENCE_S):
                 return await ask()
         except TimeoutError:
             self._open(key)
-            raise CacheUnavailable(Unavailable(False, "Its home is slow to answer"), key) from None
+            raise CacheUnavailable(
+                Unavailable(False, "The key's home is responding too slowly"), key
+            ) from None
         except CacheUnavailable as e:
-            if not isinstance(e, NotRunning):  # a node that is not running has no outage
+            if not isinstance(e, NotRunning):  # A stopped node is not an outage.
                 self._open(key)
             raise
 
@@ -75,11 +79,11 @@ class CircuitBreaker:
             watch.add_done_callback(lambda _: self._forget(home))
 
     async def _watch(self, home: str) -> None:
-        """Until everything there answers."""
+        """Probe `home` and its failed keys until all of them respond."""
         names = (f"memoize:is-it-back:{number}" for number in count())
         probe = next(name for name in names if self._cache.home(name) == home)
         while failed := [key for key, its in self._keys.items() if its == home]:
-            if home not in self._homes:  # it is well, these keys alone are not
+            if home not in self._homes:  # The home is healthy, so probe the keys.
                 answers = await asyncio.gather(*map(self._answers, failed))
                 for key, answered in zip(failed, answers, strict=True):
                     if answered:
@@ -88,7 +92,7 @@ class CircuitBreaker:
                     await asyncio.sleep(ASK_AGAIN_S)
             elif await self._answers(probe, PATIENCE_S):
                 self._homes.discard(home)
-            else:  # an outage: that was no fault of the keys
+            else:  # The home is down, so close all of its circuits when it is back.
                 while True:
                     if await self._answers(probe):
                         return
@@ -101,7 +105,7 @@ class CircuitBreaker:
         except TimeoutError:
             return False
         except CacheUnavailable as e:
-            return isinstance(e, NotRunning)  # the node has been stopped
+            return isinstance(e, NotRunning)  # Stop probing if the node has stopped.
         return True
 
     def _forget(self, home: str) -> None:

@@ -1,18 +1,21 @@
-"""`@cache.memoize(ttl=…)`: a coroutine function computed once for all nodes, until somebody says
-otherwise.
+"""The `memoize` decorator, which computes each result once for the whole cluster.
 
-Who finds nothing under a call's key first *claims* it: a compare-and-set writes a marker with a
-token of its own, so one process in the cluster computes, the rest wait for the marker to change.
-The result replaces the marker by another compare-and-set. An invalidation meanwhile has removed the
-marker, so that set fails and the result, computed before it, is not kept (the leases of "Scaling
-Memcache at Facebook", NSDI 2013, made exact). Callers who joined before the invalidation get that
-result; who comes after it finds no marker, and a new computation begins. A marker lives CLAIM_S and
-is renewed while the function runs, so the death of a node costs its waiters that long.
+A caller that finds no result first *claims* the key: it uses compare-and-set to write a marker with
+a unique token. Only that caller runs the function, while the others wait for the marker to change.
+A second compare-and-set replaces the marker with the result.
 
-call_keys.py says what the keys are, results.py how results are kept: the caller always gets the
-copy that went through JSON. None is a result like any other. An exception is not kept: it goes to
-those who waited for that computation in this process. While the key's home is away
-(circuit_breaker.py), the function is called for each caller and nothing is kept.
+An invalidation in between deletes the marker, so the second compare-and-set fails and the outdated
+result is not cached. This is a strict version of the leases in "Scaling Memcache at Facebook" (NSDI
+2013). Callers that were already waiting still receive that result. Later callers find no marker and
+start a new computation.
+
+A marker expires after `CLAIM_TTL_S` and is renewed while the function runs, so a crashed node
+delays the waiting callers by at most that time.
+
+Callers always receive a copy of the result that has been through JSON (see `results.py`). None is
+cached like any other result. An exception is not cached, and is raised to all callers in this
+process that were waiting for the computation. While the key's home is unavailable (see
+`circuit_breaker.py`), every caller runs the function and nothing is cached.
 """
 
 from __future__ import annotations
@@ -53,8 +56,8 @@ from mesi_cache.validation import milliseconds
 log = logging.getLogger(__name__)
 
 CLAIM_S = 5.0
-MAX_RESULT_BYTES = 16 << 20  # members talk of other things, too
-CHECK_S = 0.05  # how long a waiter relies on being told
+MAX_RESULT_BYTES = 16 << 20  # Larger values would hold up other peer messages.
+CHECK_S = 0.05  # A waiter rereads the key this often, even without a notification.
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -65,32 +68,37 @@ _encode = msgspec.json.Encoder().encode
 
 
 class Cache(GuardedCache, Protocol):
-    """What this needs of CacheNode."""
+    """The part of `CacheNode` that `memoize` uses."""
 
     memoized: Shared
 
     def held(self, key: str) -> Found | None:
-        """The copy that this node has, if it may be shown; no message is needed."""
+        """Return a local hit without waiting, or None."""
 
     async def delete(self, key: str) -> bool:
-        """Forget `key`; False if there was nothing."""
+        """Delete `key`, and return whether it existed."""
 
     async def changed(self, key: str, within_s: float) -> None:
-        """Wait until the line of `key` changes here, or `within_s` is over."""
+        """Wait until the local line for `key` changes, for at most `within_s` seconds."""
 
 
 class Memoized(Protocol[P, T_co]):
-    """The function as the decorator leaves it."""
+    """A memoized coroutine function."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T_co]:
-        """The kept result of this call, or a new one."""
+        """Return the cached result, or compute and cache it."""
 
     def key(self, *args: P.args, **kwargs: P.kwargs) -> str:
-        """Under which key this call's result is kept."""
+        """Return the cache key for a call with these arguments."""
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, bool]:
-        """Forget this call's result on all nodes, before this returns; also one that is being
-        computed. False if there was none."""
+        """Delete the result for these arguments on all nodes.
+
+        A result that is currently being computed will not be cached either.
+
+        Returns:
+            Whether there was a result or a computation in progress.
+        """
 
     @overload
     def __get__(self, instance: None, owner: type) -> Self: ...
@@ -99,20 +107,20 @@ class Memoized(Protocol[P, T_co]):
         self: Memoized[Concatenate[S, Q], T_co], instance: S, owner: type
     ) -> Memoized[Q, T_co]: ...
     def __get__(self, instance: Any, owner: type) -> Any:
-        """Of a method, `api.page` is the one of `api`."""
+        """Bind a method to an instance."""
 
 
 class Shared:
-    """What all memoized functions on a node have in common."""
+    """The state that all memoized functions of one node share."""
 
     def __init__(self) -> None:
         self.names = Names()
-        # An outage is found out once, on each event loop that calls.
+        # One breaker per event loop, so that each loop detects an outage only once.
         self._breakers: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, CircuitBreaker]
         self._breakers = weakref.WeakKeyDictionary()
 
     def breaker(self, cache: Cache) -> CircuitBreaker:
-        """That of the running event loop."""
+        """Return the circuit breaker of the running event loop."""
         loop = asyncio.get_running_loop()
         breaker = self._breakers.get(loop)
         if breaker is None:
@@ -128,7 +136,7 @@ def memoize(
     key: Callable[..., str] | None,
     type: Any,
 ) -> Callable[[Callable[P, Awaitable[T]]], Memoized[P, T]]:
-    """The decorator that `CacheNode.memoize` gives; see the top of this file."""
+    """Create the decorator. `CacheNode.memoize` documents the arguments."""
     ttl_ms = milliseconds(ttl)
 
     def decorate(function: Callable[P, Awaitable[T]]) -> Memoized[P, T]:
@@ -139,10 +147,10 @@ def memoize(
             method: Any = decorate(given.__func__)
             return cast("Memoized[P, T]", MemoizedMethod(method.__wrapped__, of_class=True))
         if not inspect.iscoroutinefunction(function):
-            raise TypeError(f"memoize: {function!r} is no coroutine function")
+            raise TypeError(f"memoize: {function!r} is not a coroutine function")
         key_of = CallKeys(function, prefix, key)
         results: Results[T] = Results(function, type)
-        # What waits for an event loop belongs to it: each has its own.
+        # Tasks belong to one event loop, so each loop has its own state.
         calls: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Calls[T]]
         calls = weakref.WeakKeyDictionary()
 
@@ -153,7 +161,7 @@ def memoize(
             if found is not None:
                 value = _look(results, found)[0].result()
                 if value is not UNSET:
-                    return value  # type: ignore[no-any-return]  # what `function` gave
+                    return value  # type: ignore[no-any-return]  # decoded from a T
             loop = asyncio.get_running_loop()
             mine = calls.get(loop)
             if mine is None:
@@ -163,8 +171,8 @@ def memoize(
         async def invalidate(*args: P.args, **kwargs: P.kwargs) -> bool:
             return await cache.delete(key_of(*args, **kwargs))
 
-        memoized.key = key_of  # type: ignore[attr-defined]  # a function with two more names
-        memoized.invalidate = invalidate  # type: ignore[attr-defined]  # the other
+        memoized.key = key_of  # type: ignore[attr-defined]  # see Memoized
+        memoized.invalidate = invalidate  # type: ignore[attr-defined]  # see Memoized
         if prefix is None:
             cache.memoized.names.take(name_of(function), function, memoized)
         return cast("Memoized[P, T]", MemoizedMethod(memoized) if key_of.is_method else memoized)
@@ -177,14 +185,16 @@ def _look(results: Results[Any], found: Found | None) -> tuple[Kept[Any, Any], i
         return Kept(pending=""), 0
     try:
         return results.decode(found.value), found.version
-    except msgspec.MsgspecError:  # of another version of the program
+    except msgspec.MsgspecError:  # Stored by another version of the program.
         return Kept(pending=""), found.version
 
 
 class _Calls(Generic[T]):
-    """The calls of one function on one event loop. Invariant: a flight's token stood under its key,
-    in this object's name, when the function was called, so whoever reads that token may have its
-    result."""
+    """The computations in progress for one function on one event loop.
+
+    The function is called only after its token has been stored under the key. Any caller that reads
+    that token may therefore use the computation's result.
+    """
 
     def __init__(self, cache: Cache, ttl_ms: int, results: Results[T]) -> None:
         self._node = cache
@@ -197,7 +207,7 @@ class _Calls(Generic[T]):
         self._claims: dict[str, asyncio.Task[asyncio.Task[T] | None]] = {}
 
     async def result(self, key: str, compute: Callable[[], Awaitable[T]]) -> T:
-        """What is kept under `key`, or what `compute` gives."""
+        """Return the cached result for `key`, or else claim the key and call `compute`."""
         try:
             while True:
                 kept, version = _look(self._results, await self._cache.read(key))
@@ -209,20 +219,21 @@ class _Calls(Generic[T]):
                 if flight is None:
                     claim = self._claims.get(key)
                     if claim is not None:
-                        # Somebody here is claiming it. What that leads to may be over when we
-                        # hear of it, so look again rather than take it.
+                        # Another task in this process is claiming the key. Its result may be
+                        # invalidated before we wake up, so read the key again.
                         await asyncio.wait((claim,))
                         continue
-                    # A claim of ours that nobody computes for was lost in an outage.
+                    # If the token is ours but nothing is running, the claim was orphaned by an
+                    # outage and can be replaced.
                     if token and not token.startswith(self._me):
-                        await self._node.changed(key, CHECK_S)  # another process computes
+                        await self._node.changed(key, CHECK_S)  # Claimed by another process.
                         continue
                     flight = await asyncio.shield(self._claiming(key, version, compute))
                 if flight is not None:
                     break
         except CacheUnavailable:
             return self._results.encode(await compute())[1]
-        # A caller that leaves does not take the others' result with it.
+        # Canceling one caller must not cancel the computation for the others.
         return await asyncio.shield(flight)
 
     def _claiming(
@@ -237,8 +248,11 @@ class _Calls(Generic[T]):
     async def _claim(
         self, key: str, version: int, compute: Callable[[], Awaitable[T]]
     ) -> asyncio.Task[T] | None:
-        """Begin to compute, if nobody else has. The function is called only once the claim stands:
-        what it reads is then at least as new as the last invalidation."""
+        """Claim the key and start the computation. Return None if another caller was first.
+
+        The function is called only after the claim has been stored, so the data that it reads is at
+        least as new as the last invalidation.
+        """
         token = f"{self._me}-{next(self._numbers)}"
         version = await self._replace(key, version, _marker(token), CLAIM_S)
         if not version:
@@ -258,12 +272,12 @@ class _Calls(Generic[T]):
                 version = await self._keep_trying(key, version, _marker(token), CLAIM_S)
             encoded, result = self._results.encode(work.result())
             if len(encoded) > MAX_RESULT_BYTES:
-                log.warning("%s: a result of %d bytes is too large to be kept", key, len(encoded))
+                log.warning("%s: a result of %d bytes is too large to cache", key, len(encoded))
                 encoded = b""
                 await self._keep_trying(key, version, _marker(""), 0.001)
         except BaseException:
             work.cancel()
-            # Nobody computes any more: give the claim back, to be taken by whoever comes next.
+            # Release the claim, so that the next caller can take it.
             await self._keep_trying(key, version, _marker(""), 0.001)
             raise
         if encoded:
@@ -271,15 +285,14 @@ class _Calls(Generic[T]):
         return result
 
     async def _keep_trying(self, key: str, version: int, value: bytes, ttl: float) -> int:
-        """As `_replace`, for a claim that may be lost already (version 0), or while the cache does
-        not answer: then it is."""
+        """Like `_replace`, but return 0 if the claim is already lost or the cache is down."""
         try:
             return await self._replace(key, version, value, ttl) if version else 0
         except CacheUnavailable:
             return 0
 
     async def _replace(self, key: str, version: int, value: bytes, ttl: float) -> int:
-        """The new version, or 0 if what stands under `key` is no longer what it was."""
+        """Compare-and-set `key`. Return the new version, or 0 if `version` is outdated."""
         outcome = await self._cache.change(key, Cas(version, value, round(ttl * 1000)))
         return outcome.version if outcome.status == "done" else 0
 
@@ -289,6 +302,6 @@ def _marker(token: str) -> bytes:
 
 
 def _retrieve(task: asyncio.Task[Any]) -> None:
-    """Whoever wanted to know of its failure has been told."""
+    """Mark the task's exception as retrieved. Waiting callers have already received it."""
     if not task.cancelled():
         task.exception()

@@ -1,4 +1,4 @@
-"""A memoized function in a class body: `api.page.invalidate(2)` is about that `api`."""
+"""Descriptors that bind a memoized method, including its `key` and `invalidate`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ from typing import Any
 
 
 class MemoizedMethod:
-    """What stands in the class. From there, `Api.page` is the memoized function itself, which is
-    given the object first, and `api.page` the object's own. `of_class`: the class is the object."""
+    """The class attribute for a memoized method.
+
+    `Api.page` returns the memoized function, which takes the instance as its first argument.
+    `api.page` returns a `BoundMemoized`. If `is_classmethod` is true, the class is bound instead.
+    """
 
     def __init__(self, function: Any, *, of_class: bool = False) -> None:
         functools.update_wrapper(self, function)
@@ -17,6 +20,7 @@ class MemoizedMethod:
         self._of_class = of_class
 
     async def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the memoized function."""
         return await self.__wrapped__(*args, **kwargs)
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
@@ -25,14 +29,14 @@ class MemoizedMethod:
         return self.__wrapped__ if instance is None else BoundMemoized(self.__wrapped__, instance)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "__wrapped__":  # an object that is being copied has none yet
+        if name == "__wrapped__":  # Not set yet while the object is being copied.
             raise AttributeError(name)
         return getattr(self.__wrapped__, name)
 
 
 class BoundMemoized:
-    # A memoized method with its object. In all else it looks like Python's own bound method, so its
-    # docstring is the function's.
+    # A memoized method that is bound to an instance. It behaves like a regular bound method. The
+    # class has no docstring because `__doc__` returns that of the function.
     __slots__ = ("__func__", "__self__")
     __doc__ = property(lambda self: self.__func__.__doc__)
 
@@ -41,19 +45,20 @@ class BoundMemoized:
         self.__self__ = instance
 
     async def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the memoized method."""
         return await self.__func__(self.__self__, *args, **kwargs)
 
     def key(self, *args: Any, **kwargs: Any) -> str:
-        """As Memoized.key."""
+        """Return the cache key for a call with these arguments."""
         return self.__func__.key(self.__self__, *args, **kwargs)  # type: ignore[no-any-return]
 
     async def invalidate(self, *args: Any, **kwargs: Any) -> bool:
-        """As Memoized.invalidate."""
+        """Delete the result for these arguments on all nodes."""
         return await self.__func__.invalidate(self.__self__, *args, **kwargs)  # type: ignore[no-any-return]
 
     @property
     def __wrapped__(self) -> MethodType:
-        """The function as it was, for whoever wants its signature."""
+        """The original function bound to the instance, for `inspect.signature`."""
         return MethodType(self.__func__.__wrapped__, self.__self__)
 
     def __eq__(self, other: object) -> bool:

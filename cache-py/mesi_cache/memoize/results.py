@@ -1,12 +1,13 @@
-"""The results of memoized functions as they are kept, so that a hit equals what the function gave.
+"""Serialization of memoized results, such that a cached result equals the original.
 
-What JSON can carry stands there as it is. For the rest there are two ways:
+A result is stored in the first of these forms that preserves it:
 
-* the function's own annotation says what it returns: `-> City`, `-> tuple[int, int]`;
-* Python's other everyday types are written out: a row with dates, decimals and UUIDs.
+1. As plain JSON.
+2. As JSON that is decoded with the return annotation, such as `-> City` or `-> tuple[int, int]`.
+3. As JSON with type tags, which supports common types such as dates, decimals and UUIDs.
 
-What neither brings back equal, comes back as JSON has it, to every caller alike: an object of a
-class that nobody names is a dict. With `type=`, the caller says what to make of the JSON.
+If none of them does, every caller receives the plain JSON form. An instance of an unannotated class
+is thus returned as a dict. With `type=`, results are always decoded as that type.
 """
 
 from __future__ import annotations
@@ -30,16 +31,16 @@ A = TypeVar("A")
 
 
 def _dump(value: Any) -> Any:
-    """A model of pydantic's, which FastAPI's programs are full of."""
+    """Encode a pydantic model, which msgspec does not support natively."""
     if hasattr(type(value), "model_dump_json"):
         return msgspec.Raw(value.model_dump_json(by_alias=True).encode())
-    raise TypeError(f"JSON has nothing for a {type(value).__name__}")
+    raise TypeError(f"cannot encode a {type(value).__name__} as JSON")
 
 
 def _make(kind: Any, content: Any) -> Any:
     if hasattr(kind, "model_validate"):
         return kind.model_validate(content)
-    raise TypeError(f"nobody knows how to make a {kind.__name__}")
+    raise TypeError(f"cannot decode JSON as a {kind.__name__}")
 
 
 _encode = msgspec.json.Encoder(enc_hook=_dump).encode
@@ -59,8 +60,12 @@ _WRITTEN_OUT: Final[dict[str, Any]] = {each.__name__: each for each in (*_TEXTS,
 
 
 class Kept(msgspec.Struct, Generic[V, A], omit_defaults=True):
-    """What stands under a call's key: a result in one of three forms, or the token of who computes
-    it ("": nobody)."""
+    """The value under a call's key: a result in one of three forms, or a claim.
+
+    `value` is plain JSON, `annotated` is decoded with the return annotation, and `written_out` has
+    type tags. `pending` is the token of the claim, or "" if the claim has been released. These
+    field names are stored and must not change.
+    """
 
     value: V | UnsetType = UNSET
     annotated: A | UnsetType = UNSET
@@ -68,35 +73,38 @@ class Kept(msgspec.Struct, Generic[V, A], omit_defaults=True):
     pending: str | UnsetType = UNSET
 
     def result(self) -> Any:
-        """UNSET while there is none."""
+        """Return the decoded result, or UNSET if there is none."""
         if self.value is not UNSET:
             return self.value
         return self.annotated if self.written_out is UNSET else _read(self.written_out)
 
 
 class Results(Generic[T]):
-    """Those of one function. `kind` is what its caller has given as `type=`, Any for nothing."""
+    """The codec for one function's results. `result_type` is its `type=` argument, or Any."""
 
     def __init__(self, function: Callable[..., Any], kind: Any) -> None:
         self._function = function
         self._name = getattr(function, "__qualname__", repr(function))
         self._given = kind is not Any
-        # What the function's annotation says is known at the first call: it may name what is
-        # defined below the function.
+        # The return annotation is resolved at the first call, because it may refer to names defined
+        # later.
         self._decoder = (
             msgspec.json.Decoder(Kept[kind, None], dec_hook=_make) if self._given else None
         )
 
     def decode(self, text: bytes) -> Kept[Any, Any]:
-        """Raises MsgspecError for what another version of the program has left."""
+        """Decode a stored value. Raise MsgspecError if it does not match the current type."""
         decoder = self._decoder
         if decoder is None:
             decoder = self._decoder = self._annotated()
         return decoder.decode(text)
 
     def encode(self, result: T) -> tuple[bytes, T]:
-        """A result as it is kept, and as every caller gets it: a copy that went through it. Raises
-        TypeError for what JSON cannot carry."""
+        """Return the encoded result, and the decoded copy that every caller receives.
+
+        Raises:
+            TypeError: The result cannot be represented as JSON.
+        """
         if result is UNSET:
             raise TypeError("memoize: a result must not be msgspec.UNSET")
         if self._given:
@@ -107,7 +115,7 @@ class Results(Generic[T]):
             back = _decode_plain(encoded)["value"]
             if back == result:
                 return encoded, back
-        except TypeError:  # not in this form
+        except TypeError:  # Try the other forms.
             pass
         kept = self._as_annotated(result) or self._as_written_out(result)
         if kept is None:
@@ -121,7 +129,9 @@ class Results(Generic[T]):
         except TypeError as e:
             raise TypeError(f"memoize: the result of {self._name}: {e}") from None
         if b"null" in encoded and not _is_finite(result):
-            raise TypeError(f"memoize: the result of {self._name}: JSON has no infinity and no nan")
+            raise TypeError(
+                f"memoize: the result of {self._name}: JSON cannot represent infinity or NaN"
+            )
         return encoded
 
     def _as_annotated(self, result: T) -> tuple[bytes, T] | None:
@@ -146,12 +156,12 @@ class Results(Generic[T]):
                 Kept[Any, returned],  # type: ignore[valid-type]  # known at run time
                 dec_hook=_make,
             )
-        except TypeError:  # nothing that msgspec could make
+        except TypeError:  # msgspec does not support the annotated type.
             return msgspec.json.Decoder(Kept[Any, Any])
 
 
 def _same(back: Any, result: Any) -> bool:
-    """Also for classes whose objects are equal to themselves only."""
+    """Return whether `decoded` matches `result`, even if the class compares by identity."""
     if back == result:
         return type(back) is type(result)
     try:
@@ -161,7 +171,7 @@ def _same(back: Any, result: Any) -> bool:
 
 
 def _is_finite(value: Any) -> bool:
-    """Whether no number in it is lost in JSON."""
+    """Return whether `value` contains no infinity or NaN, which JSON would turn into null."""
     match msgspec.to_builtins(value, str_keys=True, enc_hook=lambda model: model.model_dump()):
         case float() as number:
             return math.isfinite(number)
@@ -174,8 +184,11 @@ def _is_finite(value: Any) -> bool:
 
 
 def _write(value: Any) -> Any:
-    """As JSON can carry it: what it cannot is an object whose only key is its type. Raises
-    TypeError for types of which that is not known."""
+    """Wrap each non-JSON value in an object whose only key is the name of its type.
+
+    Raises:
+        TypeError: The value contains an unsupported type.
+    """
     kind = type(value)
     if kind in (str, int, bool, type(None)) or (kind is float and math.isfinite(value)):
         return value
@@ -189,11 +202,11 @@ def _write(value: Any) -> Any:
         return [_write(each) for each in value]
     if kind is dict:
         return {"dict": [[_write(key), _write(each)] for key, each in value.items()]}
-    raise TypeError(f"{kind.__name__} cannot be written out")
+    raise TypeError(f"{kind.__name__} has no type tag")
 
 
 def _read(written: Any) -> Any:
-    """What `_write` was given."""
+    """Reverse `_add_tags`."""
     if isinstance(written, list):
         return [_read(each) for each in written]
     if not isinstance(written, dict):
