@@ -1,1 +1,1 @@
-"""What the node keeps: one segmented log, its index, recovery and compaction."""
+"""Durable storage: the segmented log, its index, snapshots, recovery and compaction."""

@@ -1,10 +1,16 @@
-"""What storage does beside its work: snapshots of the index, and giving back what is needless.
+"""Background maintenance of the log: index snapshots and compaction.
 
-Everything here runs on the event loop in short steps, and one thing at a time. A round of
-compaction writes a checkpoint of every partition (which makes all records before it redundant but
-for the bodies still needed), copies the needed puts of segments that are mostly waste to the log's
-head, writes a snapshot that no longer rests on those segments, then deletes them. It may be
-stopped at any point: a segment goes only when all that is needed of it is durable elsewhere.
+Both run on the event loop in short steps, and never at the same time. A round of compaction has
+four steps:
+
+1. Write a checkpoint of every partition. All earlier records are then redundant, except for the
+   bodies that are still needed.
+2. Copy the live puts of mostly dead segments to the end of the log.
+3. Write a snapshot that does not depend on those segments.
+4. Delete the segments.
+
+A round can be interrupted at any point, because a segment is deleted only after all of its live
+data is durable elsewhere.
 """
 
 from __future__ import annotations
@@ -35,26 +41,44 @@ log = logging.getLogger(__name__)
 
 CHECK_S = 1.0
 REWRITE_BELOW = 0.5
-"""A segment is rewritten when less than this share of its bytes is still needed."""
+"""A segment is rewritten when less than this fraction of its bytes is live."""
 MANY_SEGMENTS = 32
 _FRUITLESS_PAUSE_S = 30.0
 _MOVE_BYTES = 512 * 1024
 _WRITE_BYTES = 1 << 20
 _BLOCKS_A_STEP: Final = 32
 TAIL_COST = 20_000
-"""Behind a snapshot, a start replays about so much (`records.replay_cost`) before the next one is
-worth it, or a quarter of what is stored. Where a quarter of that is much log (small messages came
-in large batches, which cost a start little and a snapshot as much as any),"""
+"""No snapshot is written until the records after the last one cost this much to replay (see
+`records.replay_cost`).
+
+Above it, a snapshot is due when the cost exceeds a quarter of the stored puts.
+"""
 TAIL_SIZE = 4
-"""the next one waits until so many times its own size was written. So snapshots cost a bounded
-share of what is written, and starts a bounded time."""
+"""A snapshot is also due once the log has grown by this many times the snapshot's size.
+
+That covers large batches of small messages, which are cheap to replay but not to snapshot.
+Together, the two rules bound both the write overhead of snapshots and the startup time.
+"""
 _ROW_BYTES = 48
-"""Of a put in a snapshot."""
+"""The approximate size of one put in a snapshot."""
 
 
 class Compactor:
-    """`barrier` returns when all that was appended is durable and indexed; `replay()` is what
-    it takes to replay all that was appended since the start; `behind`: what this start replayed."""
+    """The background task that writes snapshots and compacts the log.
+
+    Args:
+        segment_log: The log to maintain.
+        index: The index of the live puts.
+        states: The state of each partition.
+        append: Appends a record to the log.
+        barrier: Waits until all appended records are durable and indexed.
+        appended_cost: Returns the replay cost of all records appended since startup.
+        clock: Returns the latest stored clock record.
+        on_damage: Called with a partition and the LSNs that were found unreadable.
+        quarantine: The segments in which recovery found damage.
+        snapshot_segments: The segments that the current snapshot depends on.
+        initial_replay_cost: The cost of the records that recovery replayed.
+    """
 
     def __init__(
         self,
@@ -83,14 +107,14 @@ class Compactor:
         self._on_damage = on_damage
         self._quarantine = quarantine
         self._marked = marked
-        """Segments that the snapshot on disk rests on."""
+        """The segments that the snapshot on disk depends on."""
         self._snapshot_at = -behind
         self._replay_from = (0, 0)
-        """(segment, offset) from which the snapshot on disk is replayed."""
+        """The (segment, offset) at which replay starts after loading that snapshot."""
         self._path = path_in(log_.directory)
 
     async def run(self) -> None:
-        """For ever: look once a second whether there is something to do."""
+        """Check once per second whether compaction or a snapshot is due, until canceled."""
         pause_s = CHECK_S
         while True:
             await asyncio.sleep(pause_s)
@@ -101,21 +125,22 @@ class Compactor:
                     await self.compact()
                     fruitless = sum(self._log.sizes.values()) > 0.9 * before
                     if fruitless and self._log.trouble is None:
-                        # It gained next to nothing (a limit on file sizes keeps segments small).
+                        # Compaction freed almost nothing, for example because a file size limit
+                        # keeps the segments small.
                         pause_s = _FRUITLESS_PAUSE_S
                 elif self.due:
                     await self.snapshot()
             except OSError as failure:
-                log.warning("storage puts its housekeeping off: %s", failure)
+                log.warning("postponing log maintenance: %s", failure)
 
     @property
     def tail(self) -> int:
-        """What a start would have to replay."""
+        """The cost of the records that a restart would have to replay."""
         return self._replay() - self._snapshot_at
 
     @property
     def due(self) -> bool:
-        """A snapshot is worth what it costs."""
+        """Whether a new snapshot is worth its cost."""
         if self.tail <= TAIL_COST:
             return False
         segment, offset = self._replay_from
@@ -125,21 +150,24 @@ class Compactor:
         return self.tail > count // 4 or written > TAIL_SIZE * self._size(count)
 
     def _size(self, count: int) -> int:
-        """About what a snapshot takes."""
+        """Estimate the size of a snapshot with `count` puts."""
         return _ROW_BYTES * count + self._index.extra_bytes + (1 << 20)
 
     # ── snapshots ───────────────────────────────────────────────────────────────────────────────
 
     async def snapshot(self, without: Container[int] = ()) -> bool:
-        """Write one that does not rest on the segments `without`: nothing needed is in them. False
-        when the disk has no room for it: acks go first. Raises OSError."""
+        """Write a snapshot that does not depend on the segments in `without`.
+
+        Those segments must hold no live data. If the disk is nearly full, delete the old snapshot
+        instead and return False, because acks need the space. Raise OSError if a write fails.
+        """
         size = self._size(self._index.count())
         if self._log.trouble is not None or not await self._log.has_room(size):
             await self.drop_snapshot()
             return False
         scratch = self._path.with_suffix(".new")
         replay_from = self._log.segment, self._log.sizes.get(self._log.segment, 0)
-        if replay_from[1] == 0:  # between two segments, after a failure: everything is behind it
+        if replay_from[1] == 0:  # A failed write left no open segment.
             replay_from = max(self._log.sizes, default=0), 0
         at = self._replay()
         frames = 0
@@ -176,7 +204,7 @@ class Compactor:
         yield from pages(self._index)
 
     async def drop_snapshot(self) -> None:
-        """Do without: the next start replays the log. Raises OSError."""
+        """Delete the snapshot, so that the next startup replays the whole log."""
         await wrap(unlink)(self._path, missing_ok=True)
         await wrap(segments.sync_directory)(self._path.parent)
         self._marked = frozenset()
@@ -184,7 +212,7 @@ class Compactor:
     # ── compaction ──────────────────────────────────────────────────────────────────────────────
 
     def _needed(self, segment: int) -> int:
-        """Bytes of a segment that are still needed."""
+        """Return the number of live bytes in a segment."""
         live = self._index.live.get(segment)
         return min(live.bytes, self._log.sizes[segment]) if live is not None else 0
 
@@ -192,7 +220,8 @@ class Compactor:
         closed = [s for s in self._log.sizes if s != self._log.segment]
         needed = sum(self._needed(s) for s in closed)
         total = sum(self._log.sizes[s] for s in closed)
-        # At most half of a large log is waste; restarts leave small segments, which add up too.
+        # Keep dead data below half of a large log. Also limit the number of segments, because every
+        # restart leaves a small one.
         many = len(closed) > MANY_SEGMENTS + 4 * needed // self._log.segment_bytes
         wasted = total - needed
         if self._log.trouble is not None:
@@ -200,11 +229,12 @@ class Compactor:
         return many or wasted > max(self._log.segment_bytes, needed)
 
     async def compact(self) -> None:
-        """One round: checkpoint everything, then delete and rewrite closed segments."""
+        """Run one round: checkpoint all partitions, then rewrite and delete closed segments."""
         closed = [s for s in self._log.sizes if s != self._log.segment]
         quarantined = self._quarantine & set(closed)
         for state in list(self._states.values()):
-            # Same step: the checkpoint stands in the log exactly where the state is.
+            # Take and append the checkpoint without yielding, so that its position in the log
+            # matches the state that it describes.
             self._append(state.checkpoint())
             await asyncio.sleep(0)
         await self._barrier()
@@ -216,7 +246,7 @@ class Compactor:
                 small = size * 2 < self._log.segment_bytes
                 share = self._needed(segment) / size
                 wanted = share < REWRITE_BELOW or small or segment in quarantined
-                # On a full disk, copies would take the room that acks need.
+                # On a full disk, the copies would use the space that acks need.
                 if wanted and await self._log.has_room(live.bytes):
                     await self._rewrite(segment)
             if segment not in self._index.live:
@@ -230,7 +260,7 @@ class Compactor:
         self.compactions += 1
 
     async def _rewrite(self, segment: int) -> None:
-        """Copy the needed puts of a closed segment to the log's head."""
+        """Copy the live puts of a closed segment to the end of the log."""
         for partition in self._index.partitions():
             page: dict[int, list[int]] = {}
             size = 0
@@ -244,8 +274,10 @@ class Compactor:
                 await self._move(partition, page)
 
     async def _puts_of(self, segment: int, partition: int) -> list[tuple[int, int, int]]:
-        """(LSN, locator, body bytes) of a partition's puts in a segment, from the index: what is
-        dead there is not even read."""
+        """Return the (LSN, locator, body size) of a partition's live puts in a segment.
+
+        They come from the index, so dead records are never read.
+        """
         found = []
         for count, (key, block) in enumerate(list(self._index.blocks(partition).items())):
             if count % _BLOCKS_A_STEP == 0:
@@ -285,7 +317,7 @@ class Compactor:
         if keep:
             await wrap(_set_aside)(self._log.directory, segment)
             self._quarantine.discard(segment)
-            log.warning("segment %d went to quarantine/: it has damaged records", segment)
+            log.warning("moved segment %d to quarantine/ because it has damaged records", segment)
         await self._log.delete(segment)
 
 

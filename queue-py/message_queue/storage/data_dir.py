@@ -1,4 +1,4 @@
-"""Whose data directory it is."""
+"""Locking the data directory and checking that it belongs to this node."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from message_queue.vendor.nodekit.system.data_dir import DataDir
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Written once, at the first start; a start with another identity is refused."""
+    """The owner of a data directory. It is written at first startup and checked at later ones."""
 
     service: str
     node_id: str
-    position: int  # in --peers: where the ring places this node
-    cluster: str  # fingerprint of the member list that the store was made with
+    position: int  # The index in --peers, which determines the node's place on the ring.
+    cluster: str  # A fingerprint of the member list at first startup.
 
     def __str__(self) -> str:
         return (
@@ -25,8 +25,12 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def open_data_dir(path: Path, identity: Identity) -> DataDir[Identity]:
-    """Lock `path` for `identity`, creating it if absent. Raises ConfigError, with nothing written,
-    if it belongs to another node, cluster or service, is in use, or cannot be read or made."""
+    """Lock the data directory for `identity`, creating it if necessary.
+
+    Raises:
+        ConfigError: The directory belongs to another node, cluster or service, is in use, or cannot
+            be read or created. Nothing has been written.
+    """
 
     def refuse(stored: Identity) -> str | None:
         return None if stored == identity else f"belongs to {stored}, not to {identity}"

@@ -1,12 +1,14 @@
-"""Where every needed body lies, and what a takeover must know of it: (partition, LSN) -> place.
+"""The in-memory index, which maps (partition, LSN) to the location of a put in the log.
 
-Only puts that the replication still needs are in here (held, staged or copied). A million of them
-must fit beside everything else, so there is no object per put: blocks of at most 1,024 consecutive
-seqs keep columns (`array`), 30 bytes a put. Whatever a plain message does not need (group, delay,
-ttl, a dedupe mark) is an `extra`, a few bytes in a dict; headers and bodies are read from the
-segment when somebody asks for them.
+It contains only live puts, which are those that replication holds or has copied. A million of them
+must fit into memory, so there is no object per put. Instead, a block of up to 1,024 consecutive
+sequence numbers stores columns as arrays, at 30 bytes per put.
 
-How many live bytes a segment holds decides when it can be rewritten or deleted.
+A put that is not a plain message (it has a group, delay or TTL, or is a dedupe mark) also has an
+"extra": its reduced meta, kept in a dict. Headers and bodies are read from the segment on demand.
+
+The index also counts the live bytes of each segment, which determines when compaction rewrites or
+deletes it.
 """
 
 from __future__ import annotations
@@ -32,22 +34,22 @@ _PRIORITY: Final = (1 << PRIORITY_BITS) - 1
 _ROWS: Final = array("H", range(BLOCK))
 _TRIM_ABOVE: Final = 16
 FRAME_BYTES: Final = 64
-"""Counted for a put besides its body: its share of the frame, and its meta."""
+"""The estimated size of a put's meta and its share of the frame, in addition to its body."""
 
 
 class Location(NamedTuple):
-    """Where a put lies, and what is known of it without reading it."""
+    """The location of a put in the log, and what the index knows about it."""
 
     locator: int
     body_bytes: int
     plain: PlainMeta | None
-    """A message that waits for nothing: its queue, priority and time. None: see `meta`."""
+    """The queue, priority and time of a plain message, or None for any other put."""
     meta: bytes
-    """Of anything else: its meta without headers and past."""
+    """For any other put, its meta without headers and origin."""
 
 
 class Names:
-    """Queue names as small numbers, counted: a name that no put uses is forgotten."""
+    """A reference-counted table that maps queue names to small numbers."""
 
     def __init__(self) -> None:
         self._numbers: dict[str, int] = {}
@@ -56,7 +58,7 @@ class Names:
         self._free: list[int] = []
 
     def take(self, name: str, times: int = 1) -> int:
-        """The number of a name, used once (or several times) more. Never 0."""
+        """Add `times` references to a name and return its number, which is never 0."""
         number = self._numbers.get(name)
         if number is None:
             if self._free:
@@ -71,7 +73,7 @@ class Names:
         return number
 
     def give_back(self, number: int, times: int = 1) -> None:
-        """One use less, or several."""
+        """Drop `times` references to a name, and free its number if none are left."""
         self._uses[number] -= times
         if not self._uses[number]:
             del self._numbers[self._names[number]]
@@ -86,42 +88,43 @@ class Names:
 
 
 class Block:
-    """The puts of up to 1,024 consecutive seqs, as columns sorted by seq. A row whose frame length
-    is 0 is dead; rows are moved together when half of them are.
+    """The puts of up to 1,024 consecutive sequence numbers, as columns sorted by seq.
 
-    Invariant: all columns are equally long; `live` rows have a length above 0.
+    All columns have the same length. A row with a frame length of 0 is dead, and `live` counts the
+    others. Dead rows are removed once they make up about half of the block.
     """
 
     __slots__ = ("extras", "frames", "kinds", "lengths", "live", "rows", "sizes", "times")
 
     def __init__(self) -> None:
         self.rows = array("H")
-        """Seq within the block."""
+        """The sequence number within the block."""
         self.frames = array("Q")
-        """Segment and offset of the frame."""
+        """The segment and offset of the frame."""
         self.lengths = array("I")
-        """Of the frame."""
+        """The length of the frame."""
         self.sizes = array("I")
-        """Of the body."""
+        """The size of the body."""
         self.kinds = array("I")
-        """Number of the queue's name and priority; 0: the row has an extra."""
+        """The queue's number and the priority, packed together. 0 means that the row has an extra.
+        """
         self.times = array("Q")
-        """When it was enqueued, in cluster time."""
+        """The enqueue time in cluster time."""
         self.extras: dict[int, bytes] | None = None
         self.live = 0
 
     def columns(self) -> tuple[array[int], ...]:
-        """All of them, in the order in which a snapshot stores them."""
+        """Return the columns in the order in which a snapshot stores them."""
         return self.rows, self.frames, self.lengths, self.sizes, self.kinds, self.times
 
     def find(self, row: int) -> int:
-        """The position of a row, or -1 (dead rows are found too)."""
+        """Return the position of a row, whether live or dead, or -1."""
         rows = self.rows
         at = bisect_left(rows, row)
         return at if at < len(rows) and rows[at] == row else -1
 
     def bits(self) -> int:
-        """The live rows as bits, lowest first."""
+        """Return a bitmap of the live rows."""
         rows = self.rows
         if self.live == len(rows) == rows[-1] - rows[0] + 1:
             return ((1 << self.live) - 1) << rows[0]
@@ -134,7 +137,7 @@ class Block:
     def extend(
         self, row: int, count: int, locator: int, sizes: array[int], kind: int, time: int
     ) -> None:
-        """Rows `row`, `row` + 1, ... of one frame, all later than those that are here."""
+        """Append `count` consecutive rows of one frame. They must follow all existing rows."""
         self.rows.extend(_ROWS[row : row + count])
         self.frames.extend(array("Q", (locator >> 32,)) * count)
         self.lengths.extend(array("I", (locator & 0xFFFFFFFF,)) * count)
@@ -144,7 +147,7 @@ class Block:
         self.live += count
 
     def trim(self) -> None:
-        """Drop the dead rows. Acks come in order, mostly: then what died lies in front."""
+        """Remove the dead rows, which are usually at the front because acks arrive in order."""
         raw = self.lengths.tobytes()
         dead = (len(raw) - len(raw.lstrip(b"\0"))) // self.lengths.itemsize
         if len(self.lengths) - dead == self.live:
@@ -161,14 +164,17 @@ class Block:
 
 
 class Live(Struct, gc=False):
-    """What a segment holds that is needed."""
+    """The amount of live data in a segment."""
 
     puts: int = 0
     bytes: int = 0
 
 
 class Index:
-    """Invariant: `live[s]` counts the places in segment s; a segment without any has no entry."""
+    """The locations of all live puts on a node.
+
+    `live` has an entry for exactly those segments that contain live puts.
+    """
 
     def __init__(self) -> None:
         self._partitions: dict[int, dict[int, Block]] = {}
@@ -176,13 +182,15 @@ class Index:
         self.live: dict[int, Live] = {}
         self._count = 0
         self.extra_bytes = 0
-        """Bytes of all extras."""
+        """The total size of all extras."""
 
-    # ── one put ─────────────────────────────────────────────────────────────────────────────────
+    # Single puts
 
     def put(self, partition: int, lsn: int, locator: int, meta: bytes, body_bytes: int) -> None:
-        """A put lies at `locator`; an earlier place of the same LSN is superseded. O(1) for one
-        that is later than all others, as puts usually are."""
+        """Record the location of a put, replacing any earlier location of the same LSN.
+
+        This takes O(1) in the usual case, in which the LSN follows all others.
+        """
         blocks = self._partitions.get(partition)
         if blocks is None:
             blocks = self._partitions[partition] = {}
@@ -237,8 +245,10 @@ class Index:
     def put_run(
         self, partition: int, first: int, locator: int, meta: bytes, sizes: array[int]
     ) -> None:
-        """`put` for consecutive LSNs of one frame that share a meta. Costs little more than one
-        when they are plain and later than all others."""
+        """Call `put` for consecutive LSNs that share a frame and a meta.
+
+        If they are plain and follow all other LSNs, this costs little more than one `put`.
+        """
         summary = digest(meta) if len(sizes) > 1 else b""
         if not isinstance(summary, PlainMeta):
             for offset, size in enumerate(sizes):
@@ -266,7 +276,7 @@ class Index:
             at += count
 
     def get(self, partition: int, lsn: int) -> Location | None:
-        """The place of a put, None when it is not known (or not needed) here."""
+        """Return the location of a put, or None if it is not indexed."""
         found = self.row(partition, lsn)
         if found is None:
             return None
@@ -274,7 +284,7 @@ class Index:
         return self._place(block, at)
 
     def locator(self, partition: int, lsn: int) -> int | None:
-        """Where a put lies, or None."""
+        """Return the locator of a put's frame, or None if the put is not indexed."""
         found = self.row(partition, lsn)
         if found is None:
             return None
@@ -282,7 +292,7 @@ class Index:
         return block.frames[at] << 32 | block.lengths[at]
 
     def locators(self, partition: int, lsns: Sequence[int]) -> list[int]:
-        """`locator` of many; 0: none."""
+        """Return the locator for each LSN, with 0 for those that are not indexed."""
         blocks = self._partitions.get(partition, {})
         found: list[int] = []
         key, block = -1, None
@@ -298,7 +308,7 @@ class Index:
         return found
 
     def drop(self, partition: int, lsn: int) -> None:
-        """The put is needed no more."""
+        """Remove a put from the index if it is present."""
         blocks = self._partitions.get(partition)
         block = blocks.get(lsn >> BLOCK_BITS) if blocks else None
         if blocks is None or block is None:
@@ -308,10 +318,10 @@ class Index:
             self._clear(block, at, lsn & _LOW)
             self._tidy(partition, blocks, lsn >> BLOCK_BITS, block)
 
-    # ── many puts ───────────────────────────────────────────────────────────────────────────────
+    # Bulk operations
 
     def drop_spans(self, partition: int, spans: Spans) -> None:
-        """`drop` for all LSNs of the spans, however wide a span is."""
+        """Remove all puts in the spans. The cost is bounded even for very wide spans."""
         for epoch, first, last in spans:
             blocks = self._partitions.get(partition)
             if not blocks:
@@ -337,7 +347,7 @@ class Index:
                 self._tidy(partition, blocks, key, block)
 
     def lsns(self, partition: int) -> Iterator[int]:
-        """The LSNs that have a place, in order."""
+        """Yield the indexed LSNs of a partition in order."""
         blocks = self._partitions.get(partition, {})
         for key in sorted(blocks):
             block = blocks[key]
@@ -346,16 +356,18 @@ class Index:
                     yield key << BLOCK_BITS | row
 
     def blocks(self, partition: int) -> dict[int, Block]:
-        """The blocks of a partition by LSN >> BLOCK_BITS. Read only."""
+        """Return the blocks of a partition by LSN >> BLOCK_BITS. Do not modify them."""
         return self._partitions.get(partition, {})
 
     def partitions(self) -> list[int]:
-        """Partitions that have places."""
+        """Return the partitions that have indexed puts."""
         return list(self._partitions)
 
     def adopt(self, partition: int, key: int, block: Block, names: Mapping[int, str]) -> None:
-        """Take over a block of a snapshot, whose kinds refer to its `names`. KeyError when they
-        name nothing."""
+        """Add a block from a snapshot, translating its queue numbers through `names`.
+
+        Raise KeyError if a number is missing from `names`.
+        """
         renamed = {0: 0}
         for kind, times in _counted(block.kinds):
             if kind:
@@ -378,18 +390,18 @@ class Index:
             live.bytes += size + FRAME_BYTES
 
     def names_in(self, block: Block) -> dict[int, str]:
-        """The names that a block's kinds refer to."""
+        """Return the queue names that a block refers to, by number."""
         numbers = {kind >> PRIORITY_BITS for kind in set(block.kinds) if kind}
         return {number: self.names[number] for number in numbers}
 
     def count(self) -> int:
-        """All places."""
+        """Return the number of indexed puts."""
         return self._count
 
-    # ── inside ──────────────────────────────────────────────────────────────────────────────────
+    # Rows
 
     def row(self, partition: int, lsn: int) -> tuple[Block, int] | None:
-        """The block and position of a put that has a place."""
+        """Return the block and position of an indexed put, or None."""
         blocks = self._partitions.get(partition)
         block = blocks.get(lsn >> BLOCK_BITS) if blocks else None
         if block is None:
@@ -406,7 +418,7 @@ class Index:
         return Location(locator, block.sizes[at], plain, b"")
 
     def _clear(self, block: Block, at: int, row: int) -> None:
-        """Make a row dead, if it is not."""
+        """Mark a row as dead, unless it already is."""
         if not block.lengths[at]:
             return
         block.lengths[at] = 0
@@ -426,7 +438,7 @@ class Index:
             del self.live[segment]
 
     def _clear_range(self, block: Block, start: int, end: int) -> None:
-        """Make all rows at start..end-1 dead; at once when all are alive and in one segment."""
+        """Mark the rows from `start` to `end` - 1 as dead, in bulk where possible."""
         count = end - start
         if count <= 0:
             return
@@ -453,7 +465,7 @@ class Index:
         self._count -= count
 
     def _tidy(self, partition: int, blocks: dict[int, Block], key: int, block: Block) -> None:
-        """A block shrank: amortised O(1) for each row that died."""
+        """Delete or trim a block after rows have died, in amortized O(1) per row."""
         if not block.live:
             del blocks[key]
             if not blocks:
@@ -463,7 +475,7 @@ class Index:
 
 
 def _counted(column: array[int]) -> Iterable[tuple[int, int]]:
-    """How often which value is there. Quick when it is one, as in blocks of batches."""
+    """Count each value in a column, with a fast path for columns that hold a single value."""
     first = column[0]
     if column[1:] == column[:-1]:
         return ((first, len(column)),)
@@ -471,14 +483,14 @@ def _counted(column: array[int]) -> Iterable[tuple[int, int]]:
 
 
 class PartitionIndexView:
-    """The index as a partition's leader sees it (`core.delivery.waiting.IndexView`)."""
+    """The index of one partition. It implements `core.delivery.backlog.IndexView`."""
 
     def __init__(self, index: Index, partition: int) -> None:
         self._index = index
         self._partition = partition
 
     def index_entry(self, lsn: int) -> IndexEntry | None:
-        """Of a stored plain message; None for any other."""
+        """Return the index entry of a stored plain message, or None for any other LSN."""
         found = self._index.row(self._partition, lsn)
         if found is None:
             return None
@@ -490,7 +502,7 @@ class PartitionIndexView:
         return IndexEntry(queue, kind & _PRIORITY, block.sizes[at], block.times[at])
 
     def sizes(self, first: int, count: int) -> array[int]:
-        """Bytes of the bodies of consecutive messages within a chunk; 0 where nothing is known."""
+        """Return the body sizes of consecutive messages in one chunk, with 0 for unknown ones."""
         block = self._index.blocks(self._partition).get(first >> BLOCK_BITS)
         if block is None:
             return array("I", bytes(4 * count))
@@ -503,8 +515,11 @@ class PartitionIndexView:
         return array("I", map(known.get, range(row, row + count), repeat(0)))
 
     def part(self, epoch: int, number: int, bits: int) -> IndexChunk:
-        """What is known of the messages of one chunk of LSNs; `bits`: those that are held. Takes
-        less than a millisecond, a few microseconds when all are plain and of one queue."""
+        """Describe the held puts of one chunk, which `bits` selects.
+
+        This takes less than a millisecond, and a few microseconds if all are plain messages of one
+        queue.
+        """
         base = pack_lsn(epoch, number << BLOCK_BITS)
         block = self._index.blocks(self._partition).get(base >> BLOCK_BITS)
         if block is None:

@@ -1,27 +1,28 @@
-"""One append-only log per node, in segments, with group commit.
+"""The node's append-only log, which is split into segments and uses group commit.
 
 ```
 append ──▶ waiting ──▶ [ one write + one fdatasync ] ──▶ on_durable, in order
-              ▲                    │
-              └── gathers meanwhile┘      (no timer: a batch is what came while the disk was busy)
+              ▲                      │
+              └── fills meanwhile ───┘
 ```
 
-Theory of operation. A single writer drains everything that waits into one write and one sync, then
-reports the records in the order in which they were appended. A record is reported only when it
-and all records before it are durable. The usual batch needs no task: a turn of the loop writes it,
-or hands it to the thread and is called back. What takes more than one step (another segment, a
-failure, the end) is the writer task's, and only one of the two is ever at work. Failures:
+There is no timer. A batch consists of the records that arrived while the disk was busy. A record is
+reported only when it and all earlier records are durable.
 
-* **A write fails** (disk full, I/O error): the batch was not reported, so nothing is lost. The
-  segment is cut back to its last synced byte and closed, and the batch is written again to a
-  *new* segment. A full disk first gives its reserve file back, so that acks (which free space)
-  still fit; until the reserve can be made again `trouble` is set and the node refuses new
-  messages.
-* **A sync fails**: what the kernel still holds of this file can no longer be trusted, and a
-  second fsync would report success about pages already dropped (Rebello et al., "Can Applications
-  Recover from fsync Failures?", 2020). So it is never repeated on that file: the batch, which is
-  still in memory, goes to a new segment. A second failure in a row, or any failure when records
-  were reported before they were synced (`--fsync interval`), halts the node.
+The usual batch needs no task: an event loop callback writes it directly or hands it to the writer
+thread. The writer task handles everything that takes several steps, such as starting a segment,
+recovering from a failure and closing. Only one of the two is active at a time.
+
+If a write fails, for example on a full disk, nothing is lost, because the batch has not been
+reported. The segment is truncated to its last good byte and closed, and the batch is written to a
+new segment. On a full disk, the reserve file is deleted first, so that acks, which free space,
+still fit. Until the reserve is restored, `block_reason` is set and the node rejects new messages.
+
+If a sync fails, the kernel may have dropped the file's dirty pages, and a second fsync would then
+report success (Rebello et al., "Can Applications Recover from fsync Failures?", 2020). The sync is
+therefore never repeated on that file. The batch, which is still in memory, goes to a new segment.
+The node halts after a second failure in a row, or after any failure if records are reported before
+they are synced (`--fsync interval`).
 """
 
 from __future__ import annotations
@@ -62,14 +63,17 @@ SYNC_INTERVAL_S = 0.1
 SPACE_CHECK_S = 0.5
 OWN_WRITE_BYTES = 256 * 1024
 PATIENCE_S = 0.0007
-"""The loop writes and syncs by itself what is small: to wake a thread and be woken by it costs
-more (DESIGN.md). Unless most syncs take longer than this; their mean would only say that the
-processors are busy."""
+"""The event loop writes and syncs small batches itself, because handing them to a thread costs more
+(see DESIGN.md).
+
+It switches to the thread if most syncs take longer than this. Their mean is not used, because it
+would also rise when the CPUs are merely busy.
+"""
 SLOW_SHARE = 0.75
 STALL_S = 0.02
-"""Or a single one takes this long."""
+"""A single sync that takes this long also causes the switch."""
 THREAD_DOES = 100
-"""Then the thread writes so many batches, and the loop tries again."""
+"""The number of batches that the thread writes before the event loop tries again."""
 _WEIGHT = 1 / 8
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 _RETRY_FIRST_S = 0.02
@@ -80,7 +84,11 @@ _RESERVE = "reserve"
 
 
 class Fsync(StrEnum):
-    """When a record counts as stored: synced, synced within 100 ms, or handed to the kernel."""
+    """When a record counts as stored.
+
+    ALWAYS waits for the sync. INTERVAL reports the record after the write and syncs within 100 ms.
+    NEVER leaves syncing to the kernel.
+    """
 
     ALWAYS = "always"
     INTERVAL = "interval"
@@ -91,18 +99,25 @@ ALWAYS, INTERVAL, NEVER = Fsync
 
 
 class Durable(Struct, Generic[T], frozen=True):
-    """A record that reached the disk: what the caller gave, and where it lies."""
+    """A record that has reached the disk: the caller's token and the record's location."""
 
     token: T
     locator: int
 
 
 class SegmentLog(Generic[T]):
-    """The writer. Call `start` once with the running loop, `append` at will, `close` at the end.
+    """The log writer. Create it on the event loop, and call `start` before `append`.
 
-    `on_durable(records)` is called in order; `on_halt(reason)` at most once, after which nothing is
-    reported any more and the process must stop; `on_trouble(trouble)` when new messages
-    must be refused (or None: no longer).
+    Args:
+        directory: The directory that holds the segments.
+        segment_bytes: The size at which a new segment is started.
+        fsync: When a record counts as stored.
+        on_durable: Called with the records that have been stored, in order.
+        on_halt: Called at most once, with a reason. Nothing is reported afterward, and the process
+            must exit.
+        on_blocked: Called with a reason when new messages must be rejected, and with None when they
+            can be accepted again.
+        reserve_bytes: The size of the reserve file.
     """
 
     def __init__(
@@ -119,12 +134,12 @@ class SegmentLog(Generic[T]):
         self.directory = directory
         self.segment_bytes = segment_bytes
         self.sizes: dict[int, int] = {}
-        """Bytes of every segment on disk. Invariant: the last key is the one being written."""
+        """The size of every segment on disk. The last key is the segment being written."""
         self.crcs: dict[int, int] = {}
-        """CRC-32 of those bytes, kept while they are written."""
+        """The running CRC-32 of every segment."""
         self.trouble: Trouble | None = None
         self.queued_bytes = 0
-        """Bytes appended and not yet reported; the node's backpressure."""
+        """The bytes that were appended but not yet reported, used for backpressure."""
         self.syncs = 0
         self._fsync = fsync
         self._on_durable = on_durable
@@ -138,23 +153,23 @@ class SegmentLog(Generic[T]):
         self._synced_size = 0
         self._loop = asyncio.get_running_loop()
         self._turn_due = False
-        """`_turn` is called when this turn of the loop is over."""
+        """Whether a call to `_flush` is scheduled on the event loop."""
         self._resting = False
-        """The writer task waits for `_wake`: a turn may write."""
+        """Whether the writer task is waiting for `_wake`, so that `_flush` may write."""
         self._out = False
-        """A batch is with the thread."""
+        """Whether the writer thread is writing a batch for `_flush`."""
         self._failure: OSError | _SyncFailed | None = None
-        """What became of the batch that waits first: the writer task goes on from there."""
+        """The error from writing the first waiting batch, which the writer task must handle."""
         self._writer: asyncio.Task[None] | None = None
         self._monitor: asyncio.Task[None] | None = None
         self._slow_for = 0
-        """Batches that the thread shall write, because the disk was slow."""
+        """The number of batches still to be written by the thread because the disk was slow."""
         self._slow_share = 0.0
-        """Of the loop's recent syncs."""
+        """The moving average of how many inline syncs were slow."""
         self._rotate = False
         self._closing = False
         self._halted = False
-        # One thread writes, one reads: a slow read of an old segment never delays a commit.
+        # Reads have their own thread, so that a slow read never delays a commit.
         self._write_thread = ThreadPoolExecutor(1, thread_name_prefix="log-writer")
         self._read_thread = ThreadPoolExecutor(1, thread_name_prefix="log-reader")
         self._write_and_sync = wrap(self._write_and_sync_blocking)
@@ -163,7 +178,7 @@ class SegmentLog(Generic[T]):
         )
 
     async def start(self, sizes: dict[int, int], crcs: dict[int, int]) -> None:
-        """Open a fresh segment after those recovered (`sizes`) and start the writer."""
+        """Open a new segment after those in `sizes`, and start the background tasks."""
         self.sizes = dict(sorted(sizes.items()))
         self.crcs = dict(crcs)
         self._segment = max(self.sizes, default=0)
@@ -174,7 +189,10 @@ class SegmentLog(Generic[T]):
         self._monitor = asyncio.create_task(self._monitor_loop(), name="log-monitor")
 
     def append(self, payload: bytes, token: T) -> None:
-        """Queue a record; `on_durable` names it by `token`. ValueError when it is too long."""
+        """Queue a record, which `on_durable` later reports with `token`.
+
+        Raise ValueError if the payload is empty or too long.
+        """
         framed = frame(payload)
         self._waiting.append((framed, token))
         self.queued_bytes += len(framed)
@@ -182,8 +200,11 @@ class SegmentLog(Generic[T]):
             self._turn_soon()
 
     async def read(self, locators: list[int]) -> dict[int, bytes]:
-        """Payloads read back from disk, by locator. One that is not in the answer is damaged, or
-        its segment is gone. Raises OSError when the disk cannot be read."""
+        """Read payloads from disk and return them by locator.
+
+        A payload is omitted if it is damaged or its segment was deleted. Raise OSError if the disk
+        cannot be read.
+        """
         by_segment: dict[int, list[int]] = {}
         for locator in locators:
             by_segment.setdefault(segment_of(locator), []).append(locator)
@@ -201,16 +222,16 @@ class SegmentLog(Generic[T]):
         return found
 
     def marks(self) -> list[SegmentEnd]:
-        """Every segment as far as it was reported durable."""
+        """Return the size and CRC of the reported part of every segment."""
         return [SegmentEnd(n, size, self.crcs.get(n, 0)) for n, size in self.sizes.items()]
 
     async def synced(self) -> None:
-        """Return when the open segment is on the medium, whatever `fsync` says."""
+        """Sync the open segment to disk, regardless of the `fsync` setting."""
         if self._fsync is not ALWAYS:
             await self._sync_now()
 
     async def delete(self, segment: int) -> None:
-        """Remove a closed segment from the disk. The open one is never removed."""
+        """Delete a closed segment. The open segment is never deleted."""
         if (segment == self._segment and self._file is not None) or segment not in self.sizes:
             return
         del self.sizes[segment]
@@ -219,16 +240,16 @@ class SegmentLog(Generic[T]):
         await wrap(unlink)(path, missing_ok=True, executor=self._read_thread)
 
     async def has_room(self, size: int) -> bool:
-        """Whether `size` more bytes leave the disk with room to spare."""
+        """Return whether the disk can comfortably hold `size` more bytes."""
         return await self._space.has_room(size)
 
     @property
     def segment(self) -> int:
-        """The segment being written."""
+        """The number of the segment being written."""
         return self._segment
 
     async def close(self) -> None:
-        """Write and sync what waits, then stop. A full disk is not waited for."""
+        """Write and sync the waiting records, then stop. Do not wait for a full disk to recover."""
         self._closing = True
         self._wake.set()
         if self._monitor is not None:
@@ -249,14 +270,17 @@ class SegmentLog(Generic[T]):
     # ── the writer ──────────────────────────────────────────────────────────────────────────────
 
     def _turn_soon(self) -> None:
-        """Not at once: the frames that this turn of the loop queued for the peers leave first, so
-        that their disks work while this one does."""
+        """Schedule `_flush` instead of writing immediately.
+
+        The frames queued for peers in this event loop iteration are then sent first, so the
+        followers' disks work in parallel with this one.
+        """
         if not self._turn_due:
             self._turn_due = True
             self._loop.call_soon(self._turn)
 
     def _turn(self) -> None:
-        """Write what waits, or have it written."""
+        """Write the waiting records inline, or hand them to the thread or the writer task."""
         self._turn_due = False
         if not self._waiting or not self._resting or self._out or self._halted:
             return
@@ -279,7 +303,7 @@ class SegmentLog(Generic[T]):
         began_s = perf_counter()
         try:
             crc = self._write_and_sync_blocking(descriptor, data, before)
-        except Exception as failure:  # noqa: BLE001 - `_failed` judges it
+        except Exception as failure:  # noqa: BLE001 - _on_write_failed re-raises unexpected errors.
             self._failed(batch, failure)
             return
         took_s = perf_counter() - began_s
@@ -290,7 +314,7 @@ class SegmentLog(Generic[T]):
         self._report(batch, crc)
 
     def _came_back(self, batch: list[tuple[bytes, T]], writing: Future[int]) -> None:
-        """The thread has written it, or failed to."""
+        """Handle the result of a write on the writer thread."""
         self._out = False
         failure = writing.exception()
         if failure is None:
@@ -303,7 +327,7 @@ class SegmentLog(Generic[T]):
             self._turn()
 
     def _failed(self, batch: list[tuple[bytes, T]], failure: BaseException) -> None:
-        """The writer task goes on from there, if the disk is the cause."""
+        """Pass a disk error to the writer task for a retry. Halt on any other error."""
         if not isinstance(failure, OSError | _SyncFailed):
             self._halt(f"a write failed: {failure!r}")
             raise failure
@@ -312,7 +336,7 @@ class SegmentLog(Generic[T]):
         self._wake.set()
 
     def _is_a_task(self) -> bool:
-        """What waits takes more than one step."""
+        """Return whether writing the waiting records takes more than a single write and sync."""
         return (
             self._file is None
             or self._closing
@@ -344,7 +368,7 @@ class SegmentLog(Generic[T]):
             self._halt(f"the log's writer failed: {failure!r}")
 
     def _take(self) -> list[tuple[bytes, T]]:
-        """Everything that waits, as far as it fits into one write."""
+        """Remove and return as many waiting records as fit into one write."""
         total = 0
         for count, (framed, _) in enumerate(self._waiting):
             total += len(framed)
@@ -355,7 +379,7 @@ class SegmentLog(Generic[T]):
         return batch
 
     async def _commit(self, batch: list[tuple[bytes, T]]) -> bool:
-        """Make a batch durable, however long the disk takes. False: the node halts."""
+        """Write a batch, retrying until it is durable. Return False if the node must halt."""
         data = b"".join([framed for framed, _ in batch])
         retry_s = _RETRY_FIRST_S
         failed_syncs = 0
@@ -389,7 +413,7 @@ class SegmentLog(Generic[T]):
         return True
 
     def _report(self, batch: list[tuple[bytes, T]], crc: int) -> None:
-        """It is as durable as `fsync` wants it."""
+        """Update the segment's size and CRC, and report a stored batch to `on_durable`."""
         segment = self._segment
         offset = before = self.sizes[segment]
         written = []
@@ -404,7 +428,7 @@ class SegmentLog(Generic[T]):
         try:
             self._on_durable(written)
         except Exception as failure:
-            self._halt(f"stored, and then: {failure!r}")
+            self._halt(f"the on_durable callback failed: {failure!r}")
             raise
 
     def _would_overflow(self, more: int) -> bool:
@@ -413,7 +437,7 @@ class SegmentLog(Generic[T]):
         return size > len(HEADER) and too_long
 
     def _write_and_sync_blocking(self, descriptor: int, data: bytes, crc: int) -> int:
-        """Returns the segment's CRC-32 with `data` after what gave `crc`."""
+        """Write and sync `data`, and return the segment's `crc` updated with it."""
         segments.write_all(descriptor, data)
         if self._fsync is ALWAYS:
             try:
@@ -424,7 +448,7 @@ class SegmentLog(Generic[T]):
         return crc32(data, crc)
 
     async def _next_segment(self) -> None:
-        """Close the open segment and begin the next one, its name durable before any record."""
+        """Close the open segment and create the next one, syncing its directory entry first."""
         if self._file is not None:
             if self._fsync is INTERVAL:
                 await self._sync_now()
@@ -447,13 +471,13 @@ class SegmentLog(Generic[T]):
         self.crcs[number] = crc
 
     async def _abandon(self) -> None:
-        """Leave the open segment at its last durable byte; the next write begins another."""
+        """Truncate the open segment to its last reported byte and close it."""
         if self._file is None:
             return
         file, self._file = self._file, None
         good = self.sizes[self._segment]
-        # Whether the cut succeeds does not matter for safety: the batch is written again after it,
-        # and a second copy of a record is harmless. It only spares a false alarm at the next start.
+        # Truncation is not needed for safety, because the batch is written again and a duplicate
+        # record is harmless. It only avoids a false report of damage at the next startup.
         truncate = wrap(os.ftruncate)
         with suppress(OSError):
             await truncate(file.fileno(), good, executor=self._write_thread)
@@ -483,15 +507,16 @@ class SegmentLog(Generic[T]):
             self._on_halt(reason)
 
     def _in_trouble(self, trouble: Trouble | None) -> None:
-        # On a full disk a fresh segment lets the present one be given back when it is acked.
+        # On a full disk, start a new segment, so that the current one can be deleted once its
+        # messages are acked.
         self._rotate = trouble is not None
         self.trouble = trouble
         self._on_trouble(trouble)
 
-    # ── time ────────────────────────────────────────────────────────────────────────────────────
+    # Periodic work
 
     async def _monitor_loop(self) -> None:
-        """Sync on the interval, watch the free space, and win the reserve back."""
+        """Sync on the interval, check the free space, and restore the reserve when possible."""
         looked_s, written = 0.0, -1
         while True:
             if self._fsync is INTERVAL:
@@ -499,7 +524,7 @@ class SegmentLog(Generic[T]):
                 await self._sync_now()
             else:
                 await asyncio.sleep(SPACE_CHECK_S)
-            # What others write fills the disk as well, but nothing here depends on it meanwhile.
+            # Other programs can fill the disk too, but an idle log need not notice quickly.
             now_s, busy = asyncio.get_running_loop().time(), written != self.syncs
             troubled = self._space.trouble is not None
             pause_s = SPACE_CHECK_S if busy or troubled else 10 * SPACE_CHECK_S
@@ -512,28 +537,32 @@ class _SyncFailed(Exception):
     pass
 
 
-# --- room on the disk -----------------------------------------------------------------------------
+# Disk space
 
 
 class Trouble(StrEnum):
-    """Why the node takes no new messages."""
+    """The reason why the node rejects new messages. The values are sent to clients."""
 
     FULL = "Disk full"
     FAILING = "Disk failing"
 
 
 def make_room_to_start(directory: Path) -> None:
-    """On a full disk, give back as much of the log's reserve as a start writes: only a node that
-    runs takes the acks that free space."""
-    with suppress(OSError):  # there is no reserve
+    """On a full disk, shrink the reserve by as much as startup needs to write.
+
+    The node must be able to start, because only acks can free space.
+    """
+    with suppress(OSError):  # The reserve may not exist.
         if segments.free_bytes(directory) < START_BYTES:
             reserve = directory / _RESERVE
             os.truncate(reserve, max(0, reserve.stat().st_size - START_BYTES))
 
 
 class Space:
-    """A file kept in reserve, so that acks (which free space) still fit on a disk that is full, and
-    what follows when it is. `on_trouble` is told when `trouble` changes."""
+    """A file that reserves disk space, so that acks can still be written when the disk is full.
+
+    `on_blocked` is called whenever `block_reason` changes.
+    """
 
     def __init__(
         self,
@@ -552,18 +581,18 @@ class Space:
         self._on_trouble = on_trouble
 
     async def start(self) -> None:
-        """Own the reserve; on a small disk it is a small part of it."""
+        """Create the reserve file, limited to a sixteenth of the free space."""
         free = await wrap(segments.free_bytes)(self._directory)
         self._reserve_bytes = max(64 * 1024, min(self._reserve_bytes, free // 16))
         await self._make_reserve()
 
     async def has_room(self, size: int) -> bool:
-        """Whether `size` more bytes leave the disk with room to spare."""
+        """Return whether the disk can comfortably hold `size` more bytes."""
         free = await wrap(segments.free_bytes)(self._directory, executor=self._read_thread)
         return free > 2 * size + self._reserve_bytes
 
     async def check(self, *, more: bool) -> None:
-        """Look how much is free, and win the reserve back, unless `more` waits to be written."""
+        """Check the free space, and restore the reserve unless writes are pending."""
         free_bytes = wrap(segments.free_bytes)
         free = await free_bytes(self._directory, executor=self._read_thread)
         if self.trouble is None:
@@ -573,16 +602,16 @@ class Space:
             self._set(None)
 
     async def write_failed(self, failure: OSError) -> None:
-        """A full disk gets the reserve."""
+        """Block new messages after a failed write, and release the reserve if the disk is full."""
         full = failure.errno in (errno.ENOSPC, errno.EDQUOT)
-        # EFBIG is a limit on one file (RLIMIT_FSIZE, FAT): the next segment is another file.
+        # EFBIG is a limit on a single file (RLIMIT_FSIZE, FAT), which a new segment avoids.
         if failure.errno != errno.EFBIG:
             self._set(Trouble.FULL if full else Trouble.FAILING)
         if full:
             await wrap(unlink)(self._reserve, missing_ok=True, executor=self._write_thread)
 
     async def _make_reserve(self) -> bool:
-        """False when the disk has no room for it."""
+        """Create the reserve file. Return False if there is no space for it."""
         reserve = wrap(segments.reserve)
         try:
             await reserve(self._reserve, self._reserve_bytes, executor=self._read_thread)

@@ -1,7 +1,8 @@
-"""What a frame's payload is: a record of the replication core, or storage's own note of a move.
+"""Encoding and decoding of frame payloads.
 
-The first byte says which. A move is a put that compaction copied to the log's head: it changes
-where a body lies, never what is held.
+A payload is either a `LogRecord` of the replication core or a `Moved` record, as indicated by its
+first byte. Compaction writes `Moved` records. They change where bodies are stored, but never which
+puts are held.
 """
 
 from __future__ import annotations
@@ -40,14 +41,14 @@ from message_queue.core.messages import (
 _CORE: Final = b"\x00"
 _MOVED: Final = b"\x01"
 RUN_PUTS: Final = 32
-"""So many puts of a run are replayed in the time of one entry."""
+"""Replaying this many puts of a run takes about as long as replaying one entry."""
 _encoder = msgspec.msgpack.Encoder()
 _first = attrgetter("first")
 
 
 @final
 class Moved(Struct, frozen=True, array_like=True):
-    """Puts that lie here now."""
+    """A record of puts that compaction has copied from an older segment."""
 
     partition: PartitionId
     copies: tuple[Copy, ...]
@@ -57,24 +58,24 @@ _moved_decoder: Final = msgspec.msgpack.Decoder(Moved)
 
 
 class UnreadableRecord(Exception):
-    """A frame with a good CRC whose payload this version does not understand."""
+    """A frame has a valid CRC, but this release cannot decode its payload."""
 
 
 class StoredRun(Struct, frozen=True, gc=False):
-    """Puts with consecutive LSNs that share a meta, as a record stores them."""
+    """Puts in a record that have consecutive LSNs and share a meta."""
 
     partition: int
     first: int
-    """The first one's LSN."""
+    """The LSN of the first put."""
     meta: bytes
     sizes: array[int]
-    """Bytes of each body."""
+    """The size of each body."""
     bodies: bytes
-    """One after the other."""
+    """The bodies, concatenated."""
 
 
 def runs_in(record: LogRecord | Moved) -> Iterator[StoredRun]:
-    """Every put that a record stores."""
+    """Yield all puts that a record stores, as runs."""
     match record:
         case AppendRecord():
             partition, epoch = record.partition, record.epoch
@@ -102,8 +103,7 @@ def runs_in(record: LogRecord | Moved) -> Iterator[StoredRun]:
 
 
 def replay_cost(record: LogRecord | Moved) -> int:
-    """What a start pays to replay a record, about 20 us each: as many as it has entries, and more
-    where those are runs."""
+    """Estimate the cost of replaying a record, in units of one entry (about 20 µs)."""
     if type(record) is AppendRecord:
         puts = 0
         for entry in record.entries:
@@ -113,12 +113,12 @@ def replay_cost(record: LogRecord | Moved) -> int:
 
 
 def encode(record: LogRecord | Moved) -> bytes:
-    """The payload that stores a record."""
+    """Encode a record as a frame payload."""
     return (_MOVED if type(record) is Moved else _CORE) + _encoder.encode(record)
 
 
 def decode(payload: bytes | memoryview) -> LogRecord | Moved:
-    """What `encode` stored. Raises UnreadableRecord."""
+    """Decode a frame payload. Raise `UnreadableRecordError` if it is invalid."""
     kind, rest = payload[:1], memoryview(payload)[1:]
     try:
         if kind == _CORE:
@@ -126,17 +126,17 @@ def decode(payload: bytes | memoryview) -> LogRecord | Moved:
             if type(record) is AppendRecord:
                 for entry in record.entries:
                     if type(entry) is Puts and not well_formed_run(entry):
-                        raise UnreadableRecord("a run whose sizes do not add up")
+                        raise UnreadableRecord("the body sizes of a run do not add up")
             return record
         if kind == _MOVED:
             return _moved_decoder.decode(rest)
     except msgspec.MsgspecError as e:
         raise UnreadableRecord(str(e)) from e
-    raise UnreadableRecord(f"unknown kind {kind!r}")
+    raise UnreadableRecord(f"unknown record kind {kind!r}")
 
 
 class Bodies:
-    """The puts of one record, found by their LSNs. O(log runs) each."""
+    """The puts of one record, which can be looked up by LSN in O(log runs)."""
 
     __slots__ = ("_ends", "_firsts", "_runs")
 
@@ -144,10 +144,10 @@ class Bodies:
         self._runs = sorted(runs_in(record), key=_first)
         self._firsts = [run.first for run in self._runs]
         self._ends: list[list[int] | None] = [None] * len(self._runs)
-        """Where each body of a run ends, once somebody asked."""
+        """For each run, the end offset of every body, computed on first use."""
 
     def find(self, lsn: int) -> tuple[bytes, bytes]:
-        """(meta, body). KeyError when it is not here."""
+        """Return the (meta, body) of a put. Raise KeyError if the record does not contain it."""
         at = bisect_right(self._firsts, lsn) - 1
         if at < 0:
             raise KeyError(lsn)
@@ -165,5 +165,5 @@ class Bodies:
 
     @property
     def several(self) -> bool:
-        """Whether there is more than one."""
+        """Whether the record contains more than one put."""
         return len(self._runs) > 1 or any(len(run.sizes) > 1 for run in self._runs)

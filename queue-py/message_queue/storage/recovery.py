@@ -1,13 +1,17 @@
-"""Start-up: the newest snapshot, verified against the segments, then the log behind it; without a
-good snapshot, the whole log.
+"""Recovery of the partition states and the index at startup.
 
-Every byte of the log is checked at every start: what a snapshot covers by one CRC a segment, the
-rest frame by frame. A torn end of the last segment is cut: it is a write that was never reported.
-Damage anywhere else is reported and stepped over; every good frame after it is read. What the
-damage cost cannot be known, so every partition that it may have touched is withdrawn: the node
-counts in no majority of it until it has copied it from its peers (`WithdrawRecord`), and the
-damaged segment goes to `quarantine/` once its good part is rewritten. The same holds for what a
-snapshot knows and its segments do not.
+Recovery loads the snapshot, verifies it against the segments, and replays the rest of the log.
+Without a usable snapshot, it replays the whole log. Every byte is checked at every startup: by one
+CRC per segment where the snapshot covers it, and otherwise frame by frame.
+
+A torn end of the last segment is a write that was never reported, so it is truncated. Damage
+anywhere else is reported and skipped, and all valid frames after it are read.
+
+There is no way to know which records the damage destroyed, so every partition that it may have
+affected is withdrawn (see `WithdrawRecord`). The node does not count toward that partition's
+majorities until it has copied it from its peers. The same applies if the snapshot knows records
+that the segments lack. Compaction later rewrites the valid part of a damaged segment and moves the
+file to `quarantine/`.
 """
 
 from __future__ import annotations
@@ -51,36 +55,36 @@ from message_queue.vendor.nodekit.system.files import unlink
 
 @dataclass
 class Recovered:
-    """What the log said."""
+    """The state that recovery read from disk, and the problems that it found."""
 
     states: dict[int, PartitionState] = field(default_factory=dict)
     index: Index = field(default_factory=Index)
     sizes: dict[int, int] = field(default_factory=dict)
-    """Bytes of every segment that stays."""
+    """The size of every remaining segment."""
     crcs: dict[int, int] = field(default_factory=dict)
-    """CRC-32 of their bytes."""
+    """The CRC-32 of every remaining segment."""
     clock: ClockRecord = field(default=ClockRecord(0))
-    """The latest."""
+    """The latest clock record."""
     frames: int = 0
-    """Records that were replayed,"""
+    """The number of records replayed."""
     cost: int = 0
-    """and what that took (`records.replay_cost`)."""
+    """The total `records.replay_cost` of those records."""
     from_snapshot: int = 0
-    """Puts that a snapshot spared us."""
+    """The number of puts loaded from the snapshot."""
     marked: frozenset[int] = frozenset()
-    """Segments that the snapshot in force rests on."""
+    """The segments that the loaded snapshot depends on."""
     useless_snapshot: bool = False
-    """One is there that must go once `withdrawn` is durable."""
+    """Whether an unusable snapshot must be deleted once `withdrawn` is durable."""
     warnings: list[str] = field(default_factory=list)
     cut_bytes: int = 0
     damaged: dict[int, list[tuple[int, int]]] = field(default_factory=dict)
-    """Segment -> unreadable stretches."""
+    """The unreadable byte ranges of each damaged segment."""
     withdrawn: list[LogRecord] = field(default_factory=list)
-    """Already applied to the states; to be made durable before anything else."""
+    """Records that were applied to `states` and must be written before any others."""
 
 
 def recover(directory: Path) -> Recovered:
-    """Read what is in `directory`. Blocks. Raises OSError."""
+    """Recover the log in `directory`. This blocks, and raises OSError if the disk fails."""
     found = Recovered()
     numbers = segments_in(directory)
     newest: Snapshot | None = None
@@ -112,7 +116,7 @@ def recover(directory: Path) -> Recovered:
     checked: set[int] = set()
     for number in numbers:
         if number < start[0] and number not in found.marked:
-            # Compaction had written that it needs this one no more, and was stopped.
+            # Compaction had finished with this segment but was interrupted before deleting it.
             unlink(segment_path(directory, number))
     for number, data, crc in _loaded(directory, [n for n in numbers if n >= start[0]], marks):
         offset = start[1] if number == start[0] else 0
@@ -125,7 +129,7 @@ def recover(directory: Path) -> Recovered:
 
 
 def _unlike(directory: Path, newest: Snapshot) -> list[int]:
-    """Segments whose bytes are not those that the snapshot rests on."""
+    """Return the segments whose contents differ from what the snapshot recorded."""
 
     def differs(mark: SegmentEnd) -> bool:
         try:
@@ -144,8 +148,10 @@ def _unlike(directory: Path, newest: Snapshot) -> list[int]:
 def _loaded(
     directory: Path, numbers: list[int], marks: dict[int, SegmentEnd]
 ) -> Iterator[tuple[int, bytes, int]]:
-    """(segment, its bytes, their CRC-32); the next one is on its way while one is replayed. What a
-    mark vouches for was summed up already."""
+    """Yield (segment, data, CRC-32), reading the next segment while the caller replays one.
+
+    The CRC of a prefix that `marks` covers was already verified and is not computed again.
+    """
 
     def load(number: int) -> tuple[bytes, int]:
         data = segment_path(directory, number).read_bytes()
@@ -171,10 +177,10 @@ def _read_segment(
     last: bool,
     checked: set[int],
 ) -> None:
-    """Replay one segment from `offset` on."""
+    """Replay one segment, starting at `offset`."""
     path = segment_path(directory, number)
     if last and len(data) < len(HEADER):
-        # The crash came between the file's name and its first record.
+        # The node crashed after creating the file but before writing its header.
         found.cut_bytes += len(data)
         del found.crcs[number]
         unlink(path)
@@ -212,8 +218,8 @@ def _replay(found: Recovered, segment: int, frame: LogFrame, checked: set[int]) 
         return
     locator = locate(segment, frame.start, frame.end - frame.start)
     for run in runs_stored(record):
-        # Every put is indexed on sight and sorted out at the end: while older segments are
-        # missing, the state before a checkpoint may take a held put for a dead one.
+        # Index every put now and prune at the end. If older segments were deleted, the state is
+        # incomplete until the next checkpoint and could mistake a held put for a dead one.
         found.index.put_run(run.partition, run.first, locator, run.meta, run.sizes)
     if isinstance(record, Moved):
         return
@@ -222,12 +228,12 @@ def _replay(found: Recovered, segment: int, frame: LogFrame, checked: set[int]) 
         state = found.states[record.partition] = PartitionState(record.partition)
     state.apply(record)
     if isinstance(record, CheckpointRecord | SealRecord):
-        # A seal is the whole state as well, as the partition's leader knew it.
+        # Like a checkpoint, a seal contains the partition's complete state.
         checked.add(record.partition)
 
 
 def _prune(found: Recovered) -> None:
-    """Drop what is not needed, a block at a time."""
+    """Remove the puts that no state needs from the index, one block at a time."""
     for partition in found.index.partitions():
         state = found.states.get(partition)
         needed = state.bodies() if state is not None else SequenceSet()
@@ -240,10 +246,15 @@ def _prune(found: Recovered) -> None:
 
 
 def _withdraw(found: Recovered, checked: set[int]) -> None:
-    """Withdraw what damage may have cost. `checked`: partitions with a checkpoint (or seal) after
-    all damage, whose records before it are redundant (but for bodies, which are looked for).
-    A damaged record may have been all that there was of a partition, unless others were
-    checkpointed since: a round of checkpoints leaves out no partition."""
+    """Withdraw the partitions that damage may have affected, or that lack bodies.
+
+    `checkpointed` holds the partitions with a checkpoint or seal after the last damage. Their
+    earlier records are redundant, except for bodies, which are checked separately.
+
+    A damaged record may have been the only record of a partition, so all partitions are withdrawn.
+    That is unnecessary if any partition was checkpointed later, because a round of checkpoints
+    covers every partition.
+    """
     everything = found.damaged and not checked
     for partition in range(PARTITIONS) if everything else sorted(found.states):
         state = found.states.setdefault(partition, PartitionState(partition))
@@ -255,9 +266,11 @@ def _withdraw(found: Recovered, checked: set[int]) -> None:
 
 
 def _withdraw_ahead(found: Recovered, ahead: dict[int, PartitionState]) -> None:
-    """The snapshot was durable, so what it says was: a promise, an ack or a put that the segments
-    do not have (any more) is no torn tail. A promise can be kept even so; for the rest, peers are
-    asked."""
+    """Withdraw the partitions for which the snapshot knew more than the segments contain.
+
+    Everything in a snapshot was durable, so a missing vote, ack or put means lost data and not a
+    torn write. A vote can be restored from the snapshot. The rest must be copied from peers.
+    """
     for partition, known in sorted(ahead.items()):
         state = found.states.setdefault(partition, PartitionState(partition))
         behind = state.sealed < known.sealed or (
@@ -279,7 +292,7 @@ def _withdraw_ahead(found: Recovered, ahead: dict[int, PartitionState]) -> None:
 
 
 def missing_bodies(state: PartitionState, index: Index) -> Spans:
-    """LSNs that the state needs and the index does not have."""
+    """Return the LSNs that the state needs but the index lacks."""
     blocks = index.blocks(state.partition)
     lost: list[Span] = []
     for epoch, number, bits in state.bodies().iter_chunks():

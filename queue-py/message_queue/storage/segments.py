@@ -1,4 +1,4 @@
-"""Segment files: how records lie in them, their names, and the calls that read and write them.
+"""The format of segment files, and the file system calls that read and write them.
 
 ```
 segment  = header frame*
@@ -6,13 +6,12 @@ header   = b"MQLOG\x00\x00\x01"                          8 bytes
 frame    = length:u32le  crc:u32le  b"\xd6Q"  payload     length counts the mark and the payload
 ```
 
-The CRC covers the length too, so a flipped length is found like any other flip. The two-byte mark
-is what makes a damaged segment readable past the damage: a reader that lost its place looks for
-the next mark whose frame has a good CRC, instead of trusting a length that may be the damaged
-part.
+The CRC also covers the length, so a corrupt length is detected like any other corruption. The
+two-byte mark lets a reader continue after damage. It searches for the next mark whose frame has a
+valid CRC, instead of trusting a length that may itself be damaged.
 
-The file-system calls are safe on Linux, macOS and Windows. All of them block; the log runs them on
-its own threads (through aiofiles).
+The file system calls work on Linux, macOS and Windows. All of them block, so the log runs them on
+its own threads, except for small writes.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from zlib import crc32
 
 from message_queue.vendor.nodekit.system.files import sync
 from message_queue.vendor.nodekit.system.files import (
-    sync_directory as sync_directory,  # for the rest of storage
+    sync_directory as sync_directory,  # Re-exported for the other storage modules.
 )
 
 HEADER = b"MQLOG\x00\x00\x01"
@@ -38,23 +37,23 @@ _HEAD = struct.Struct("<II")
 _LENGTH = struct.Struct("<I")
 
 MAX_PAYLOAD = 64 * 1024 * 1024
-"""A longer length field is damage, not data: no request body reaches this size."""
+"""A larger length field indicates damage, because no request body reaches this size."""
 sync_data = sync
 
 
 @dataclass(frozen=True, slots=True)
 class LogFrame:
-    """A good frame: where it starts in the segment, where it ends, and its payload."""
+    """A valid frame: its start and end offsets in the segment, and its payload."""
 
     start: int
     end: int
     payload: bytes | memoryview
-    """Of the kind that was looked at: a view is no copy."""
+    """A slice of the scanned data, which is not a copy if that was a memoryview."""
 
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """Bytes [start, end) hold no good frame. `torn` when nothing good follows them."""
+    """A byte range [start, end) without a valid frame. It is `torn` if no valid frame follows."""
 
     start: int
     end: int
@@ -62,15 +61,15 @@ class Damage:
 
 
 def frame(payload: bytes) -> bytes:
-    """The bytes that store one payload. Raises ValueError when it is empty or too long."""
+    """Wrap a payload in a frame. Raise ValueError if it is empty or too long."""
     if not 0 < len(payload) <= MAX_PAYLOAD:
-        raise ValueError(f"a payload has 1 to {MAX_PAYLOAD} bytes, this one {len(payload)}")
+        raise ValueError(f"a payload must have 1 to {MAX_PAYLOAD} bytes, not {len(payload)}")
     length = len(payload) + len(MARK)
     return _HEAD.pack(length, crc32(payload, crc32(_LENGTH.pack(length) + MARK))) + MARK + payload
 
 
 def frame_at(data: bytes | memoryview, start: int) -> LogFrame | None:
-    """The good frame that starts at `start`, or None (damage, or the end of the data)."""
+    """Return the valid frame that starts at `start`, or None if there is none."""
     body = start + _HEAD.size
     if body + len(MARK) > len(data):
         return None
@@ -85,12 +84,11 @@ def frame_at(data: bytes | memoryview, start: int) -> LogFrame | None:
 
 
 def scan(data: bytes, position: int = 0) -> Iterator[LogFrame | Damage]:
-    """Every good frame of a segment in order, with the damaged stretches between them.
+    """Yield the valid frames of a segment and the damaged ranges between them, in order.
 
-    `data` is the whole segment, header included; `position` the end of a frame to go on from, 0 for
-    all. A damaged header costs nothing but a report: the frames after it are found by their marks.
-    The last item is a `Damage` with `torn` set when the segment ends in bytes that are no frame (a
-    write that the crash cut short).
+    `data` is the whole segment, including its header. `position` is the end of a frame to continue
+    from, or 0. A damaged header is reported but loses nothing, because the frames are found by
+    their marks. If the segment ends in an incomplete write, the last item is a torn `Damage`.
     """
     if not position and data[: len(HEADER)] == HEADER:
         position = len(HEADER)
@@ -115,7 +113,7 @@ def scan(data: bytes, position: int = 0) -> Iterator[LogFrame | Damage]:
 
 
 def _next_good(data: bytes, start: int) -> LogFrame | None:
-    """The first good frame that begins at `start` or later."""
+    """Return the first valid frame at or after `start`, or None."""
     view = memoryview(data)
     at = data.find(MARK, start + _HEAD.size)
     while at >= 0:
@@ -126,56 +124,56 @@ def _next_good(data: bytes, start: int) -> LogFrame | None:
     return None
 
 
-# --- segments by number: their files, and places in them ------------------------------------------
+# Locators and file names
 
 
 def locate(segment: int, offset: int, length: int) -> int:
-    """Segment, byte offset and frame length in one integer (three times smaller than a tuple)."""
+    """Pack a frame's segment, offset and length into a locator, a third the size of a tuple."""
     return segment << 64 | offset << 32 | length
 
 
 def segment_of(locator: int) -> int:
-    """The segment that a locator points into."""
+    """Return the segment of a locator."""
     return locator >> 64
 
 
 def span_of(locator: int) -> tuple[int, int]:
-    """(offset, length) of the frame that a locator points at."""
+    """Return the (offset, length) of a locator."""
     return locator >> 32 & 0xFFFFFFFF, locator & 0xFFFFFFFF
 
 
 def segment_path(directory: Path, segment: int) -> Path:
-    """The file of a segment."""
+    """Return the path of a segment's file."""
     return directory / f"segment-{segment:08d}.log"
 
 
 def segments_in(directory: Path) -> list[int]:
-    """Numbers of the segments in a directory, oldest first."""
+    """Return the numbers of the segments in a directory, oldest first."""
     names = (path.stem.removeprefix("segment-") for path in directory.glob("segment-*.log"))
     return sorted(int(name) for name in names if name.isdecimal())
 
 
 class SegmentEnd(NamedTuple):
-    """A segment up to some byte: what a snapshot of the index rests on."""
+    """The size and checksum of a segment's prefix that a snapshot depends on."""
 
     segment: int
     size: int
     crc: int
-    """CRC-32 of the bytes before `size`."""
+    """The CRC-32 of the first `size` bytes."""
 
 
-# --- file-system calls ----------------------------------------------------------------------------
+# File system calls
 
 
 def write_all(descriptor: int, data: bytes) -> None:
-    """Write every byte of `data` (a disk that fills up writes a part and fails on the rest)."""
+    """Write all of `data`, continuing after partial writes, as on a disk that is filling up."""
     written = os.write(descriptor, data)
     while written < len(data):
         written += os.write(descriptor, memoryview(data)[written:])
 
 
 def cut(path: Path, size: int) -> None:
-    """Shorten a file to `size` bytes, durably."""
+    """Truncate a file to `size` bytes and sync it."""
     with path.open("r+b") as file:
         file.truncate(size)
         sync_data(file.fileno())
@@ -186,8 +184,10 @@ _GAP_BYTES = 16 << 10
 
 
 def read_at(path: Path, spans: list[tuple[int, int]]) -> list[bytes]:
-    """The bytes of each (offset, length), fewer where the file ends early. Spans that lie close to
-    each other are read at once, so that a batch costs one call, not one for each."""
+    """Read each (offset, length) span of a file. A span past the end of the file is cut short.
+
+    Spans that are close together are read with one call.
+    """
     found: dict[tuple[int, int], bytes] = {}
     with path.open("rb", buffering=0) as file:
         ordered = sorted(set(spans))
@@ -210,7 +210,7 @@ def read_at(path: Path, spans: list[tuple[int, int]]) -> list[bytes]:
 
 
 def read_fully(file: FileIO, length: int) -> bytes:
-    """`length` bytes from where the file stands, fewer only at its end."""
+    """Read `length` bytes from the current position, or fewer at the end of the file."""
     data = file.read(length)
     while len(data) < length and (more := file.read(length - len(data))):
         data += more
@@ -218,8 +218,10 @@ def read_fully(file: FileIO, length: int) -> bytes:
 
 
 def checksum(path: Path, size: int) -> tuple[int, int]:
-    """(bytes, CRC-32) of the first `size` bytes of a file, or of all if it has fewer. A large read
-    and its CRC let other threads run."""
+    """Return the length and CRC-32 of up to `size` bytes from the start of a file.
+
+    The reads and CRC computations are large, so they release the GIL.
+    """
     crc = done = 0
     with path.open("rb", buffering=0) as file:
         while done < size:
@@ -232,12 +234,16 @@ def checksum(path: Path, size: int) -> tuple[int, int]:
 
 
 def reserve(path: Path, size: int) -> None:
-    """Make `path` own about `size` bytes of disk. OSError, and no file, when there is no room."""
+    """Create a file that occupies `size` bytes, unless it exists with at least half that size.
+
+    If there is not enough space, delete the file and raise OSError.
+    """
     if path.exists() and path.stat().st_size >= size // 2:
         return
     try:
         with path.open("wb") as file:
-            # Written, not only allocated: tmpfs and copy-on-write systems may promise too much.
+            # Write real data, because tmpfs and copy-on-write file systems may overcommit space
+            # that is only allocated.
             for start in range(0, size, 1 << 20):
                 write_all(file.fileno(), bytes(min(1 << 20, size - start)))
             sync_data(file.fileno())
@@ -247,5 +253,5 @@ def reserve(path: Path, size: int) -> None:
 
 
 def free_bytes(directory: Path) -> int:
-    """What the file system still has for this user."""
+    """Return the disk space that is available to this user."""
     return shutil.disk_usage(directory).free

@@ -1,17 +1,21 @@
-"""A snapshot of states and index, so that a start need not read the log from its beginning.
+"""Snapshots of the partition states and the index, which shorten the replay at startup.
 
 ```
-snapshot = magic  frame(SnapshotState)*  frame(Page)*  frame(End)      frames as in a segment
+snapshot = magic  frame(SnapshotState)*  frame(SnapshotPage)*  frame(SnapshotEnd)
 ```
 
-It is written while the node works on, so it is no picture of one moment: the log is replayed over
-it from `replay_from`, the log's durable end when it was begun. All records may be replayed over a
-state that knows them already. `End` names every segment with its size and CRC at a moment when all
-that the snapshot says was durable. So a start that finds those bytes has verified every record
-behind the snapshot; one that does not knows that the snapshot is *ahead* of its segments: then
-they are replayed from the beginning, and what only the snapshot knows is withdrawn.
+The frames have the same format as in a segment.
 
-A snapshot that is damaged itself is worth nothing and costs nothing but time.
+The node keeps running while a snapshot is written, so the snapshot is fuzzy: it reflects no single
+moment. Recovery replays the log over it from `replay_from`, which was the durable end of the log
+when the snapshot began. This is safe because replaying a record is idempotent.
+
+`SnapshotEnd` lists the size and CRC of every segment at a moment when everything in the snapshot
+was durable. If those bytes are intact at startup, every record that the snapshot covers is
+verified. Otherwise the snapshot is ahead of its segments. Recovery then replays the whole log and
+withdraws whatever only the snapshot knows.
+
+A damaged snapshot is ignored, which only makes startup slower.
 """
 
 from __future__ import annotations
@@ -40,39 +44,39 @@ _TYPES: Final = "HQIIIQ"
 
 
 class SnapshotState(Struct, frozen=True, array_like=True, tag=1):
-    """A partition, as a checkpoint in the log would say it."""
+    """The state of one partition, in the form of a checkpoint record."""
 
     checkpoint: CheckpointRecord
 
 
 class Row(Struct, frozen=True, array_like=True):
-    """A block of the index: its columns as they lie in memory."""
+    """One block of the index, with its columns in their in-memory byte layout."""
 
     partition: PartitionId
     epoch: Count
     number: Count
-    """Which 1,024 seqs of the epoch."""
+    """The block's number within the epoch, in units of 1,024 sequence numbers."""
     columns: tuple[bytes, bytes, bytes, bytes, bytes, bytes]
     extras: dict[int, bytes]
 
 
 class Page(Struct, frozen=True, array_like=True, tag=2):
-    """Some blocks, with the queue names that they use."""
+    """A group of blocks and the queue names that they refer to."""
 
     rows: tuple[Row, ...]
     names: dict[int, str]
 
 
 class End(Struct, frozen=True, array_like=True, tag=3):
-    """Nothing is missing: so many frames came before."""
+    """The last frame of a snapshot. `frames` is the number of frames before it."""
 
     frames: int
     byteorder: str
     replay_from: tuple[int, int]
-    """(segment, offset)"""
+    """The (segment, offset) at which replay starts."""
     marks: tuple[SegmentEnd, ...]
     clock_ms: int
-    """Of `clock`; older snapshots have only this."""
+    """The cluster time in `clock`. Snapshots of earlier releases have only this field."""
     clock: ClockRecord | None = None
 
 
@@ -83,11 +87,11 @@ _decoder: Final[msgspec.msgpack.Decoder[SnapshotState | Page | End]] = msgspec.m
 
 
 class SnapshotUnreadable(Exception):
-    """It is damaged, of another version or of another machine."""
+    """A snapshot is damaged, or was written by an incompatible release or machine."""
 
 
 class Snapshot(Struct):
-    """What a snapshot says."""
+    """The decoded contents of a snapshot."""
 
     states: dict[int, PartitionState]
     index: Index
@@ -95,17 +99,17 @@ class Snapshot(Struct):
 
 
 def path_in(directory: Path) -> Path:
-    """The snapshot's file; there is at most one."""
+    """Return the path of the snapshot file in a log directory."""
     return directory / NAME
 
 
 def encode(part: SnapshotState | Page | End) -> bytes:
-    """A frame of the file."""
+    """Encode one part of a snapshot as a frame."""
     return frame(_encoder.encode(part))
 
 
 def pages(index: Index) -> Iterator[Page]:
-    """All blocks, some at a time: each page is right at the moment when it is asked for."""
+    """Yield all blocks of the index in pages. Each page reflects the index when it is yielded."""
     for partition in index.partitions():
         keys = list(index.blocks(partition))
         for start in range(0, len(keys), PAGE_BLOCKS):
@@ -121,13 +125,19 @@ def pages(index: Index) -> Iterator[Page]:
                 extras = dict(block.extras or {})
                 epoch, first = unpack_lsn(key << BLOCK_BITS)
                 number = first >> BLOCK_BITS
-                rows.append(Row(partition, epoch, number, tuple(columns), extras))  # type: ignore[arg-type]  # six
+                # There are always six columns.
+                rows.append(Row(partition, epoch, number, tuple(columns), extras))  # type: ignore[arg-type]
                 names |= index.names_in(block)
             yield Page(tuple(rows), names)
 
 
 def read(path: Path) -> Snapshot | None:
-    """The snapshot, None if there is none. Raises SnapshotUnreadable and OSError. Blocks."""
+    """Read a snapshot file, or return None if it does not exist. This blocks.
+
+    Raises:
+        SnapshotUnreadableError: The snapshot is damaged or incompatible.
+        OSError: The file cannot be read.
+    """
     try:
         with path.open("rb", buffering=0) as file:
             return parse(segments.read_fully(file, path.stat().st_size))
@@ -136,9 +146,9 @@ def read(path: Path) -> Snapshot | None:
 
 
 def parse(data: bytes) -> Snapshot:
-    """What a snapshot's bytes say. Raises SnapshotUnreadable."""
+    """Decode a snapshot. Raise `SnapshotUnreadableError` if it is damaged or incompatible."""
     if data[: len(MAGIC)] != MAGIC:
-        raise SnapshotUnreadable("it does not begin as one")
+        raise SnapshotUnreadable("the file does not start with the snapshot header")
     found = Snapshot({}, Index(), End(0, "", (0, 0), (), 0))
     view = memoryview(data)
     at, frames = len(MAGIC), 0
@@ -158,28 +168,28 @@ def parse(data: bytes) -> Snapshot:
                         found.index.adopt(row.partition, key, _block(row), names)
                 case End():
                     if part.frames != frames or at != len(data):
-                        raise SnapshotUnreadable(f"{frames} parts before its end")
+                        raise SnapshotUnreadable(f"unexpected end frame after {frames} frames")
                     if part.byteorder != sys.byteorder:
-                        raise SnapshotUnreadable("written by another kind of machine")
+                        raise SnapshotUnreadable("written on a machine with a different byte order")
                     found.end = part
                     return found
         except (msgspec.MsgspecError, ValueError, KeyError) as e:
             raise SnapshotUnreadable(f"at byte {at}: {e}") from e
         frames += 1
-    raise SnapshotUnreadable("it has no end")
+    raise SnapshotUnreadable("the end frame is missing")
 
 
 def _state(checkpoint: CheckpointRecord) -> PartitionState:
     view = checkpoint.summary
     if not (well_formed(view.context) and well_formed_chunks(view.held)):
-        raise ValueError("a state that is none")
+        raise ValueError("malformed partition state")
     state = PartitionState(checkpoint.partition)
     state.apply(checkpoint)
     return state
 
 
 def _block(row: Row) -> Block:
-    """Raises ValueError when the columns do not fit together."""
+    """Decode an index block. Raise ValueError if its columns are inconsistent."""
     block = Block()
     columns = []
     for kind, raw in zip(_TYPES, row.columns, strict=True):
@@ -201,7 +211,7 @@ def _block(row: Row) -> Block:
         else set()
     )
     if 0 in block.lengths or row.extras.keys() != bare:
-        raise ValueError("rows without a place or an extra")
+        raise ValueError("a row has no location, or its extra is inconsistent")
     block.extras = row.extras or None
     block.live = count
     return block

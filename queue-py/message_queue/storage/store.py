@@ -1,8 +1,8 @@
-"""The node's durable store: records in, bodies out.
+"""The node's durable store, which combines the log, the index and compaction.
 
-Persist in the order of the core's effects; `on_durable(batch)` says up to which batch everything
-is on disk. Bodies are found again by their LSNs. What is needed no more is given back in the
-background (`compaction`).
+The node persists records in the order of the core's effects, and `on_durable(batch)` reports how
+far they are on disk. Message bodies are read back by LSN. Compaction reclaims the space of dead
+records in the background.
 """
 
 from __future__ import annotations
@@ -52,11 +52,14 @@ _WORTH_A_SNAPSHOT = 1_000
 _LAST_SNAPSHOT_S = 1.5
 
 Body = tuple[int, int, bytes, bytes]
-"""(epoch, seq, meta, body)"""
+"""The (epoch, seq, meta, body) of a put."""
 
 
 class _FrameCache:
-    """Frames read lately: a frame may hold a thousand messages that are asked for one by one."""
+    """A cache of recently read frames.
+
+    One frame can hold a thousand messages that consumers request one at a time.
+    """
 
     def __init__(self, most_bytes: int) -> None:
         self._most_bytes = most_bytes
@@ -64,11 +67,11 @@ class _FrameCache:
         self._frames: OrderedDict[int, Bodies] = OrderedDict()
 
     def get(self, locator: int) -> Bodies | None:
-        """A frame, if it is here."""
+        """Return a cached frame, or None."""
         return self._frames.get(locator)
 
     def add(self, locator: int, puts: Bodies) -> None:
-        """The oldest ones make room (never the newest)."""
+        """Cache a frame and evict the oldest ones as needed. The newest frame is always kept."""
         if locator not in self._frames:
             self._frames[locator] = puts
             self._bytes += span_of(locator)[1]
@@ -78,16 +81,19 @@ class _FrameCache:
 
 
 class _Ticket(Struct, frozen=True):
-    """What the log gives back for a record."""
+    """The token that accompanies a record through the log."""
 
     batch: int
-    """To be reported to `on_durable`; 0: not the last of its batch."""
+    """The batch number to report to `on_durable`, or 0 unless this is the batch's last record."""
     record: LogRecord | Moved | None = None
     waiting: asyncio.Future[None] | None = None
 
 
 class Store:
-    """Open with `Store.open`, then `start`; everything runs on one event loop."""
+    """The durable store of one node.
+
+    Create it with `Store.open`, then call `start`. All methods must be called on one event loop.
+    """
 
     def __init__(
         self,
@@ -103,7 +109,10 @@ class Store:
         self.directory = directory
         self.recovered = recovered
         self.states = recovered.states
-        """Kept by reference: after start the replication core is their only writer."""
+        """The partition states.
+
+        They are shared with the replication core, which alone modifies them.
+        """
         self._index = recovered.index
         self._clock = recovered.clock
         self._on_durable = on_durable
@@ -117,12 +126,15 @@ class Store:
         )
         self._frames = _FrameCache(_CACHED_BYTES)
         self._replay = 0
-        """What it takes to replay all that was handed to the log in this life."""
+        """The replay cost of all records appended since startup."""
         self._compacting: asyncio.Task[None] | None = None
         self.position: int | None = None
-        """This node's; what others own is indexed after it was reported."""
+        """This node's position.
+
+        Records from other leaders are reported first and indexed afterward.
+        """
         self.on_damage: Callable[[int, Spans], None] = lambda _partition, _lost: None
-        """Told of puts that compaction found unreadable."""
+        """Called with a partition and the LSNs that compaction found unreadable."""
         self.compactor = Compactor(
             self.log,
             self._index,
@@ -148,7 +160,10 @@ class Store:
         on_halt: Callable[[str], None],
         on_trouble: Callable[[Trouble | None], None],
     ) -> Store:
-        """Recover what `directory` holds (made if absent). Raises OSError."""
+        """Recover the store in `directory`, creating the directory if necessary.
+
+        See `SegmentLog` for the other arguments. Raise OSError if the disk fails.
+        """
         await wrap(Path.mkdir)(directory, parents=True, exist_ok=True)
         recovered = await asyncio.to_thread(recover, directory)
         store = cls(
@@ -164,17 +179,17 @@ class Store:
         for record in recovered.withdrawn:
             store.log.append(encode(record), _Ticket(0, record))
         if recovered.useless_snapshot:
-            # What a snapshot ahead of its segments knew is on disk again before it goes.
+            # The records derived from the snapshot must be durable before it is deleted.
             await store.flushed()
             await store.compactor.drop_snapshot()
         return store
 
     def start(self) -> None:
-        """Begin to compact. Call when `states` is in the replication core's hands."""
+        """Start compaction. Call this after the replication core has taken over `states`."""
         self._compacting = asyncio.create_task(self.compactor.run(), name="compactor")
 
     async def close(self) -> None:
-        """Write what waits, and a snapshot if the next start would replay much; close the files."""
+        """Flush and close the log. Write a snapshot first if the next startup would be slow."""
         if self._compacting is not None:
             self._compacting.cancel()
             with suppress(asyncio.CancelledError):
@@ -184,18 +199,17 @@ class Store:
                     async with asyncio.timeout(_LAST_SNAPSHOT_S):
                         await self.compactor.snapshot()
                 except (OSError, TimeoutError) as failure:
-                    log.warning("no snapshot of the index: %s", failure)
+                    log.warning("could not write an index snapshot at shutdown: %s", failure)
         await self.log.close()
 
     async def compact(self) -> None:
-        """One round of compaction, now."""
+        """Run one round of compaction now."""
         await self.compactor.compact()
 
     # ── records ─────────────────────────────────────────────────────────────────────────────────
 
     def persist(self, batch: int, records: Sequence[LogRecord]) -> None:
-        """Hand records to the log; `on_durable(batch)` follows when they and all before them are
-        on disk."""
+        """Append records to the log. `on_durable(batch)` is called once they are durable."""
         left = len(records)
         for record in records:
             left -= 1
@@ -224,7 +238,8 @@ class Store:
                 waiting.set_result(None)
         if newest:
             self._on_durable(newest)
-        # The leader waits for the answer; here nobody looks into the index before this call ends.
+        # These are indexed last because the leader is waiting for the acknowledgment. Nothing on a
+        # follower reads the index before this method returns.
         for locator, record in later:
             self._place(locator, record)
 
@@ -232,7 +247,7 @@ class Store:
         state = self.states.get(record.partition)
         if state is None:
             return
-        if type(record) is AppendRecord and len(record.entries) == 1:  # of a lone client
+        if type(record) is AppendRecord and len(record.entries) == 1:  # Fast path.
             entry, epoch = record.entries[0], record.epoch
             if type(entry) is Ack:
                 return
@@ -246,29 +261,31 @@ class Store:
                 self._index.put_run(run.partition, run.first, locator, run.meta, run.sizes)
                 continue
             for offset, size in enumerate(run.sizes):
-                # It may have been acked (or voided) while it was being written.
+                # The put may have been acked or voided while it was being written.
                 if state.has_body(epoch, first + offset):
                     self._index.put(run.partition, run.first + offset, locator, run.meta, size)
 
     def forget(self, partition: int, spans: Spans) -> None:
-        """These puts are needed no more."""
+        """Remove puts that are no longer needed from the index."""
         self._index.drop_spans(partition, spans)
 
     def index_view(self, partition: int) -> PartitionIndexView:
-        """What the index knows of a partition's messages."""
+        """Return a view of the index for one partition."""
         return PartitionIndexView(self._index, partition)
 
     # ── bodies ──────────────────────────────────────────────────────────────────────────────────
 
     def place(self, partition: int, epoch: int, seq: int) -> Location | None:
-        """Meta and size of a stored put; None while it is only in memory, or not held."""
+        """Return the location of a put, or None if it is not held or not yet on disk."""
         return self._index.get(partition, pack_lsn(epoch, seq))
 
     async def read(
         self, partition: int, lsns: Sequence[tuple[int, int]]
     ) -> tuple[list[Body], list[tuple[int, int]]]:
-        """Bodies of the LSNs, and the LSNs whose record is damaged. LSNs that this node does not
-        have are in neither. Raises OSError when the disk cannot be read just now."""
+        """Read puts from disk, and return them together with the LSNs that are damaged.
+
+        LSNs that are not indexed appear in neither list. Raise OSError if the disk cannot be read.
+        """
         wanted: dict[int, list[tuple[int, int]]] = {}
         locators = self._index.locators(partition, [pack_lsn(*lsn) for lsn in lsns])
         for lsn, locator in zip(lsns, locators, strict=True):
@@ -289,7 +306,7 @@ class Store:
             for lsn in its_lsns:
                 now_at = self._index.locator(partition, pack_lsn(*lsn))
                 if now_at is not None:
-                    # Compaction may have moved it between the look-up and the read.
+                    # Compaction may have moved the put between the lookup and the read.
                     (damaged if now_at == locator else moved).append(lsn)
         if moved:
             more, worse = await self.read(partition, moved)
@@ -297,13 +314,13 @@ class Store:
         return found, damaged
 
     async def _fetch(self, locators: list[int]) -> dict[int, Bodies | None]:
-        """Frames from disk (and into the cache); None: unreadable, or its segment is gone."""
+        """Read and cache frames. A frame is None if it is unreadable or its segment was deleted."""
         if not locators:
             return {}
         payloads = await self.log.read(locators)
         frames: dict[int, Bodies | None] = {}
         for locator in locators:
-            # Another reader of the same frame may have been quicker.
+            # A concurrent read may have cached the frame in the meantime.
             frames[locator] = self._frames.get(locator)
             payload = payloads.get(locator)
             if payload is None or frames[locator] is not None:
@@ -316,20 +333,20 @@ class Store:
         return frames
 
     async def flushed(self) -> None:
-        """Return when everything handed over so far is durable (and indexed)."""
+        """Wait until all records appended so far are durable and indexed."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.log.append(encode(self._clock), _Ticket(0, waiting=done))
         await done
 
-    # ── figures ─────────────────────────────────────────────────────────────────────────────────
+    # Statistics
 
     @property
     def index_bytes(self) -> int:
-        """About what the index takes in memory."""
+        """The approximate memory used by the index."""
         return 40 * self._index.count() + 2 * self._index.extra_bytes
 
     def figures(self) -> dict[str, int]:
-        """For /status and /metrics."""
+        """Return the storage statistics for /status and /metrics."""
         return {
             "segments": len(self.log.sizes),
             "log_bytes": sum(self.log.sizes.values()),

@@ -1,10 +1,11 @@
-"""Links to the other nodes: the one from a to b carries what a sends to b.
+"""Links to the other nodes, one for each direction between two nodes.
 
-Datagram semantics, as in the simulation: a message may be lost (link down, outbox full), never
-corrupted; within one link the order holds. Replies travel on the other direction's own link.
+Links have datagram semantics, as in the simulation. A message may be lost if the link is down or
+its outbox is full, but it is never corrupted, and a link preserves order. Replies use the link in
+the opposite direction.
 
-Whatever one step of the core has to say to a peer leaves as one frame, in the same turn of the
-loop; messages of clients' operations, which come one by one, leave when the present step is over.
+All messages that one step of the core sends to a peer leave as one frame, in the same event loop
+iteration. Forwarded operations, which arrive one at a time, leave when the current step ends.
 """
 
 from __future__ import annotations
@@ -23,33 +24,53 @@ from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.peers import connections
 
 LINK_PATH = "/peer/link"
-SECRET_HEADER = "X-Cluster-Secret"  # noqa: S105 - the header's name
+SECRET_HEADER = "X-Cluster-Secret"  # noqa: S105 - This is the header's name, not a secret.
 VERSIONS = (1, 1)
-"""The oldest and the newest protocol that nodes of this release speak: neighbouring releases share
-one. One field more at the end of a message is no new protocol (who does not know it passes over
-it), another kind of message is: look at the link's `version` before it is sent."""
+"""The oldest and newest protocol versions that this release supports.
+
+Consecutive releases share at least one. Appending a field to a message needs no new version,
+because older nodes ignore it. A new message type does, so check the link's `version` before sending
+one.
+"""
 MAX_PLACES = 4
-"""At which a node is looked for in turn."""
+"""The number of candidate URLs at which a peer is tried in turn."""
 
 M = TypeVar("M")
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """Who speaks. Positions name nodes, ids are bound to them. A later release may say more."""
+    """The identity that a node sends when a link opens. Later releases may add fields.
+
+    A position identifies a node, and is bound to the first ID seen for it.
+    """
 
     position: int
     node_id: str
-    addr: str  # where clients reach the speaker: peers name it in answers
-    cluster: str  # fingerprint of the member list: two clusters never mix
-    incarnation: int  # grows with every start of the sender
+    addr: str  # The address that peers report to clients for this node.
+    cluster: str  # A fingerprint of the member list, which keeps clusters apart.
+    incarnation: int  # Increases with every start of the sender.
 
 
 class Links(Generic[M]):
-    """All links of one node. Everything is called on the node's event loop.
+    """All peer links of one node. Methods and callbacks run on the node's event loop.
 
-    `on_batch(position, incarnation, messages)` gets each incoming frame. `on_up(hello)` and
-    `on_down(position)` tell about the *outgoing* link: a reset is a hint that the peer died, not a
-    proof.
+    Args:
+        me: This node's identity.
+        urls: The URL of each peer, by position.
+        message_type: The type to decode incoming messages as.
+        on_batch: Called with the position, incarnation and messages of each incoming frame.
+        on_up: Called when an outgoing link is established.
+        on_down: Called when an outgoing link breaks. This suggests, but does not prove, that the
+            peer has died.
+        secret: The cluster secret, if any.
+        client_ssl: The TLS context for outgoing links, if any.
+        on_left: Called with a peer's position when it reports that this node has left.
+        has_left: Returns whether a position has left the cluster for good.
+        may_be_new: Returns whether a ring change that this node has missed could have assigned a
+            position. Such a peer is admitted, because it may bring the new ring.
+        on_incoming: Called when a peer connects to this node.
+        scheduler: Flushes the messages from `send` at the end of the current step.
+        slow_motion: Whether to use the slower timing of classroom mode.
     """
 
     def __init__(
@@ -70,10 +91,6 @@ class Links(Generic[M]):
         turn: StepScheduler | None = None,
         slow_motion: bool = False,
     ) -> None:
-        """``has_left``: that position was a member, and never will be one again. ``on_left(peer)``:
-        a peer says so of this node. ``may_be_new``: a change of which this node has not heard may
-        have given that position, so who has it is listened to (it may bring the news).
-        ``on_dialled``: a peer has connected to this node. ``turn``: at its end `send` writes."""
         self._turn = turn if turn is not None else StepScheduler()
         self._me = me
         self._places: dict[int, tuple[str, ...]] = {n: (url,) for n, url in urls.items()}
@@ -109,13 +126,17 @@ class Links(Generic[M]):
     # --- sending -------------------------------------------------------------------------------
 
     def send(self, position: int, message: M) -> bool:
-        """Queue `message` for the peer; False: dropped (and counted), its link is down or full. It
-        leaves when the present step is over, with what else was said in it."""
+        """Queue a message to be sent when the current step ends.
+
+        Return False, and count the message as dropped, if the link is down or full.
+        """
         return self._links.send(position, message)
 
     def send_all(self, messages: Sequence[tuple[int, M]], spare: Container[int] = ()) -> None:
-        """Like `send` for each, but at once, behind what was said before. What goes to a `spare`
-        peer may linger."""
+        """Queue several messages and flush immediately, after any that were queued earlier.
+
+        Messages to a `spare` peer may be delayed briefly.
+        """
         before, self._together = self._together, True
         try:
             for position, message in messages:
@@ -127,7 +148,7 @@ class Links(Generic[M]):
 
     @contextmanager
     def together(self) -> Iterator[None]:
-        """What several steps send leaves as one frame a peer, when the body has run."""
+        """Hold back all messages until the block ends, then send one frame to each peer."""
         if self._together:
             yield
             return
@@ -144,34 +165,34 @@ class Links(Generic[M]):
 
     @property
     def connected(self) -> frozenset[int]:
-        """Positions whose outgoing link is up."""
+        """The positions whose outgoing link is up."""
         return frozenset(self._links.outgoing)
 
     @property
     def incoming(self) -> list[connections.Link[int, Hello, M]]:
-        """Those that others hold to this node."""
+        """The links that peers have opened to this node."""
         return list(self._links.incoming.values())
 
     def measure(self, metrics: Metrics) -> None:
-        """Bring the metrics of the links up to date."""
+        """Copy the links' counters into `metrics`."""
         metrics.peer_frames_sent = self._links.frames_sent
         metrics.peer_messages_sent = self._links.messages_sent
         metrics.peer_messages_dropped = self._links.dropped
 
-    # --- who is dialled ------------------------------------------------------------------------
+    # Managing peers
 
     def start(self) -> None:
-        """Begin dialling every peer."""
+        """Start connecting to every peer."""
         self._dials = True
         self._links.connect(self._places)
 
     def add(self, position: int, url: str) -> None:
-        """A new node of the ring: dial it, and let it in."""
+        """Connect to a new member of the ring, and accept its connections."""
         if position not in self._places and position != self._me.position:
             self._look_for(position, (url,))
 
     def move(self, position: int, *urls: str) -> None:
-        """That node may be at one of these, or where it was looked for before."""
+        """Try new URLs for a peer, followed by the ones that were already known."""
         if position in self._places:
             known = dict.fromkeys((*urls, *self._places[position]))
             self._look_for(position, tuple(known)[:MAX_PLACES])
@@ -182,7 +203,7 @@ class Links(Generic[M]):
             self._links.connect(self._places)
 
     def remove(self, position: int) -> None:
-        """That node has left."""
+        """Close the links to and from a node that has left the ring."""
         if self._places.pop(position, None) is None:
             return
         self._links.connect(self._places)
@@ -191,16 +212,16 @@ class Links(Generic[M]):
             incoming.close()
 
     async def stop(self) -> None:
-        """Write what is queued on links that are up (0.2 s at most), then close all of them."""
+        """Flush the open links for at most 0.2 seconds, then close all links."""
         self._dials = False
         await self._links.stop()
 
     # --- receiving -----------------------------------------------------------------------------
 
     async def accept(self, request: web.BaseRequest) -> web.StreamResponse:
-        """The handler of `GET /peer/link`."""
+        """Handle `GET /peer/link`."""
         if self._secret is not None and request.headers.get("Upgrade") != connections.UPGRADE:
-            raise ApiError(403, "Cluster secret required")  # whatever else it is: a stranger
+            raise ApiError(403, "Cluster secret required")  # Reveal nothing else to a non-peer.
         return await self._links.accept(request)
 
     def _take(self, link: connections.Link[int, Hello, M], messages: Sequence[M]) -> None:
@@ -214,13 +235,13 @@ class Links(Generic[M]):
             self._on_down(link.key)
 
     def _refusal(self, hello: Hello) -> str | None:
-        """Why a node is no peer of this one; None: it is one."""
+        """Return the reason for rejecting a node as a peer, or None to admit it."""
         if hello.cluster != self._me.cluster:
             return f"it belongs to cluster {hello.cluster}, this node to {self._me.cluster}"
         if self._has_left(hello.position):
             return _has_left(hello.position)
         if hello.position not in self._places and not self._may_be_new(hello.position):
-            return f"it calls itself position {hello.position}"
+            return f"it claims the unknown position {hello.position}"
         bound = self._known_ids.setdefault(hello.position, hello.node_id)
         if bound != hello.node_id:
             return f"position {hello.position} is {bound!r}, not {hello.node_id!r}"
@@ -232,5 +253,8 @@ class Links(Generic[M]):
 
 
 def _has_left(position: int) -> str:
-    """Said to a node that has left, which knows itself by it: part of what nodes speak."""
+    """Return the rejection reason for a node that has left.
+
+    This text is part of the peer protocol. The rejected node compares it to learn that it has left.
+    """
     return f"node {position} has left the cluster"
