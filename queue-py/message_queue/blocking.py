@@ -28,7 +28,7 @@ from message_queue.client import (
     Refused,
     Unavailable,
 )
-from message_queue.client.leases import mind_sigterm
+from message_queue.client.leases import install_sigterm_handler
 from message_queue.vendor.nodekit.client.blocking import (
     Blocking,
     Wrapped,
@@ -77,11 +77,11 @@ class Message(Wrapped[client.Message]):
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
-        run(self._inner.__aexit__(kind, error, trace))
+        run(self._inner.__aexit__(exc_type, error, traceback))
 
     @property
     def lost(self) -> bool:
@@ -145,9 +145,9 @@ class QueueClient(Blocking[client.QueueClient]):
     """
 
     @signature_of(client.QueueClient)
-    def __init__(self, *arguments: Any, **named: Any) -> None:
-        super().__init__(partial(client.QueueClient, *arguments, **named))
-        mind_sigterm()
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(partial(client.QueueClient, *args, **kwargs))
+        install_sigterm_handler()
 
     def close(self, within_s: float | None = None) -> None:
         """Return all held messages to their queues, and disconnect.
@@ -158,8 +158,10 @@ class QueueClient(Blocking[client.QueueClient]):
         Args:
             within_s: Maximum time to wait, in seconds.
         """
-        inner, me = self._client, current_thread()
-        if inner is not None and any(its.worker is me for its in list(inner.held.values())):
+        inner, thread = self._client, current_thread()
+        if inner is not None and any(
+            message.worker is thread for message in list(inner.held.values())
+        ):
             submit(inner.close())
         else:
             super().close(within_s)

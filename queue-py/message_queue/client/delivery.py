@@ -38,8 +38,8 @@ class Refused(QueueError):
     """
 
     def __init__(self, status: int, body: Mapping[str, Any]) -> None:
-        told = (body.get(name) for name in ("error", "field", "detail"))
-        super().__init__(f"{status}: {', '.join(str(each) for each in told if each) or 'refused'}")
+        parts = (body.get(name) for name in ("error", "field", "detail"))
+        super().__init__(f"{status}: {', '.join(str(part) for part in parts if part) or 'refused'}")
         self.status = status
         self.body = body
 
@@ -75,31 +75,31 @@ class Client(Protocol):
     suspect: Message | None
     """The suspect message that is being processed in isolation, if any."""
 
-    async def ask(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
+    async def request(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
         """Send an item and return its response, or raise `OutcomeUnknown` or `Unavailable`."""
 
-    def tell(self) -> None:
+    def flush_credit(self) -> None:
         """Send pending flow-control credit to the server."""
 
-    def say(self, item: bytes) -> None:
+    def send_item(self, item: bytes) -> None:
         """Send an item without waiting for a response."""
 
-    def forget(self, subscription: Subscription) -> None:
+    def remove_subscription(self, subscription: Subscription) -> None:
         """Stop tracking a closed subscription."""
 
-    def began(self, message: Message) -> None:
+    def mark_started(self, message: Message) -> None:
         """Record that the application has started to process a message."""
 
-    def done(self, message: Message) -> None:
+    def mark_finished(self, message: Message) -> None:
         """Record that the client no longer holds a message."""
 
-    def leave(self, op: str, message: Message) -> None:
+    def settle_in_background(self, op: str, message: Message) -> None:
         """Settle a message from the lease thread, which does not depend on this event loop."""
 
-    def interrupted(self, message: Message) -> None:
+    def handle_cancellation(self, message: Message) -> None:
         """Return a message whose processing was canceled."""
 
-    async def rest(self, within_s: float) -> None:
+    async def wait_until_idle(self, timeout_s: float) -> None:
         """Wait until no message is being processed, or until the timeout expires."""
 
 
@@ -122,7 +122,7 @@ class DeliveryFields(msgspec.Struct, frozen=True):
 delivered_decoder = msgspec.json.Decoder(DeliveryFields)
 
 
-class Together:
+class DeliveryBatch:
     """Messages that were delivered together, with one receipt for all of them.
 
     If the application acks them all in the same event loop iteration, the client sends a single
@@ -134,7 +134,7 @@ class Together:
         self._receipt = receipt
         self._count = count
         self._acked = 0
-        self._whole: asyncio.Task[Reply] | None = None
+        self._batch_ack: asyncio.Task[Reply] | None = None
 
     async def ack(self, message_id: str) -> Reply | None:
         """Ack one message as part of the batch. Return None if it must be acked separately."""
@@ -145,12 +145,12 @@ class Together:
             self._count = -1
         if self._count < 0:
             return None
-        if self._whole is None:
+        if self._batch_ack is None:
             item = {"op": "ack", "delivery": self._receipt}
-            self._whole = asyncio.create_task(self._client.ask(item, repeatable=True))
+            self._batch_ack = asyncio.create_task(self._client.request(item, repeatable=True))
             # Retrieve any exception, because all waiters may have been canceled.
-            self._whole.add_done_callback(lambda task: task.cancelled() or task.exception())
-        reply = await asyncio.shield(self._whole)
+            self._batch_ack.add_done_callback(lambda task: task.cancelled() or task.exception())
+        reply = await asyncio.shield(self._batch_ack)
         if reply.status in (404, 409):
             # The messages that the error does not list were acked.
             lost = reply.body.get("overtaken") or reply.body.get("unknown") or (message_id,)
@@ -173,7 +173,7 @@ class Message:
         self,
         raw: DeliveryFields,
         subscription: Subscription,
-        together: Together | None = None,
+        batch: DeliveryBatch | None = None,
         leased_ms: int = 0,
     ) -> None:
         self.id = raw.id
@@ -184,12 +184,12 @@ class Message:
         """The receipt that identifies this delivery."""
         self._raw = raw
         self._subscription = subscription
-        self._together = together
+        self._batch = batch
         self.worker: object = None
         """The task or thread that is inside the message's `async with` or `with` block."""
         self.leased_until_ms = leased_ms + self.visibility_ms
         """The monotonic time until which the lease is known to be valid."""
-        self._fresh = raw.receipt.endswith(".1")
+        self._is_confirmed = raw.receipt.endswith(".1")
         """True for a first delivery, or after `begin` succeeded.
 
         A receipt ends with the delivery's number.
@@ -287,7 +287,7 @@ class Message:
             OutcomeUnknown: No definite response arrived before the timeout.
             Refused: The lease would exceed 12 hours in total.
         """
-        reply = await self._ask("extend", visibility_ms=visibility_ms)
+        reply = await self._request("extend", visibility_ms=visibility_ms)
         if reply.status in (404, 409):
             if not self.settled:
                 self.lost = True
@@ -304,13 +304,15 @@ class Message:
         await self._settle("release")
 
     @property
-    def certain(self) -> bool:
+    def can_start(self) -> bool:
         """Whether processing can start without first calling `begin`.
 
         This requires a first or confirmed delivery, with enough lease time left for the lease
         thread to extend it.
         """
-        return self._fresh and monotonic_ms() < self.leased_until_ms - self.visibility_ms // 3
+        return (
+            self._is_confirmed and monotonic_ms() < self.leased_until_ms - self.visibility_ms // 3
+        )
 
     async def begin(self) -> None:
         """Confirm the lease with the server, and report that processing starts.
@@ -318,14 +320,14 @@ class Message:
         If the lease is gone, set `lost`. After this call, a crash of the consumer counts as an
         attempt.
         """
-        began_ms = monotonic_ms()
-        reply = await self._ask("extend", visibility_ms=self.visibility_ms, begun=True)
+        started_ms = monotonic_ms()
+        reply = await self._request("extend", visibility_ms=self.visibility_ms, begun=True)
         if reply.status in (400, 404, 409):  # 400 means that the 12-hour limit was reached.
             self.lost = True
         else:
             check(reply)
-            self.leased_until_ms = began_ms + self.visibility_ms
-            self._fresh = True
+            self.leased_until_ms = started_ms + self.visibility_ms
+            self._is_confirmed = True
 
     def renew(self, raw: DeliveryFields, leased_ms: int, visibility_ms: int) -> None:
         """Adopt a new delivery of this message, which the client received while still holding it.
@@ -335,26 +337,26 @@ class Message:
         self.receipt = raw.receipt
         self.visibility_ms = visibility_ms
         self.leased_until_ms = leased_ms + visibility_ms
-        self._together = None
+        self._batch = None
         self.lost = False
 
-    def leave(self, op: str) -> None:
+    def settle_in_background(self, op: str) -> None:
         """Ack, nack or release the message without waiting for the response."""
-        self._end()
-        self._subscription.client.leave(op, self)
+        self._mark_settled()
+        self._subscription.client.settle_in_background(op, self)
 
-    async def _ask(self, op: str, **fields: Any) -> Reply:
+    async def _request(self, op: str, **fields: Any) -> Reply:
         item = {"op": op, "message_id": self.id, "receipt": self.receipt, **fields}
-        return await self._subscription.client.ask(item, repeatable=True)
+        return await self._subscription.client.request(item, repeatable=True)
 
-    def _end(self) -> None:
+    def _mark_settled(self) -> None:
         if self.settled:
             raise QueueError(f"message {self.id} has already been settled")
         self.settled = True
-        self._subscription.settled()
+        self._subscription.free_slot()
 
     async def _settle(self, op: str, **fields: Any) -> None:
-        self._end()
+        self._mark_settled()
         client = self._subscription.client
         if op != "ack":
             client.held.pop(self.id, None)  # From now on, treat a redelivery as a new message.
@@ -365,11 +367,11 @@ class Message:
                 await self.begin()
             while not self.lost:
                 receipt, reply = self.receipt, None
-                if self._together is not None and op == "ack":
-                    reply = await self._together.ack(self.id)
+                if self._batch is not None and op == "ack":
+                    reply = await self._batch.ack(self.id)
                 if reply is None:
                     item = {"op": op, "message_id": self.id, "receipt": receipt, **fields}
-                    reply = await client.ask(item, repeatable=True)
+                    reply = await client.request(item, repeatable=True)
                 if reply.status < 400:
                     break
                 if reply.status not in (404, 409):
@@ -378,10 +380,10 @@ class Message:
                 self.lost = receipt == self.receipt
         except asyncio.CancelledError:
             # The outcome of the processing is known, so settle the message anyway.
-            client.leave(op, self)
+            client.settle_in_background(op, self)
             raise
         finally:
-            client.done(self)
+            client.mark_finished(self)
         if self.lost:
             raise LeaseLost(self.id)
 
@@ -391,9 +393,9 @@ class Message:
 
     async def __aexit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
         self.worker = None
         if self.settled:
@@ -401,7 +403,7 @@ class Message:
         if error is None:
             await self.ack()
         elif not isinstance(error, Exception):
-            self._subscription.client.interrupted(self)
+            self._subscription.client.handle_cancellation(self)
         else:
             try:
                 await self.nack()
@@ -422,7 +424,7 @@ class Subscription:
     ) -> None:
         self.client = client
         self.cid = cid
-        self._own_visibility_ms = visibility_ms
+        self._requested_visibility_ms = visibility_ms
         self.visibility_ms = visibility_ms or 30_000
         """The lease duration of the latest delivery.
 
@@ -434,14 +436,14 @@ class Subscription:
         """Messages that were received but not yet yielded to the application."""
         self._unsettled = 0
         """Number of unsettled messages, including those in the buffer."""
-        self._owed = 0
+        self._unsent_credit = 0
         self._arrived = asyncio.Event()
         self._closed = False
-        self._refusal: Refused | None = None
+        self._error: Refused | None = None
 
-    def subscribing(self) -> bytes:
+    def subscribe_item(self) -> bytes:
         """Return the item that creates the subscription on a connection, with all free credit."""
-        self._owed = 0
+        self._unsent_credit = 0
         return encode(
             {
                 "op": "subscribe",
@@ -449,40 +451,40 @@ class Subscription:
                 "queue": self._queue,
                 "prefetch": True,
                 "credit": max(0, self._prefetch - self._unsettled),
-                "visibility_ms": self._own_visibility_ms,
+                "visibility_ms": self._requested_visibility_ms,
             }
         )
 
-    def crediting(self) -> bytes | None:
+    def take_credit_item(self) -> bytes | None:
         """Return an item with the credit that was freed since the last call, or None."""
-        if not self._owed or self._closed:
+        if not self._unsent_credit or self._closed:
             return None
-        owed, self._owed = self._owed, 0
-        return encode({"op": "credit", "subscription": self.cid, "credit": owed})
+        credit, self._unsent_credit = self._unsent_credit, 0
+        return encode({"op": "credit", "subscription": self.cid, "credit": credit})
 
-    def take(self, messages: list[msgspec.Raw], receipt: str | None, leased_ms: int) -> None:
+    def on_delivery(self, messages: list[msgspec.Raw], receipt: str | None, leased_ms: int) -> None:
         """Buffer delivered messages. Their leases started no earlier than `leased_ms`."""
-        together = None
+        batch = None
         if receipt is not None and len(messages) > 1:
-            together = Together(self.client, receipt, len(messages))
+            batch = DeliveryBatch(self.client, receipt, len(messages))
         held = self.client.held
         for raw in messages:
             delivered = delivered_decoder.decode(raw)
-            mine = held.get(delivered.id)
-            if mine is not None:
-                mine.renew(delivered, leased_ms, self.visibility_ms)
-                self._owed += 1
-                self.client.tell()
+            existing = held.get(delivered.id)
+            if existing is not None:
+                existing.renew(delivered, leased_ms, self.visibility_ms)
+                self._unsent_credit += 1
+                self.client.flush_credit()
                 continue
-            message = Message(delivered, self, together, leased_ms)
+            message = Message(delivered, self, batch, leased_ms)
             held[message.id] = message
             self._buffer.append(message)
             self._unsettled += 1
         self._arrived.set()
 
-    def refused(self, error: Refused) -> None:
+    def fail(self, error: Refused) -> None:
         """End the subscription with an error, which `next` raises once the buffer is empty."""
-        self._refusal = error
+        self._error = error
         self._arrived.set()
 
     async def next(self) -> Message | None:
@@ -493,8 +495,8 @@ class Subscription:
         """
         while True:
             while not self._buffer:
-                if self._refusal is not None:
-                    raise self._refusal
+                if self._error is not None:
+                    raise self._error
                 if self._closed:
                     return None
                 self._arrived.clear()
@@ -502,31 +504,31 @@ class Subscription:
             message = self._buffer[0]
             if message.lost:  # The application has not seen this message, so drop it silently.
                 self._buffer.popleft()
-                self.client.done(message)
-                self.settled()
-            elif message.certain and self.client.suspect is None:
+                self.client.mark_finished(message)
+                self.free_slot()
+            elif message.can_start and self.client.suspect is None:
                 self._buffer.popleft()
-                self.client.began(message)
+                self.client.mark_started(message)
                 return message
             else:
-                await self._make_certain(message)
+                await self._prepare_to_start(message)
 
-    async def _make_certain(self, message: Message) -> None:
+    async def _prepare_to_start(self, message: Message) -> None:
         if message.suspect or self.client.suspect is not None:
-            await self.client.rest(self.visibility_ms / 1000)
+            await self.client.wait_until_idle(self.visibility_ms / 1000)
             self.client.suspect = None
-        if not message.certain:
+        if not message.can_start:
             try:
                 await message.begin()
             except (OutcomeUnknown, Unavailable, Refused) as e:
                 # These errors normally follow a timeout, so the caller's loop does not spin.
                 log.warning("cannot confirm the lease on message %s: %s", message.id, e)
 
-    def settled(self) -> None:
+    def free_slot(self) -> None:
         """Record that a message was settled, which frees one credit."""
         self._unsettled -= 1
-        self._owed += 1
-        self.client.tell()
+        self._unsent_credit += 1
+        self.client.flush_credit()
 
     def close(self) -> None:
         """Unsubscribe, and return the buffered messages to the queue."""
@@ -534,11 +536,11 @@ class Subscription:
             return
         self._closed = True
         self._arrived.set()
-        if self._refusal is None:
-            self.client.say(encode({"op": "unsubscribe", "subscription": self.cid}))
-        self.client.forget(self)
+        if self._error is None:
+            self.client.send_item(encode({"op": "unsubscribe", "subscription": self.cid}))
+        self.client.remove_subscription(self)
         while self._buffer:
-            self._buffer.popleft().leave("release")
+            self._buffer.popleft().settle_in_background("release")
 
 
 def check(reply: Reply) -> dict[str, Any]:

@@ -28,20 +28,20 @@ from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, Protocol
 
-from message_queue.client.connection import Link, NotDone
+from message_queue.client.connection import NoResponseError, StreamConnection
 from message_queue.clock import monotonic_ms
 
 log = logging.getLogger(__name__)
 
 EXTENDS_PER_LEASE = 3
-LOOK_S = 1.0
+MAX_POLL_INTERVAL_S = 1.0
 """The thread checks at least this often whether the client's event loop has been closed."""
-SETTLE_WITHIN_S = 30.0
-LAST_WORDS_S = 2.0
+SETTLE_TIMEOUT_S = 30.0
+SHUTDOWN_TIMEOUT_S = 2.0
 """How long to wait for messages to be returned at shutdown."""
 
 
-class Held(Protocol):
+class LeasedMessage(Protocol):
     """The attributes of `Message` that the lease thread uses."""
 
     id: str
@@ -56,7 +56,7 @@ class Held(Protocol):
     """Whether an ack, nack or release has been started."""
 
 
-class Leases:
+class LeaseKeeper:
     """The lease thread of one client.
 
     Args:
@@ -66,26 +66,29 @@ class Leases:
     """
 
     def __init__(
-        self, held: Mapping[str, Held], link: Callable[[], Link], hang_up: Callable[[], None]
+        self,
+        held: Mapping[str, LeasedMessage],
+        connect: Callable[[], StreamConnection],
+        disconnect: Callable[[], None],
     ) -> None:
         self._held = held
-        self._hang_up = hang_up
-        self._make_link = link
-        self._link: Link | None = None
+        self._disconnect = disconnect
+        self._connect = connect
+        self._connection: StreamConnection | None = None
         self._client_loop = asyncio.get_running_loop()
         self._client_context = copy_context()
-        self.awake_ms = self._called_ms = monotonic_ms()
+        self.awake_ms = self._last_probe_ms = monotonic_ms()
         """A time at which the client's loop was responsive.
 
         Data that it reads now arrived after this time.
         """
-        self._calling = False
+        self._probe_pending = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._wake = asyncio.Event()
-        self._left: deque[tuple[str, str, str]] = deque()
-        self._settling: set[asyncio.Task[object]] = set()
-        self._extending: set[Held] = set()
-        self._pause_s = LOOK_S
+        self._to_settle: deque[tuple[str, str, str]] = deque()
+        self._tasks: set[asyncio.Task[object]] = set()
+        self._extending: set[LeasedMessage] = set()
+        self._poll_interval_s = MAX_POLL_INTERVAL_S
         self._stopping = self._closed = False
         self._ended: Future[None] = Future()
 
@@ -96,18 +99,20 @@ class Leases:
         name = "queue-client-leases"
         thread = threading.Thread(target=lambda: asyncio.run(self.run()), name=name, daemon=True)
         thread.start()
-        _alive.add(self)
-        mind_sigterm()
+        _active_keepers.add(self)
+        install_sigterm_handler()
 
-    def expect(self, visibility_ms: int) -> None:
+    def expect_lease(self, visibility_ms: int) -> None:
         """Poll often enough to extend leases that last `visibility_ms`."""
-        self._pause_s = min(self._pause_s, visibility_ms / 1000 / EXTENDS_PER_LEASE / 2)
-        self._call()
+        self._poll_interval_s = min(
+            self._poll_interval_s, visibility_ms / 1000 / EXTENDS_PER_LEASE / 2
+        )
+        self._wake_thread()
 
     def settle(self, op: str, message_id: str, receipt: str) -> None:
         """Ack, nack or release a message in the background."""
-        self._left.append((op, message_id, receipt))
-        self._call()
+        self._to_settle.append((op, message_id, receipt))
+        self._wake_thread()
 
     async def stop(self) -> None:
         """Return all held messages and stop the thread.
@@ -115,28 +120,28 @@ class Leases:
         This takes about `SHUTDOWN_TIMEOUT_S` at most.
         """
         self._closed = True
-        self._finish()
+        self._request_stop()
         await asyncio.wrap_future(self._ended)
-        _alive.discard(self)
+        _active_keepers.discard(self)
 
-    def _finish(self) -> None:
+    def _request_stop(self) -> None:
         self._stopping = True
-        self._call()
+        self._wake_thread()
 
-    def _call(self) -> None:
+    def _wake_thread(self) -> None:
         if self._loop is not None:
             # The thread has already ended because the client's loop was closed.
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._wake.set)
 
     @staticmethod
-    def end_all() -> None:
+    def stop_all() -> None:
         """Return the messages of all clients at process exit, instead of letting the leases expire."""
-        for leases in list(_alive):
-            leases._finish()
-        for leases in list(_alive):
+        for keeper in list(_active_keepers):
+            keeper._request_stop()
+        for keeper in list(_active_keepers):
             with suppress(TimeoutError):
-                leases._ended.result(2 * LAST_WORDS_S)
+                keeper._ended.result(2 * SHUTDOWN_TIMEOUT_S)
 
     # --- Running in the thread --------------------------------------------------------------------
 
@@ -149,23 +154,23 @@ class Leases:
                 # If the loop is not running, no message is being processed.
                 if self._client_loop.is_running():
                     self._extend_all(monotonic_ms())
-                    self._call_client()
+                    self._probe_client_loop()
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(self._pause_s):
+                    async with asyncio.timeout(self._poll_interval_s):
                         await self._wake.wait()
                 self._wake.clear()
             # Disconnect first, or the returned messages would be delivered to this client again.
             if not self._closed:
-                self._hang_up()
+                self._disconnect()
             for message in list(self._held.values()):
                 if not message.settled:
-                    self._left.append(("release", message.id, message.receipt))
+                    self._to_settle.append(("release", message.id, message.receipt))
             self._settle_all()
-            if self._settling:
-                await asyncio.wait(self._settling, timeout=LAST_WORDS_S)
+            if self._tasks:
+                await asyncio.wait(self._tasks, timeout=SHUTDOWN_TIMEOUT_S)
         finally:
-            if self._link is not None:
-                await self._link.close()
+            if self._connection is not None:
+                await self._connection.close()
             self._ended.set_result(None)
 
     def _extend_all(self, now_ms: int) -> None:
@@ -174,79 +179,83 @@ class Leases:
             due_ms = message.leased_until_ms - (1 - 1 / EXTENDS_PER_LEASE) * message.visibility_ms
             if due_ms <= now_ms and not message.lost and message not in self._extending:
                 self._extending.add(message)
-                self._begin(self._extend(message))
+                self._spawn(self._extend(message))
 
-    def _call_client(self) -> None:
+    def _probe_client_loop(self) -> None:
         """Schedule a callback on the client's loop, to learn when that loop is responsive."""
-        if not self._calling:
-            self._calling = True
+        if not self._probe_pending:
+            self._probe_pending = True
             with suppress(RuntimeError):  # The loop has just been closed.
-                self._client_loop.call_soon_threadsafe(self._called, context=self._client_context)
+                self._client_loop.call_soon_threadsafe(self._on_probe, context=self._client_context)
 
-    def _called(self) -> None:
+    def _on_probe(self) -> None:
         # Data that arrived before this callback may still be unread, so only the previous probe is
         # a safe lower bound.
-        self.awake_ms, self._called_ms = self._called_ms, monotonic_ms()
-        self._calling = False
+        self.awake_ms, self._last_probe_ms = self._last_probe_ms, monotonic_ms()
+        self._probe_pending = False
 
     def _settle_all(self) -> None:
-        while self._left:
-            self._begin(self._ask(SETTLE_WITHIN_S, *self._left.popleft()))
+        while self._to_settle:
+            self._spawn(self._request(SETTLE_TIMEOUT_S, *self._to_settle.popleft()))
 
-    def _begin(self, work: Coroutine[Any, Any, object]) -> None:
-        task = asyncio.create_task(work)
-        self._settling.add(task)
-        task.add_done_callback(self._settling.discard)
+    def _spawn(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
-    async def _extend(self, message: Held) -> None:
-        receipt, visibility_ms, asked_ms = message.receipt, message.visibility_ms, monotonic_ms()
+    async def _extend(self, message: LeasedMessage) -> None:
+        receipt, visibility_ms, requested_ms = (
+            message.receipt,
+            message.visibility_ms,
+            monotonic_ms(),
+        )
         try:
-            status = await self._ask(
+            status = await self._request(
                 visibility_ms / 1000, "extend", message.id, receipt, visibility_ms=visibility_ms
             )
         finally:
             self._extending.discard(message)
         if status == 200:
-            message.leased_until_ms = asked_ms + visibility_ms
+            message.leased_until_ms = requested_ms + visibility_ms
         elif status in (404, 409) and message.receipt == receipt and not message.settled:
             message.lost = True
 
-    async def _ask(
-        self, within_s: float, op: str, message_id: str, receipt: str, **fields: Any
+    async def _request(
+        self, timeout_s: float, op: str, message_id: str, receipt: str, **fields: Any
     ) -> int:
         """Send a request for one message. Return the status, or 0 if there was no response."""
-        if self._link is None:
-            self._link = self._make_link()
-            self._link.start()
+        if self._connection is None:
+            self._connection = self._connect()
+            self._connection.start()
         item = {"op": op, "message_id": message_id, "receipt": receipt, **fields}
         try:
-            reply = await self._link.ask(item, repeatable=True, within_s=within_s)
-        except NotDone:
-            log.warning("no response to %s for message %s within %s s", op, message_id, within_s)
+            reply = await self._connection.request(item, repeatable=True, timeout_s=timeout_s)
+        except NoResponseError:
+            log.warning("no response to %s for message %s within %s s", op, message_id, timeout_s)
             return 0
         if reply.status == 400:  # The lease has reached the 12-hour limit.
             log.warning("cannot %s %s: %s", op, message_id, reply.body)
         return reply.status
 
 
-_alive: set[Leases] = set()
-atexit.register(Leases.end_all)
+_active_keepers: set[LeaseKeeper] = set()
+atexit.register(LeaseKeeper.stop_all)
 if hasattr(os, "register_at_fork"):  # Not available on Windows.
-    os.register_at_fork(after_in_child=_alive.clear)
+    os.register_at_fork(after_in_child=_active_keepers.clear)
 
 
-def mind_sigterm() -> None:
+def install_sigterm_handler() -> None:
     """Arrange for held messages to be returned when SIGTERM terminates the process.
 
     This does nothing if the application has its own handler, or outside the main thread.
     """
     in_main = threading.current_thread() is threading.main_thread()
     if in_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, _terminated)
+        signal.signal(signal.SIGTERM, _on_sigterm)
 
 
-def _terminated(number: int, _: object) -> None:
+def _on_sigterm(signal_number: int, _: object) -> None:
     """Return all held messages, then let the signal terminate the process as usual."""
-    Leases.end_all()
-    signal.signal(number, signal.SIG_DFL)
-    signal.raise_signal(number)
+    LeaseKeeper.stop_all()
+    signal.signal(signal_number, signal.SIG_DFL)
+    signal.raise_signal(signal_number)

@@ -11,7 +11,13 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self
 
-from message_queue.client.connection import Incoming, Link, NotDone, Reply, forks
+from message_queue.client.connection import (
+    Incoming,
+    NoResponseError,
+    Reply,
+    StreamConnection,
+    fork_count,
+)
 from message_queue.client.delivery import (
     Message,
     OutcomeUnknown,
@@ -22,14 +28,14 @@ from message_queue.client.delivery import (
     check,
     delivered_decoder,
 )
-from message_queue.client.leases import Leases
+from message_queue.client.leases import LeaseKeeper
 from message_queue.vendor.nodekit.formats.json_codec import to_json
 
 log = logging.getLogger("message_queue.client")
 
-CLOSE_WITHIN_S = 5.0
+CLOSE_TIMEOUT_S = 5.0
 """How long `close` waits for messages that are being processed."""
-INTERRUPTED = 10_000
+MAX_INTERRUPTED_IDS = 10_000
 """Maximum number of IDs of canceled messages to remember."""
 
 
@@ -74,67 +80,67 @@ class QueueClient:
         tls: ssl.SSLContext | None = None,
         token: str | None = None,
     ) -> None:
-        named = urls.split(",") if isinstance(urls, str) else urls
-        bases = [_base(url) for url in named if url.strip()]
-        if not bases:
+        entries = urls.split(",") if isinstance(urls, str) else urls
+        base_urls = [_base_url(url) for url in entries if url.strip()]
+        if not base_urls:
             raise ValueError("urls must contain at least one node address")
         if token is not None and not (token.isascii() and token.isprintable() and token.strip()):
             raise ValueError("token must be a non-empty string of printable ASCII characters")
         self.timeout_s = timeout_s
-        self._bases = bases
+        self._base_urls = base_urls
         self._tls = tls
         self._token = token
         self._subscriptions: dict[int, Subscription] = {}
         self.held: dict[str, Message] = {}
         self.suspect: Message | None = None
-        self._working: set[Message] = set()
+        self._in_progress: set[Message] = set()
         """Messages that the application is processing."""
-        self._rested = asyncio.Event()
+        self._idle = asyncio.Event()
         """Set whenever `_in_progress` becomes empty."""
         self._interrupted: set[str] = set()
         """IDs of messages whose processing was canceled while this client stayed open."""
-        self._link: Link | None = None
-        self._leases: Leases | None = None
+        self._connection: StreamConnection | None = None
+        self._lease_keeper: LeaseKeeper | None = None
         self._closing: asyncio.Task[None] | None = None
-        self._forks = 0
+        self._fork_count = 0
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._life = ""
+        self._dedupe_prefix = ""
         """Regenerated each time the client is opened, so that forked copies never share a
         `dedupe_id`.
         """
-        self._produced = 0
+        self._dedupe_counter = 0
 
     async def __aenter__(self) -> Self:
-        if self._link is not None and not self._link.closed:
+        if self._connection is not None and not self._connection.closed:
             raise QueueError("this client is already open")
-        self._forks = forks()
+        self._fork_count = fork_count()
         self._loop = asyncio.get_running_loop()
-        self._life = secrets.token_hex(8)
-        self._rested = asyncio.Event()
-        self._leases = self._closing = self.suspect = None
+        self._dedupe_prefix = secrets.token_hex(8)
+        self._idle = asyncio.Event()
+        self._lease_keeper = self._closing = self.suspect = None
         self.held.clear()
-        self._working.clear()
-        self._link = Link(
-            self._bases,
+        self._in_progress.clear()
+        self._connection = StreamConnection(
+            self._base_urls,
             tls=self._tls,
             token=self._token,
-            items_at_connect=self._subscribing,
-            items_at_flush=self._credits,
-            on_delivery=self._delivered,
-            on_answer=self._answered,
-            on_shut_out=self._shut_out,
+            items_at_connect=self._subscribe_items,
+            items_at_flush=self._credit_items,
+            on_delivery=self._on_delivery,
+            on_response=self._on_response,
+            on_auth_failure=self._on_auth_failure,
         )
-        self._link.start()
+        self._connection.start()
         return self
 
     async def __aexit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
         # During GeneratorExit, the event loop is gone and nothing can be awaited.
-        if kind is not GeneratorExit:
+        if exc_type is not GeneratorExit:
             await self.close()
 
     async def close(self) -> None:
@@ -144,27 +150,29 @@ class QueueClient:
         too. When called inside `async with message`, it returns immediately, and the client closes
         after that block has finished.
         """
-        if self._link is None or self._forks != forks():
+        if self._connection is None or self._fork_count != fork_count():
             return
-        me = asyncio.current_task()  # Raises RuntimeError if no event loop is running.
+        current_task = asyncio.current_task()  # Raises RuntimeError if no event loop is running.
         if self._loop is not None and self._loop.is_closed():
-            self._link.closed = True  # The lease thread has already returned the held messages.
+            self._connection.closed = (
+                True  # The lease thread has already returned the held messages.
+            )
             return
         if self._closing is None:
-            self._closing = asyncio.create_task(self._close(self._link))
-        if not any(message.worker is me for message in self.held.values()):
+            self._closing = asyncio.create_task(self._close(self._connection))
+        if not any(message.worker is current_task for message in self.held.values()):
             await asyncio.shield(self._closing)
 
-    async def _close(self, link: Link) -> None:
+    async def _close(self, connection: StreamConnection) -> None:
         try:
             for subscription in list(self._subscriptions.values()):
                 subscription.close()
-            if link.connected and self._leases is not None:
+            if connection.connected and self._lease_keeper is not None:
                 # Use a request as a barrier: its response arrives after all earlier deliveries.
-                with suppress(NotDone):
+                with suppress(NoResponseError):
                     item = {"op": "unsubscribe", "subscription": 0}
-                    await link.ask(item, repeatable=False, within_s=CLOSE_WITHIN_S)
-            await self.rest(CLOSE_WITHIN_S)
+                    await connection.request(item, repeatable=False, timeout_s=CLOSE_TIMEOUT_S)
+            await self.wait_until_idle(CLOSE_TIMEOUT_S)
             for message in self.held.values():
                 log.warning(
                     "returning message %s to the queue although it is still being processed",
@@ -172,9 +180,9 @@ class QueueClient:
                 )
                 message.lost = True
         finally:
-            if self._leases is not None:
-                await self._leases.stop()
-            await link.close()
+            if self._lease_keeper is not None:
+                await self._lease_keeper.stop()
+            await connection.close()
 
     @property
     def connections(self) -> int:
@@ -182,12 +190,12 @@ class QueueClient:
 
         More than one means that the client reconnected.
         """
-        return self._link.connections if self._link is not None else 0
+        return self._connection.connections if self._connection is not None else 0
 
     @property
     def frames(self) -> int:
         """The number of WebSocket frames sent so far. Concurrent requests share frames."""
-        return self._link.frames if self._link is not None else 0
+        return self._connection.frames if self._connection is not None else 0
 
     # --- Producing --------------------------------------------------------------------------------
 
@@ -232,16 +240,18 @@ class QueueClient:
             TypeError: An argument has a type that JSON cannot represent.
             ValueError: An argument has a value that JSON cannot represent.
         """
-        fields = _fields(headers, delay_ms, priority, ttl_ms, group_id)
+        fields = _option_fields(headers, delay_ms, priority, ttl_ms, group_id)
         if dedupe_id is None and once:
             dedupe_id = self._next_dedupe_id()
         if dedupe_id is not None:
             fields["dedupe_id"] = dedupe_id
-        item = _checked({"op": "produce", "queue": queue, "body": body, **fields})
-        reply = await self.ask(item, repeatable=dedupe_id is not None)
-        answer = check(reply)
-        message_id = MessageId(answer["id"])
-        message_id.duplicate = answer.get("duplicate", False) and (None if reply.again else True)
+        item = _check_json({"op": "produce", "queue": queue, "body": body, **fields})
+        reply = await self.request(item, repeatable=dedupe_id is not None)
+        response_body = check(reply)
+        message_id = MessageId(response_body["id"])
+        message_id.duplicate = response_body.get("duplicate", False) and (
+            None if reply.again else True
+        )
         return message_id
 
     async def produce_many(
@@ -273,20 +283,20 @@ class QueueClient:
         Returns:
             The IDs of the messages, in the order of `bodies`.
         """
-        fields = _fields(headers, delay_ms, priority, ttl_ms, group_id)
+        fields = _option_fields(headers, delay_ms, priority, ttl_ms, group_id)
         messages = []
         for body in bodies:
-            message = _checked({"body": body, **fields})
+            message = _check_json({"body": body, **fields})
             if once:
                 message["dedupe_id"] = self._next_dedupe_id()
             messages.append(message)
-        item = {"op": "produce", **_checked({"queue": queue}), "messages": messages}
-        reply = await self.ask(item, repeatable=once)
+        item = {"op": "produce", **_check_json({"queue": queue}), "messages": messages}
+        reply = await self.request(item, repeatable=once)
         return [str(message_id) for message_id in check(reply)["ids"]]
 
     def _next_dedupe_id(self) -> str:
-        self._produced += 1
-        return f"{self._life}-{self._produced:x}"
+        self._dedupe_counter += 1
+        return f"{self._dedupe_prefix}-{self._dedupe_counter:x}"
 
     # --- Consuming --------------------------------------------------------------------------------
 
@@ -317,21 +327,23 @@ class QueueClient:
             raise ValueError("prefetch must be between 1 and 1000")
         if visibility_ms is not None and visibility_ms < 100:
             raise ValueError("visibility_ms must be at least 100")
-        _checked({"queue": queue, "visibility_ms": visibility_ms})
-        link = self._open()
+        _check_json({"queue": queue, "visibility_ms": visibility_ms})
+        connection = self._require_connection()
         if self._closing is not None:
             raise QueueError("this client is closed")
-        if self._leases is None:
-            leases = Leases(
-                self.held, lambda: Link(self._bases, tls=self._tls, token=self._token), link.hang_up
+        if self._lease_keeper is None:
+            keeper = LeaseKeeper(
+                self.held,
+                lambda: StreamConnection(self._base_urls, tls=self._tls, token=self._token),
+                connection.disconnect_threadsafe,
             )
-            leases.start()
-            self._leases = leases
-        subscription = Subscription(self, link.next_cid(), queue, prefetch, visibility_ms)
-        self._leases.expect(subscription.visibility_ms)
+            keeper.start()
+            self._lease_keeper = keeper
+        subscription = Subscription(self, connection.next_cid(), queue, prefetch, visibility_ms)
+        self._lease_keeper.expect_lease(subscription.visibility_ms)
         self._subscriptions[subscription.cid] = subscription
         try:
-            link.say(subscription.subscribing())
+            connection.send_item(subscription.subscribe_item())
             while (message := await subscription.next()) is not None:
                 yield message
         finally:
@@ -339,13 +351,13 @@ class QueueClient:
 
     # --- Internal interface for messages and subscriptions ----------------------------------------
 
-    def _open(self) -> Link:
+    def _require_connection(self) -> StreamConnection:
         """Return the connection, or raise `QueueError` if the client cannot be used here."""
-        if self._link is None:
+        if self._connection is None:
             raise QueueError("this client is not open: use it in `async with QueueClient(…) as q:`")
-        if self._link.closed:
+        if self._connection.closed:
             raise QueueError("this client is closed")
-        if self._forks != forks():
+        if self._fork_count != fork_count():
             raise QueueError(
                 "this client was opened by the parent process: open a new one in this process"
             )
@@ -353,9 +365,9 @@ class QueueClient:
             raise QueueError(
                 "this client was opened in another event loop: open a new one in this loop"
             )
-        return self._link
+        return self._connection
 
-    async def ask(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
+    async def request(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
         """Send an item on the stream and return its response.
 
         Args:
@@ -366,104 +378,110 @@ class QueueClient:
             Unavailable: No node could be reached before the timeout.
             OutcomeUnknown: The request may or may not have taken effect.
         """
-        link = self._open()
+        connection = self._require_connection()
         try:
-            return await link.ask(item, repeatable=repeatable, within_s=self.timeout_s)
-        except NotDone as e:
-            when = "before the client was closed" if link.closed else f"within {self.timeout_s} s"
+            return await connection.request(item, repeatable=repeatable, timeout_s=self.timeout_s)
+        except NoResponseError as e:
+            when = (
+                "before the client was closed"
+                if connection.closed
+                else f"within {self.timeout_s} s"
+            )
             if not e.sent:
-                raise Unavailable(e.why or f"no node could be reached {when}") from None
-            what = f"no definite response to {item['op']} {when}"
+                raise Unavailable(e.reason or f"no node could be reached {when}") from None
+            description = f"no definite response to {item['op']} {when}"
             last = f"; last error: {e.last.status} {e.last.body.get('error')}" if e.last else ""
-            raise OutcomeUnknown(what + last) from None
+            raise OutcomeUnknown(description + last) from None
 
-    def say(self, item: bytes) -> None:
+    def send_item(self, item: bytes) -> None:
         """Send an item without waiting for a response. Do nothing if there is no connection."""
-        if self._link is not None:
-            self._link.say(item)
+        if self._connection is not None:
+            self._connection.send_item(item)
 
-    def tell(self) -> None:
+    def flush_credit(self) -> None:
         """Send pending flow-control credit to the server."""
-        if self._link is not None:
-            self._link.flush_soon()
+        if self._connection is not None:
+            self._connection.flush_soon()
 
-    def forget(self, subscription: Subscription) -> None:
+    def remove_subscription(self, subscription: Subscription) -> None:
         """Stop tracking a closed subscription."""
         self._subscriptions.pop(subscription.cid, None)
 
-    def began(self, message: Message) -> None:
+    def mark_started(self, message: Message) -> None:
         """Record that the application has started to process a message."""
-        self._working.add(message)
+        self._in_progress.add(message)
         if message.suspect:
             self.suspect = message
 
-    def done(self, message: Message) -> None:
+    def mark_finished(self, message: Message) -> None:
         """Record that the client no longer holds a message."""
         if self.held.get(message.id) is message:
             del self.held[message.id]
-        self._working.discard(message)
-        if not self._working:
-            self._rested.set()
+        self._in_progress.discard(message)
+        if not self._in_progress:
+            self._idle.set()
 
-    def leave(self, op: str, message: Message) -> None:
+    def settle_in_background(self, op: str, message: Message) -> None:
         """Settle a message from the lease thread, which does not depend on this event loop."""
-        if self._leases is not None and self._forks == forks():
-            self._leases.settle(op, message.id, message.receipt)
-        self.done(message)
+        if self._lease_keeper is not None and self._fork_count == fork_count():
+            self._lease_keeper.settle(op, message.id, message.receipt)
+        self.mark_finished(message)
 
-    def interrupted(self, message: Message) -> None:
+    def handle_cancellation(self, message: Message) -> None:
         """Return a message whose processing was canceled.
 
         The first cancellation does not count as an attempt, because the application is probably
         shutting down. A second one in the same client does count, because it suggests that this
         message takes too long.
         """
-        again = message.id in self._interrupted
-        if len(self._interrupted) == INTERRUPTED:
+        canceled_before = message.id in self._interrupted
+        if len(self._interrupted) == MAX_INTERRUPTED_IDS:
             self._interrupted.clear()
         self._interrupted.add(message.id)
-        message.leave("nack" if again else "release")
+        message.settle_in_background("nack" if canceled_before else "release")
 
-    async def rest(self, within_s: float) -> None:
+    async def wait_until_idle(self, timeout_s: float) -> None:
         """Wait until no message is being processed, or until the timeout expires."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
-                while self._working:
-                    self._rested.clear()
-                    await self._rested.wait()
+            async with asyncio.timeout(timeout_s):
+                while self._in_progress:
+                    self._idle.clear()
+                    await self._idle.wait()
 
-    def _subscribing(self) -> list[bytes]:
-        return [s.subscribing() for s in self._subscriptions.values()]
+    def _subscribe_items(self) -> list[bytes]:
+        return [s.subscribe_item() for s in self._subscriptions.values()]
 
-    def _credits(self) -> list[bytes]:
-        return [item for s in self._subscriptions.values() if (item := s.crediting()) is not None]
+    def _credit_items(self) -> list[bytes]:
+        return [
+            item for s in self._subscriptions.values() if (item := s.take_credit_item()) is not None
+        ]
 
-    def _delivered(self, cid: int, delivery: Incoming) -> None:
-        if self._leases is None:
+    def _on_delivery(self, cid: int, delivery: Incoming) -> None:
+        if self._lease_keeper is None:
             return  # There has never been a subscription.
         messages = delivery.messages or []
         subscription = self._subscriptions.get(cid)
         if subscription is not None:
             if delivery.visibility_ms and delivery.visibility_ms != subscription.visibility_ms:
                 subscription.visibility_ms = delivery.visibility_ms
-                self._leases.expect(delivery.visibility_ms)
-            subscription.take(messages, delivery.receipt, self._leases.awake_ms)
+                self._lease_keeper.expect_lease(delivery.visibility_ms)
+            subscription.on_delivery(messages, delivery.receipt, self._lease_keeper.awake_ms)
             return
         for raw in messages:  # The subscription has been closed, so return its messages.
             unseen = delivered_decoder.decode(raw)
-            self._leases.settle("release", unseen.id, unseen.receipt)
+            self._lease_keeper.settle("release", unseen.id, unseen.receipt)
 
-    def _answered(self, cid: int, reply: Reply) -> None:
+    def _on_response(self, cid: int, reply: Reply) -> None:
         subscription = self._subscriptions.get(cid)
         if subscription is not None and reply.status >= 400:
-            subscription.refused(Refused(reply.status, reply.body))
+            subscription.fail(Refused(reply.status, reply.body))
 
-    def _shut_out(self, reply: Reply) -> None:
+    def _on_auth_failure(self, reply: Reply) -> None:
         for subscription in self._subscriptions.values():
-            subscription.refused(Refused(reply.status, reply.body))
+            subscription.fail(Refused(reply.status, reply.body))
 
 
-def _fields(
+def _option_fields(
     headers: Mapping[str, Any] | None,
     delay_ms: int,
     priority: int,
@@ -472,8 +490,8 @@ def _fields(
 ) -> dict[str, Any]:
     if headers is not None and isinstance(headers, Mapping):
         headers = dict(headers)
-    given = {"headers": headers, "ttl_ms": ttl_ms, "group_id": group_id}
-    fields = {name: value for name, value in given.items() if value is not None}
+    options = {"headers": headers, "ttl_ms": ttl_ms, "group_id": group_id}
+    fields = {name: value for name, value in options.items() if value is not None}
     for name, value in (("delay_ms", delay_ms), ("priority", priority)):
         # Omit only the integer 0. Send False and 0.0, so that the server rejects them.
         if value or type(value) is not int:
@@ -481,7 +499,7 @@ def _fields(
     return fields
 
 
-def _checked(fields: dict[str, Any]) -> dict[str, Any]:
+def _check_json(fields: dict[str, Any]) -> dict[str, Any]:
     """Return `fields`, or raise `TypeError` or `ValueError` naming a field that is not JSON."""
     for name, value in fields.items():
         if not (value is None or type(value) is int or (type(value) is str and value.isascii())):
@@ -489,6 +507,6 @@ def _checked(fields: dict[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def _base(url: str) -> str:
+def _base_url(url: str) -> str:
     url = url.strip().rstrip("/")
     return url if "://" in url else f"http://{url}"

@@ -25,13 +25,13 @@ class BatchEntry(Protocol):
         """The ID that the client chose for this entry."""
 
 
-class Done(Struct):
+class SuccessEntry(Struct):
     """The result of an entry that succeeded."""
 
     Id: str
 
 
-class Failed(Struct):
+class ErrorEntry(Struct):
     """The result of an entry that failed."""
 
     Id: str
@@ -40,16 +40,16 @@ class Failed(Struct):
     SenderFault: bool = True
 
 
-class Fates(Struct):
+class BatchResult(Struct):
     """The response to a batch action."""
 
     Successful: Sequence[Struct]
     Failed: Sequence[Failed]
 
 
-def failed(entry_id: str, error: SqsError) -> Failed:
+def error_entry(entry_id: str, error: SqsError) -> ErrorEntry:
     """Return the result for an entry that failed with `error`."""
-    return Failed(entry_id, error.code, error.message, error.status < 500)
+    return ErrorEntry(entry_id, error.code, error.message, error.status < 500)
 
 
 def check_entries(entries: Sequence[BatchEntry], action: str) -> None:

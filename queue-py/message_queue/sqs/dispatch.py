@@ -12,18 +12,18 @@ from message_queue.api.service import Service
 from message_queue.sqs import query_protocol, schemas, signatures
 from message_queue.sqs.errors import SqsError, invalid, missing
 from message_queue.sqs.messages import ACCOUNT
-from message_queue.sqs.move_tasks import Moving
-from message_queue.sqs.queue_cache import Known
-from message_queue.sqs.queues import Queues
-from message_queue.sqs.receiving import Receiving
-from message_queue.sqs.request import Action, Asked, Later
-from message_queue.sqs.sending import Sending
+from message_queue.sqs.move_tasks import MoveTaskActions
+from message_queue.sqs.queue_cache import QueueCache
+from message_queue.sqs.queues import QueueActions
+from message_queue.sqs.receiving import ReceiveActions
+from message_queue.sqs.request import Action, PendingAction, SqsRequest
+from message_queue.sqs.sending import SendActions
 from message_queue.vendor.nodekit.http.auth import Tokens
 from message_queue.vendor.nodekit.http.errors import ApiError
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Route
 
-_TARGET: Final = "AmazonSQS."
+_TARGET_PREFIX: Final = "AmazonSQS."
 _ACTION: Final = re.compile(rb"(?:^|&)Action=([A-Za-z]+)(?:&|$)", re.ASCII)
 
 
@@ -33,7 +33,7 @@ def routes(service: Service, scheme: str, tokens: Tokens | None) -> tuple[Route,
     `scheme` is used in the queue URLs that clients receive. Without `tokens`, any access key is
     accepted.
     """
-    handler = Sqs(service, scheme, tokens).handle
+    handler = SqsDispatcher(service, scheme, tokens).handle
     # The handler checks permissions itself, because SQS clients sign their requests instead of
     # sending a token.
     return (
@@ -48,7 +48,7 @@ def routes(service: Service, scheme: str, tokens: Tokens | None) -> tuple[Route,
     )
 
 
-class Sqs:
+class SqsDispatcher:
     """The handler of all SQS requests."""
 
     def __init__(self, service: Service, scheme: str, tokens: Tokens | None) -> None:
@@ -56,117 +56,119 @@ class Sqs:
         self._tokens = tokens
         self._actions = _actions(service)
         self._decoders = {
-            _TARGET + name: (action, msgspec.json.Decoder(action.takes, strict=False))
+            _TARGET_PREFIX + name: (action, msgspec.json.Decoder(action.params_type, strict=False))
             for name, action in self._actions.items()
         }
 
-    def handle(self, call: Request) -> Later | None:
+    def handle(self, http_request: Request) -> PendingAction | None:
         """Run the requested action. Return a coroutine if the action has to wait."""
-        target = call.headers.get("X-Amz-Target")
-        asked = Asked(call, self._scheme)
+        target = http_request.headers.get("X-Amz-Target")
+        request = SqsRequest(http_request, self._scheme)
         if target is None:
-            return self._handle_form(asked)
+            return self._handle_form(request)
         try:
-            found = self._decoders.get(target)
-            if found is None:
+            entry = self._decoders.get(target)
+            if entry is None:
                 raise SqsError("UnknownOperationException", f"Unknown operation {target}.")
-            action, decoder = found
+            action, decoder = entry
             if self._tokens is not None:
-                signatures.check(self._tokens, call, action.right)
-            waits = action.handler(asked, _read(decoder, call.body))
+                signatures.authorize(self._tokens, http_request, action.right)
+            pending = action.handler(request, _decode_params(decoder, http_request.body))
         except SqsError as e:
-            asked.refuse(e)
+            request.reject(e)
             return None
-        return None if waits is None else _finish(asked, waits)
+        return None if pending is None else _finish(request, pending)
 
-    def _handle_form(self, asked: Asked) -> Later | None:
+    def _handle_form(self, request: SqsRequest) -> PendingAction | None:
         """Handle a request in the older query protocol.
 
         Reject it with 405 if it has no `Action`.
         """
-        call = asked.call
-        named = _ACTION.search(call.body)
-        if named is None:
+        http_request = request.http_request
+        match = _ACTION.search(http_request.body)
+        if match is None:
             raise ApiError(405, "Method not allowed", headers={"Allow": "GET,HEAD"})
-        name = named[1].decode()
-        asked = query_protocol.AskedByForm(asked, name)
+        name = match[1].decode()
+        request = query_protocol.QueryRequest(request, name)
         try:
-            form = query_protocol.read_form(call.body)
+            form = query_protocol.read_form(http_request.body)
             action = self._actions.get(name)
             if action is None:
                 raise SqsError("InvalidAction", f"The action {name} is not valid.")
             if self._tokens is not None:
-                signatures.check(self._tokens, call, action.right)
+                signatures.authorize(self._tokens, http_request, action.permission)
             try:
-                wanted = msgspec.convert(
-                    query_protocol.parameters(form), action.takes, strict=False
+                params = msgspec.convert(
+                    query_protocol.parameters(form), action.params_type, strict=False
                 )
             except msgspec.ValidationError as e:
-                raise bad_field(e) from None
-            waits = action.handler(asked, wanted)
+                raise validation_error(e) from None
+            pending = action.handler(request, params)
         except SqsError as e:
-            asked.refuse(e)
+            request.reject(e)
             return None
-        return None if waits is None else _finish(asked, waits)
+        return None if pending is None else _finish(request, pending)
 
 
-async def _finish(asked: Asked, waits: Later) -> None:
+async def _finish(request: SqsRequest, pending: PendingAction) -> None:
     try:
-        await waits
+        await pending
     except SqsError as e:
-        asked.refuse(e)
+        request.reject(e)
 
 
-def _read(decoder: msgspec.json.Decoder[msgspec.Struct], body: bytes) -> msgspec.Struct:
+def _decode_params(decoder: msgspec.json.Decoder[msgspec.Struct], body: bytes) -> msgspec.Struct:
     try:
         return decoder.decode(body or b"{}")
     except msgspec.ValidationError as e:
-        raise bad_field(e) from None
+        raise validation_error(e) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as e:
         raise SqsError("SerializationException", str(e)) from None
 
 
-def bad_field(e: msgspec.ValidationError) -> SqsError:
+def validation_error(e: msgspec.ValidationError) -> SqsError:
     """Convert a validation error in a request's parameters into an `SqsError`."""
-    said = str(e)
-    if "missing required field" in said:
-        return missing(said.split("`")[1])
-    return invalid(said)
+    message = str(e)
+    if "missing required field" in message:
+        return missing(message.split("`")[1])
+    return invalid(message)
 
 
 def _actions(service: Service) -> Mapping[str, Action]:
-    known = Known(service)
-    sending, receiving = Sending(service, known), Receiving(service, known)
-    queues, moving = Queues(service, known), Moving(service, known)
+    cache = QueueCache(service)
+    sending, receiving = SendActions(service, cache), ReceiveActions(service, cache)
+    queues, move_tasks = QueueActions(service, cache), MoveTaskActions(service, cache)
     return {
-        "SendMessage": Action(r.SendMessage, sending.one, "write"),
-        "SendMessageBatch": Action(r.SendMessageBatch, sending.batch, "write"),
+        "SendMessage": Action(r.SendMessage, sending.send, "write"),
+        "SendMessageBatch": Action(r.SendMessageBatch, sending.send_batch, "write"),
         "ReceiveMessage": Action(r.ReceiveMessage, receiving.receive, "write"),
         "DeleteMessage": Action(r.DeleteMessage, receiving.delete, "write"),
         "DeleteMessageBatch": Action(r.DeleteMessageBatch, receiving.delete_batch, "write"),
-        "ChangeMessageVisibility": Action(r.ChangeMessageVisibility, receiving.change, "write"),
+        "ChangeMessageVisibility": Action(
+            r.ChangeMessageVisibility, receiving.change_visibility, "write"
+        ),
         "ChangeMessageVisibilityBatch": Action(
-            r.ChangeMessageVisibilityBatch, receiving.change_batch, "write"
+            r.ChangeMessageVisibilityBatch, receiving.change_visibility_batch, "write"
         ),
         "GetQueueUrl": Action(r.GetQueueUrl, queues.url, "read"),
         "ListQueues": Action(r.ListQueuesRequest, queues.list, "read"),
         "ListDeadLetterSourceQueues": Action(r.ListDeadLetterSourceQueues, queues.sources, "read"),
         "GetQueueAttributes": Action(r.GetQueueAttributes, queues.get_attributes, "read"),
         "ListQueueTags": Action(r.OfQueue, queues.tags, "read"),
-        "ListMessageMoveTasks": Action(r.ListMessageMoveTasks, moving.tasks, "read"),
+        "ListMessageMoveTasks": Action(r.ListMessageMoveTasks, move_tasks.list_tasks, "read"),
         "CreateQueue": Action(r.CreateQueue, queues.create, "write"),
         "SetQueueAttributes": Action(r.SetQueueAttributes, queues.set_attributes, "admin"),
         "TagQueue": Action(r.TagQueue, queues.tag, "admin"),
         "UntagQueue": Action(r.UntagQueue, queues.untag, "admin"),
         "PurgeQueue": Action(r.OfQueue, queues.purge, "admin"),
         "DeleteQueue": Action(r.OfQueue, queues.delete, "admin"),
-        "StartMessageMoveTask": Action(r.StartMessageMoveTask, moving.start, "admin"),
-        "CancelMessageMoveTask": Action(r.CancelMessageMoveTask, moving.cancel, "admin"),
-        "AddPermission": Action(r.OfQueue, _no_permissions, "admin"),
-        "RemovePermission": Action(r.OfQueue, _no_permissions, "admin"),
+        "StartMessageMoveTask": Action(r.StartMessageMoveTask, move_tasks.start, "admin"),
+        "CancelMessageMoveTask": Action(r.CancelMessageMoveTask, move_tasks.cancel, "admin"),
+        "AddPermission": Action(r.OfQueue, _reject_permission_action, "admin"),
+        "RemovePermission": Action(r.OfQueue, _reject_permission_action, "admin"),
     }
 
 
-def _no_permissions(_: Asked, __: schemas.OfQueue) -> None:
+def _reject_permission_action(_: SqsRequest, __: schemas.QueueParams) -> None:
     message = "Queue policies are not supported. Set permissions for all queues with --tokens_file."
     raise SqsError("UnsupportedOperation", message)

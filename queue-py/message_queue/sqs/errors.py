@@ -74,15 +74,15 @@ def bad_receipt() -> SqsError:
     return SqsError("ReceiptHandleIsInvalid", "The input receipt handle is invalid.")
 
 
-def refused(answer: Response) -> SqsError:
+def to_sqs_error(response: Response) -> SqsError:
     """Convert a leader's error response (status 400 or above) into an `SqsError`.
 
     SDKs automatically retry `ServiceUnavailable`, and retry `RequestThrottled` more slowly.
     """
-    said = msgspec.json.decode(answer.body, type=dict[str, object])
-    sentence = ": ".join(str(said[key]) for key in ("error", "detail") if key in said)
-    if answer.status == 429:
-        return SqsError("RequestThrottled", sentence, 403)
-    if answer.status >= 500:
-        return SqsError("ServiceUnavailable", sentence, 503)
-    return invalid(sentence)
+    body = msgspec.json.decode(response.body, type=dict[str, object])
+    message = ": ".join(str(body[key]) for key in ("error", "detail") if key in body)
+    if response.status == 429:
+        return SqsError("RequestThrottled", message, 403)
+    if response.status >= 500:
+        return SqsError("ServiceUnavailable", message, 503)
+    return invalid(message)

@@ -27,21 +27,21 @@ from message_queue.core.delivery.message import DEFAULT_VISIBILITY_MS, Settings
 from message_queue.core.ids import parse_id
 from message_queue.core.operations import NewMessage
 from message_queue.sqs.errors import SqsError, invalid, invalid_value, missing
-from message_queue.sqs.schemas import SendMessage, Value, Values
+from message_queue.sqs.schemas import AttributeValue, AttributeValues, SendMessage
 
 ACCOUNT: Final = "000000000000"
 MAX_MESSAGE_BYTES: Final = 1 << 20
 MAX_DELAY_S: Final = 900
 MAX_ATTRIBUTES: Final = 10
-_OWN: Final = "AWS."
-_TYPE: Final = "AWS.DataType."
-_DEDUPE: Final = "AWS.MessageDeduplicationId"
-_GROUP: Final = "AWS.MessageGroupId"
-_TRACE: Final = "AWS.TraceHeader"
+_RESERVED_PREFIX: Final = "AWS."
+_TYPE_PREFIX: Final = "AWS.DataType."
+_DEDUPE_HEADER: Final = "AWS.MessageDeduplicationId"
+_GROUP_HEADER: Final = "AWS.MessageGroupId"
+_TRACE_HEADER: Final = "AWS.TraceHeader"
 # The characters that XML 1.0 (section 2.2) forbids are also forbidden in messages.
 _CONTROL: Final = bytes(set(range(32)) - set(b"\t\n\r"))
 _WITHOUT_CONTROLS: Final = bytes.maketrans(_CONTROL, b" " * len(_CONTROL))
-_NO_CHARACTERS: Final = (b"\xef\xbf\xbe", b"\xef\xbf\xbf")
+_NONCHARACTERS: Final = (b"\xef\xbf\xbe", b"\xef\xbf\xbf")
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*", re.ASCII)
 _TOKEN: Final = re.compile(r"[!-~]{1,128}", re.ASCII)
 _NUMBER: Final = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
@@ -49,34 +49,34 @@ _FIFO_NEEDS_ID: Final = (
     "The queue should either have ContentBasedDeduplication enabled or MessageDeduplicationId "
     "provided explicitly"
 )
-_WRONG_KIND: Final = "The request include parameter that is not valid for this queue type."
+_WRONG_QUEUE_TYPE: Final = "The request include parameter that is not valid for this queue type."
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = msgspec.json.Decoder().decode
 Scalar = str | int | float | bool | None
 
 
-class Traits(Struct, frozen=True):
+class QueueOptions(Struct, frozen=True):
     """The SQS attributes of a queue that affect sending and receiving, in parsed form."""
 
     is_fifo: bool = False
     delay_ms: int = 0
     wait_ms: int = 0
     max_bytes: int = MAX_MESSAGE_BYTES
-    by_content: bool = False
-    by_group: bool = False
+    dedupe_by_content: bool = False
+    dedupe_per_group: bool = False
     visibility_ms: int = DEFAULT_VISIBILITY_MS
 
 
-def traits_of(queue: str, settings: Settings) -> Traits:
+def queue_options(queue: str, settings: Settings) -> QueueOptions:
     """Extract a queue's SQS options from its settings."""
-    kept = settings.sqs or {}
-    return Traits(
+    stored = settings.sqs or {}
+    return QueueOptions(
         queue.endswith(".fifo"),
-        int(kept.get("DelaySeconds", 0)) * 1000,
-        int(kept.get("ReceiveMessageWaitTimeSeconds", 0)) * 1000,
-        int(kept.get("MaximumMessageSize", MAX_MESSAGE_BYTES)),
-        kept.get("ContentBasedDeduplication") == "true",
-        kept.get("DeduplicationScope") == "messageGroup",
+        int(stored.get("DelaySeconds", 0)) * 1000,
+        int(stored.get("ReceiveMessageWaitTimeSeconds", 0)) * 1000,
+        int(stored.get("MaximumMessageSize", MAX_MESSAGE_BYTES)),
+        stored.get("ContentBasedDeduplication") == "true",
+        stored.get("DeduplicationScope") == "messageGroup",
         settings.visibility_ms,
     )
 
@@ -84,7 +84,7 @@ def traits_of(queue: str, settings: Settings) -> Traits:
 # --- Sending --------------------------------------------------------------------------------------
 
 
-class Outgoing(Struct, gc=False):
+class PreparedMessage(Struct, gc=False):
     """A message that is ready to store, with the digests that the sender's SDK verifies."""
 
     message: NewMessage
@@ -93,74 +93,76 @@ class Outgoing(Struct, gc=False):
     system_md5: str | UnsetType
 
 
-def outgoing(sent: SendMessage, traits: Traits) -> Outgoing:
+def prepare_message(params: SendMessage, options: QueueOptions) -> PreparedMessage:
     """Validate a `SendMessage` request and convert it. Raise `SqsError` if SQS would reject it."""
-    text = sent.MessageBody
+    text = params.MessageBody
     body = text.encode()
     if not text:
         raise missing("MessageBody")
     _check_characters(body)
-    size, delay_ms = len(body), traits.delay_ms
-    if sent.DelaySeconds is not None:
-        delay_ms = _delay_ms(sent.DelaySeconds, traits)
+    size, delay_ms = len(body), options.delay_ms
+    if params.DelaySeconds is not None:
+        delay_ms = _delay_ms(params.DelaySeconds, options)
     headers: dict[str, Scalar] = {}
     attributes_md5: str | UnsetType = UNSET
     system_md5: str | UnsetType = UNSET
-    if sent.MessageAttributes:
-        _put_attributes(sent.MessageAttributes, headers)
-        size += size_of(sent.MessageAttributes)
-        attributes_md5 = digest(sent.MessageAttributes)
-    if sent.MessageSystemAttributes:
-        _put_trace(sent.MessageSystemAttributes, headers)
-        system_md5 = digest(sent.MessageSystemAttributes)
-    if size > traits.max_bytes:
+    if params.MessageAttributes:
+        _put_attributes(params.MessageAttributes, headers)
+        size += size_of(params.MessageAttributes)
+        attributes_md5 = digest(params.MessageAttributes)
+    if params.MessageSystemAttributes:
+        _put_trace(params.MessageSystemAttributes, headers)
+        system_md5 = digest(params.MessageSystemAttributes)
+    if size > options.max_bytes:
         raise invalid(
             "One or more parameters are invalid. Reason: Message must be shorter than "
-            f"{traits.max_bytes} bytes."
+            f"{options.max_bytes} bytes."
         )
     group = dedupe = None
-    if traits.is_fifo:
-        group, dedupe = _fifo(sent, body, traits, headers)
-    elif sent.MessageDeduplicationId is not None:
-        raise invalid_value(sent.MessageDeduplicationId, "MessageDeduplicationId", _WRONG_KIND)
-    elif sent.MessageGroupId is not None:
+    if options.is_fifo:
+        group, dedupe = _fifo_ids(params, body, options, headers)
+    elif params.MessageDeduplicationId is not None:
+        raise invalid_value(
+            params.MessageDeduplicationId, "MessageDeduplicationId", _WRONG_QUEUE_TYPE
+        )
+    elif params.MessageGroupId is not None:
         # On a standard queue, the group ID only names a tenant and does not affect order.
-        headers[_GROUP] = _token(sent.MessageGroupId, "MessageGroupId")
+        headers[_GROUP_HEADER] = _check_token(params.MessageGroupId, "MessageGroupId")
     message = NewMessage(
         _encode(text), _encode(headers) if headers else None, delay_ms, 0, 0, dedupe, group
     )
     body_md5 = md5(body, usedforsecurity=False).hexdigest()
-    return Outgoing(message, body_md5, attributes_md5, system_md5)
+    return PreparedMessage(message, body_md5, attributes_md5, system_md5)
 
 
-def check_fifo(sent: SendMessage, traits: Traits) -> None:
+def check_fifo(params: SendMessage, options: QueueOptions) -> None:
     """Raise `SqsError` if a message for a FIFO queue lacks a group or a deduplication ID."""
-    if traits.is_fifo:
-        if not sent.MessageGroupId:
+    if options.is_fifo:
+        if not params.MessageGroupId:
             raise missing("MessageGroupId")
-        if not sent.MessageDeduplicationId and not traits.by_content:
+        if not params.MessageDeduplicationId and not options.dedupe_by_content:
             raise invalid(_FIFO_NEEDS_ID)
 
 
-def _fifo(
-    sent: SendMessage, body: bytes, traits: Traits, headers: dict[str, Scalar]
+def _fifo_ids(
+    params: SendMessage, body: bytes, options: QueueOptions, headers: dict[str, Scalar]
 ) -> tuple[str, str]:
     """Return the group ID and the deduplication ID of a message for a FIFO queue."""
-    check_fifo(sent, traits)
-    group = _token(sent.MessageGroupId or "", "MessageGroupId")
-    if sent.MessageDeduplicationId:
-        dedupe = _token(sent.MessageDeduplicationId, "MessageDeduplicationId")
-        headers[_DEDUPE] = dedupe
+    check_fifo(params, options)
+    group = _check_token(params.MessageGroupId or "", "MessageGroupId")
+    if params.MessageDeduplicationId:
+        dedupe = _check_token(params.MessageDeduplicationId, "MessageDeduplicationId")
+        headers[_DEDUPE_HEADER] = dedupe
     else:
         dedupe = sha256(body).hexdigest()
-    if traits.by_group:
+    if options.dedupe_per_group:
         dedupe = sha256(f"{group}\n{dedupe}".encode()).hexdigest()
     return group, dedupe
 
 
 def _check_characters(body: bytes) -> None:
     if body.translate(_WITHOUT_CONTROLS) != body or (
-        not body.isascii() and any(c in body for c in _NO_CHARACTERS)
+        not body.isascii() and any(c in body for c in _NONCHARACTERS)
     ):
         raise SqsError(
             "InvalidMessageContents",
@@ -169,23 +171,23 @@ def _check_characters(body: bytes) -> None:
         )
 
 
-def _delay_ms(seconds: int, traits: Traits) -> int:
-    if traits.is_fifo and seconds:
-        raise invalid_value(seconds, "DelaySeconds", _WRONG_KIND)
+def _delay_ms(seconds: int, options: QueueOptions) -> int:
+    if options.is_fifo and seconds:
+        raise invalid_value(seconds, "DelaySeconds", _WRONG_QUEUE_TYPE)
     if not 0 <= seconds <= MAX_DELAY_S:
         reason = f"DelaySeconds must be >= 0 and <= {MAX_DELAY_S}."
         raise invalid_value(seconds, "DelaySeconds", reason)
-    return traits.delay_ms if traits.is_fifo else seconds * 1000
+    return options.delay_ms if options.is_fifo else seconds * 1000
 
 
-def _token(text: str, parameter: str) -> str:
+def _check_token(text: str, parameter: str) -> str:
     if _TOKEN.fullmatch(text) is None:
         reason = "It can only include alphanumeric and punctuation characters. 1 to 128 in length"
         raise invalid_value(text[:140], parameter, reason)
     return text
 
 
-def size_of(attributes: Values | None) -> int:
+def size_of(attributes: AttributeValues | None) -> int:
     """Return the size that counts toward the message limit, with binary values decoded."""
     if not attributes:
         return 0
@@ -196,7 +198,7 @@ def size_of(attributes: Values | None) -> int:
     )
 
 
-def _put_attributes(attributes: Values, headers: dict[str, Scalar]) -> None:
+def _put_attributes(attributes: AttributeValues, headers: dict[str, Scalar]) -> None:
     if len(attributes) > MAX_ATTRIBUTES:
         raise invalid(
             f"Number of message attributes [{len(attributes)}] exceeds the allowed maximum "
@@ -208,10 +210,10 @@ def _put_attributes(attributes: Values, headers: dict[str, Scalar]) -> None:
         if value.DataType == "String":
             headers[name] = text
             continue
-        number = _number(text) if value.DataType == "Number" else None
+        number = _exact_int(text) if value.DataType == "Number" else None
         headers[name] = text if number is None else number
         if number is None:
-            headers[_TYPE + name] = value.DataType
+            headers[_TYPE_PREFIX + name] = value.DataType
 
 
 def _check_name(name: str) -> None:
@@ -227,7 +229,7 @@ def _check_name(name: str) -> None:
         )
 
 
-def _check_value(name: str, value: Value) -> str:
+def _check_value(name: str, value: AttributeValue) -> str:
     """Validate an attribute's type and value, and return the value as a string."""
     kind = value.DataType.partition(".")[0]
     if not kind:
@@ -255,18 +257,18 @@ def _check_value(name: str, value: Value) -> str:
     return text
 
 
-def _number(text: str) -> int | None:
+def _exact_int(text: str) -> int | None:
     """Return `text` as an integer if it survives a round trip through any JSON parser unchanged."""
     if len(text) > 15 or not text.lstrip("-").isdecimal() or str(int(text)) != text:
         return None
     return int(text)
 
 
-def _put_trace(attributes: Values, headers: dict[str, Scalar]) -> None:
+def _put_trace(attributes: AttributeValues, headers: dict[str, Scalar]) -> None:
     for name, value in attributes.items():
         if name != "AWSTraceHeader" or value.DataType != "String" or not value.StringValue:
             raise invalid(f"Message system attribute name '{name}' is invalid.")
-        headers[_TRACE] = value.StringValue
+        headers[_TRACE_HEADER] = value.StringValue
 
 
 def _is_base64(text: str) -> bool:
@@ -277,25 +279,25 @@ def _is_base64(text: str) -> bool:
     return True
 
 
-def digest(attributes: Mapping[str, Value]) -> str:
+def digest(attributes: Mapping[str, AttributeValue]) -> str:
     """Return the MD5 digest of message attributes, as defined in the SQS developer guide."""
     parts: list[bytes] = []
     for name in sorted(attributes):
         value = attributes[name]
         if value.DataType.startswith("Binary"):
-            mark, data = b"\x02", b64decode(value.BinaryValue or "")
+            transport_type, data = b"\x02", b64decode(value.BinaryValue or "")
         else:
-            mark, data = b"\x01", (value.StringValue or "").encode()
+            transport_type, data = b"\x01", (value.StringValue or "").encode()
         for text in (name.encode(), value.DataType.encode()):
             parts += (pack(">I", len(text)), text)
-        parts += (mark, pack(">I", len(data)), data)
+        parts += (transport_type, pack(">I", len(data)), data)
     return md5(b"".join(parts), usedforsecurity=False).hexdigest()
 
 
 # --- Receiving ------------------------------------------------------------------------------------
 
 
-class Stored(Struct, gc=False):
+class DeliveredMessage(Struct, gc=False):
     """A message in the format that the native API delivers."""
 
     id: str
@@ -312,13 +314,13 @@ class Stored(Struct, gc=False):
     group_id: str = ""
 
 
-class StoredMessages(Struct, gc=False):
+class DeliveredMessages(Struct, gc=False):
     """The body of a native consume response."""
 
-    messages: list[Stored]
+    messages: list[DeliveredMessage]
 
 
-deliveries: Final = msgspec.json.Decoder(StoredMessages, float_hook=Decimal).decode
+decode_deliveries: Final = msgspec.json.Decoder(DeliveredMessages, float_hook=Decimal).decode
 
 
 class ReceivedMessage(Struct, gc=False, omit_defaults=True):
@@ -333,7 +335,7 @@ class ReceivedMessage(Struct, gc=False, omit_defaults=True):
     MessageAttributes: dict[str, dict[str, str]] | UnsetType = UNSET
 
 
-class Wanted:
+class AttributeSelection:
     """The system attributes and message attributes that a `ReceiveMessage` requests."""
 
     __slots__ = ("_names", "_prefixes", "all", "system")
@@ -348,7 +350,7 @@ class Wanted:
     def __bool__(self) -> bool:
         return bool(self._names)
 
-    def has(self, name: str) -> bool:
+    def includes(self, name: str) -> bool:
         """Return whether the message attribute `name` was requested."""
         return (
             self.all
@@ -357,8 +359,12 @@ class Wanted:
         )
 
 
-def received(
-    stored: Stored, handle: str, traits: Traits, wanted: Wanted, region: str
+def to_sqs_message(
+    stored: DeliveredMessage,
+    handle: str,
+    options: QueueOptions,
+    selection: AttributeSelection,
+    region: str,
 ) -> ReceivedMessage:
     """Convert a delivered message to the SQS format, with `handle` as its receipt handle."""
     raw = bytes(stored.body)
@@ -371,67 +377,71 @@ def received(
         md5(body, usedforsecurity=False).hexdigest(),
         text,
     )
-    if wanted.system and (found := _system(stored, body, traits, wanted.system, region)):
-        message.Attributes = found
-    if wanted and stored.headers and (values := _attributes(stored.headers, wanted)):
+    if selection.system and (
+        result := _system_attributes(stored, body, options, selection.system, region)
+    ):
+        message.Attributes = result
+    if selection and stored.headers and (values := _message_attributes(stored.headers, selection)):
         message.MD5OfMessageAttributes = digest(values)
-        message.MessageAttributes = {name: _shown(value) for name, value in values.items()}
+        message.MessageAttributes = {name: _attribute_json(value) for name, value in values.items()}
     return message
 
 
-def _shown(value: Value) -> dict[str, str]:
+def _attribute_json(value: AttributeValue) -> dict[str, str]:
     if value.BinaryValue is not None:
         return {"BinaryValue": value.BinaryValue, "DataType": value.DataType}
     return {"StringValue": value.StringValue or "", "DataType": value.DataType}
 
 
-def _attributes(headers: Mapping[str, Scalar], wanted: Wanted) -> Values:
-    found: Values = {}
+def _message_attributes(
+    headers: Mapping[str, Scalar], selection: AttributeSelection
+) -> AttributeValues:
+    result: AttributeValues = {}
     for name, value in headers.items():
-        if value is None or name.startswith(_OWN) or not wanted.has(name):
+        if value is None or name.startswith(_RESERVED_PREFIX) or not selection.includes(name):
             continue
-        kind = headers.get(_TYPE + name)
+        kind = headers.get(_TYPE_PREFIX + name)
         if isinstance(value, bool):
             value = "true" if value else "false"
         elif not isinstance(value, str):
             kind, value = kind or "Number", str(value)
         kind = str(kind or "String")
         if not kind.startswith("Binary"):
-            found[name] = Value(kind, StringValue=value)
+            result[name] = AttributeValue(kind, StringValue=value)
         elif _is_base64(value):
-            found[name] = Value(kind, BinaryValue=value)
+            result[name] = AttributeValue(kind, BinaryValue=value)
         else:  # Native clients can set any header, and an invalid one must not block the delivery.
-            found[name] = Value("String", StringValue=value)
-    return found
+            result[name] = AttributeValue("String", StringValue=value)
+    return result
 
 
-def _system(
-    stored: Stored, body: bytes, traits: Traits, names: frozenset[str], region: str
+def _system_attributes(
+    stored: DeliveredMessage, body: bytes, options: QueueOptions, names: frozenset[str], region: str
 ) -> dict[str, str]:
     headers = stored.headers
-    sent = str(round(stored.enqueued_at.timestamp() * 1000))
-    found = {
+    sent_ms = str(round(stored.enqueued_at.timestamp() * 1000))
+    result = {
         "SenderId": ACCOUNT,
-        "SentTimestamp": sent,
+        "SentTimestamp": sent_ms,
         "ApproximateReceiveCount": str(stored.attempt + stored.deliveries),
         # The time of the first delivery is not stored, so redeliveries report the send time.
         "ApproximateFirstReceiveTimestamp": (
-            str(int(time() * 1000)) if stored.attempt == 1 else sent
+            str(int(time() * 1000)) if stored.attempt == 1 else sent_ms
         ),
     }
-    if stored.group_id or _GROUP in headers:
-        found["MessageGroupId"] = stored.group_id or str(headers[_GROUP])
-    if traits.is_fifo:
-        found["SequenceNumber"] = sequence_number(stored.id)
-        if _DEDUPE in headers:
-            found["MessageDeduplicationId"] = str(headers[_DEDUPE])
-        elif traits.by_content:
-            found["MessageDeduplicationId"] = sha256(body).hexdigest()
-    if _TRACE in headers:
-        found["AWSTraceHeader"] = str(headers[_TRACE])
+    if stored.group_id or _GROUP_HEADER in headers:
+        result["MessageGroupId"] = stored.group_id or str(headers[_GROUP_HEADER])
+    if options.is_fifo:
+        result["SequenceNumber"] = sequence_number(stored.id)
+        if _DEDUPE_HEADER in headers:
+            result["MessageDeduplicationId"] = str(headers[_DEDUPE_HEADER])
+        elif options.dedupe_by_content:
+            result["MessageDeduplicationId"] = sha256(body).hexdigest()
+    if _TRACE_HEADER in headers:
+        result["AWSTraceHeader"] = str(headers[_TRACE_HEADER])
     if stored.source:
-        found["DeadLetterQueueSourceArn"] = arn(stored.source, region)
-    return found if "All" in names else {k: v for k, v in found.items() if k in names}
+        result["DeadLetterQueueSourceArn"] = arn(stored.source, region)
+    return result if "All" in names else {k: v for k, v in result.items() if k in names}
 
 
 def sequence_number(message_id: str) -> str:

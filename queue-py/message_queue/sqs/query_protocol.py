@@ -14,12 +14,12 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from message_queue.sqs.errors import SqsError, invalid
-from message_queue.sqs.request import Asked
+from message_queue.sqs.request import SqsRequest
 
 MAX_FIELDS: Final = 2000
 _XML: Final = "text/xml"
-_SPACE: Final = "http://queue.amazonaws.com/doc/2012-11-05/"
-_NO_XML: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
+_XML_NAMESPACE: Final = "http://queue.amazonaws.com/doc/2012-11-05/"
+_INVALID_XML_CHARS: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 # In requests, `TagKey.1=…` is a list, and `Attribute.1.Name=…&Attribute.1.Value=…` is a map.
 _LISTS: Final[Mapping[str, str]] = {
     "AttributeName": "AttributeNames",
@@ -54,7 +54,7 @@ def read_form(body: bytes) -> dict[str, Any]:
 
     Raise `SqsError` if invalid.
     """
-    found: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     try:
         fields = parse_qsl(
             body.decode(), keep_blank_values=True, errors="strict", max_num_fields=MAX_FIELDS
@@ -62,33 +62,33 @@ def read_form(body: bytes) -> dict[str, Any]:
     except ValueError as e:
         raise SqsError("MalformedQueryString", f"The body is not a valid form: {e}") from None
     for name, value in fields:
-        *way, last = name.split(".", 6)
-        inner = found
-        for part in way:
+        *parents, last = name.split(".", 6)
+        inner = result
+        for part in parents:
             inner = inner.setdefault(part, {})
             if not isinstance(inner, dict):
                 raise invalid(f"{name} conflicts with another parameter.")
         inner[last] = value
-    return found
+    return result
 
 
 def parameters(form: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a parsed form into the parameters of the JSON protocol."""
-    found: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     for name, value in form.items():
         if not isinstance(value, dict):
-            found[name] = value if value or name not in _LISTS.values() else []
+            result[name] = value if value or name not in _LISTS.values() else []
         elif name in _LISTS:
-            found[_LISTS[name]] = [
-                parameters(each) if isinstance(each, dict) else each for each in _numbered(value)
+            result[_LISTS[name]] = [
+                parameters(item) if isinstance(item, dict) else item for item in _numbered(value)
             ]
         elif name in _MAPS:
             field, key = _MAPS[name]
-            pairs = [each for each in _numbered(value) if isinstance(each, dict)]
-            found[field] = {str(each.get(key, "")): each.get("Value", "") for each in pairs}
-    if "Tags" in found:
-        found["tags"] = found["Tags"]  # CreateQueue spells this parameter in lowercase.
-    return found
+            pairs = [item for item in _numbered(value) if isinstance(item, dict)]
+            result[field] = {str(item.get(key, "")): item.get("Value", "") for item in pairs}
+    if "Tags" in result:
+        result["tags"] = result["Tags"]  # CreateQueue spells this parameter in lowercase.
+    return result
 
 
 def _numbered(fields: Mapping[str, Any]) -> list[Any]:
@@ -98,40 +98,43 @@ def _numbered(fields: Mapping[str, Any]) -> list[Any]:
     return [fields[name] for name in sorted(fields, key=int)]
 
 
-class AskedByForm(Asked):
+class QueryRequest(SqsRequest):
     """A request in the query protocol, which receives an XML response."""
 
     __slots__ = ("_action",)
 
-    def __init__(self, asked: Asked, action: str) -> None:
-        super().__init__(asked.call, asked.scheme)
+    def __init__(self, request: SqsRequest, action: str) -> None:
+        super().__init__(request.http_request, request.scheme)
         self._action = action
 
-    def give(self, result: object) -> None:
+    def respond(self, result: object) -> None:
         """Send a successful response."""
         action = self._action
-        said = "".join(_elements(msgspec.to_builtins(result), f"{action}ResultEntry"))
+        content = "".join(_elements(msgspec.to_builtins(result), f"{action}ResultEntry"))
         # boto3 1.26 requires this element even when it is empty.
-        said = f"<{action}Result>{said}</{action}Result>"
-        about = f"<RequestId>{_text(self.call.request_id)}</RequestId>"
-        about = f"<ResponseMetadata>{about}</ResponseMetadata>"
-        self._answer(f'<{action}Response xmlns="{_SPACE}">{said}{about}</{action}Response>', 200)
-
-    def refuse(self, error: SqsError) -> None:
-        """Send an error response."""
-        said = (
-            f"<Type>{error.fault}</Type><Code>{error.code}</Code>"
-            f"<Message>{_text(error.message)}</Message><Detail/>"
+        content = f"<{action}Result>{content}</{action}Result>"
+        metadata = f"<RequestId>{_escape_text(self.http_request.request_id)}</RequestId>"
+        metadata = f"<ResponseMetadata>{metadata}</ResponseMetadata>"
+        self._send_xml(
+            f'<{action}Response xmlns="{_XML_NAMESPACE}">{content}{metadata}</{action}Response>',
+            200,
         )
-        about = f"<RequestId>{_text(self.call.request_id)}</RequestId>"
-        self._answer(
-            f'<ErrorResponse xmlns="{_SPACE}"><Error>{said}</Error>{about}</ErrorResponse>',
+
+    def reject(self, error: SqsError) -> None:
+        """Send an error response."""
+        content = (
+            f"<Type>{error.fault}</Type><Code>{error.code}</Code>"
+            f"<Message>{_escape_text(error.message)}</Message><Detail/>"
+        )
+        metadata = f"<RequestId>{_escape_text(self.http_request.request_id)}</RequestId>"
+        self._send_xml(
+            f'<ErrorResponse xmlns="{_XML_NAMESPACE}"><Error>{content}</Error>{metadata}</ErrorResponse>',
             error.status,
         )
 
-    def _answer(self, text: str, status: int) -> None:
-        headers = (("x-amzn-RequestId", self.call.request_id),)
-        self.call.respond(f'<?xml version="1.0"?>{text}'.encode(), status, headers, _XML)
+    def _send_xml(self, text: str, status: int) -> None:
+        headers = (("x-amzn-RequestId", self.http_request.request_id),)
+        self.http_request.respond(f'<?xml version="1.0"?>{text}'.encode(), status, headers, _XML)
 
 
 def _elements(fields: Mapping[str, Any], entry: str) -> Iterator[str]:
@@ -139,11 +142,11 @@ def _elements(fields: Mapping[str, Any], entry: str) -> Iterator[str]:
     for name, value in fields.items():
         element, key = _REPEATED.get(name, (entry if name == "Successful" else name, ""))
         if isinstance(value, dict) and key:
-            for one, its in value.items():
-                yield f"<{element}><{key}>{_text(one)}</{key}>{_element('Value', its)}"
+            for map_key, item in value.items():
+                yield f"<{element}><{key}>{_escape_text(map_key)}</{key}>{_element('Value', item)}"
                 yield f"</{element}>"
         elif isinstance(value, list):
-            yield from (_element(element, its) for its in value)
+            yield from (_element(element, item) for item in value)
         else:
             yield _element(element, value)
 
@@ -153,11 +156,11 @@ def _element(name: str, value: Any) -> str:
         return f"<{name}>{''.join(_elements(value, ''))}</{name}>"
     if isinstance(value, bool):
         value = "true" if value else "false"
-    return f"<{name}>{_text(str(value))}</{name}>"
+    return f"<{name}>{_escape_text(str(value))}</{name}>"
 
 
-def _text(text: str) -> str:
+def _escape_text(text: str) -> str:
     """Escape text for XML. Forbidden characters become U+FFFD, so that the response parses."""
-    escaped = escape(_NO_XML.sub("\ufffd", text), quote=False)
+    escaped = escape(_INVALID_XML_CHARS.sub("\ufffd", text), quote=False)
     # A parser would turn a literal carriage return into a line feed.
     return escaped.replace("\r", "&#xD;")

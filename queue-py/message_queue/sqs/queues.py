@@ -14,17 +14,17 @@ from message_queue.api.service import Service
 from message_queue.core.delivery.message import Settings, default_settings
 from message_queue.core.operations import Purge
 from message_queue.sqs import attributes
-from message_queue.sqs.errors import SqsError, invalid, invalid_value, missing, refused
+from message_queue.sqs.errors import SqsError, invalid, invalid_value, missing, to_sqs_error
 from message_queue.sqs.messages import arn
-from message_queue.sqs.queue_cache import Known
-from message_queue.sqs.request import Asked
+from message_queue.sqs.queue_cache import QueueCache
+from message_queue.sqs.request import SqsRequest
 from message_queue.sqs.schemas import (
     CreateQueue,
     GetQueueAttributes,
     GetQueueUrl,
     ListDeadLetterSourceQueues,
     ListQueuesRequest,
-    OfQueue,
+    QueueParams,
     SetQueueAttributes,
     TagQueue,
     UntagQueue,
@@ -32,106 +32,114 @@ from message_queue.sqs.schemas import (
 
 log = logging.getLogger(__name__)
 
-MOST_LISTED: Final = 1000
+MAX_LIST_RESULTS: Final = 1000
 _encode: Final = msgspec.json.Encoder().encode
 
 
-class Queues:
+class QueueActions:
     """Handlers for the actions that manage queues."""
 
-    def __init__(self, service: Service, known: Known) -> None:
+    def __init__(self, service: Service, cache: QueueCache) -> None:
         self._service = service
-        self._known = known
+        self._cache = cache
 
-    async def create(self, asked: Asked, wanted: CreateQueue) -> None:
+    async def create(self, request: SqsRequest, params: CreateQueue) -> None:
         """Handle `CreateQueue`, which also succeeds if the queue exists with the same attributes."""
-        name, given = wanted.QueueName, attributes.normalized(wanted.Attributes)
-        attributes.check_queue_name(name, given)
-        attributes.check(name, given)
-        defaults = dict(attributes.NEW)
+        name, requested = params.QueueName, attributes.normalize(params.Attributes)
+        attributes.check_queue_name(name, requested)
+        attributes.validate(name, requested)
+        defaults = dict(attributes.NEW_QUEUE_SETTINGS)
         try:
-            figures = await self._known.figures(name)
+            stats = await self._cache.stats(name)
         except SqsError as e:
             if e.shape != "QueueDoesNotExist":
                 raise
         else:
-            settings = msgspec.convert(figures["settings"], Settings)
+            settings = msgspec.convert(stats["settings"], Settings)
             # A queue that was created by its first message has no attributes yet, so adopt it.
-            if not given or settings != default_settings(name):
-                wrong = attributes.differing(given, attributes.shown(figures, asked.region))
-                if wrong is not None:
+            if not requested or settings != default_settings(name):
+                conflict = attributes.find_conflict(
+                    requested, attributes.from_stats(stats, request.region)
+                )
+                if conflict is not None:
                     raise SqsError(
                         "QueueNameExists",
                         "A queue already exists with the same name and a different value for "
-                        f"attribute {wrong}",
+                        f"attribute {conflict}",
                     )
-                asked.give({"QueueUrl": asked.url(name)})
+                request.respond({"QueueUrl": request.queue_url(name)})
                 return
             # A retention period would expire the messages that it already holds.
             del defaults["retention_ms"]
         now_s = int(time())
-        changes = {**defaults, **attributes.changes_of(given, now_s)}
-        changes["sqs"] |= {attributes.CREATED: str(now_s), **_tags(name, wanted.tags)}
-        await self._change(asked, name, given, changes)
-        asked.give({"QueueUrl": asked.url(name)})
+        changes = {**defaults, **attributes.to_settings_changes(requested, now_s)}
+        changes["sqs"] |= {attributes.CREATED: str(now_s), **_stored_tags(name, params.tags)}
+        await self._change(request, name, requested, changes)
+        request.respond({"QueueUrl": request.queue_url(name)})
 
-    async def url(self, asked: Asked, wanted: GetQueueUrl) -> None:
+    async def url(self, request: SqsRequest, params: GetQueueUrl) -> None:
         """Handle `GetQueueUrl`."""
-        await self._known.figures(wanted.QueueName)
-        asked.give({"QueueUrl": asked.url(wanted.QueueName)})
+        await self._cache.stats(params.QueueName)
+        request.respond({"QueueUrl": request.queue_url(params.QueueName)})
 
-    async def list(self, asked: Asked, wanted: ListQueuesRequest) -> None:
+    async def list(self, request: SqsRequest, params: ListQueuesRequest) -> None:
         """Handle `ListQueues`."""
-        every = await self._known.dead_letter_queues()
-        names = [name for name in every if name.startswith(wanted.QueueNamePrefix)]
-        asked.give(_page(asked, "QueueUrls", names, wanted.MaxResults, wanted.NextToken))
+        targets = await self._cache.dead_letter_queues()
+        names = [name for name in targets if name.startswith(params.QueueNamePrefix)]
+        request.respond(_page(request, "QueueUrls", names, params.MaxResults, params.NextToken))
 
-    async def sources(self, asked: Asked, wanted: ListDeadLetterSourceQueues) -> None:
+    async def sources(self, request: SqsRequest, params: ListDeadLetterSourceQueues) -> None:
         """Handle `ListDeadLetterSourceQueues`."""
-        queue = asked.queue(wanted.QueueUrl)
-        await self._known.figures(queue)
-        every = await self._known.dead_letter_queues()
-        names = [name for name, target in every.items() if target == queue]
-        page = _page(asked, "queueUrls", names, wanted.MaxResults, wanted.NextToken)
-        asked.give({"queueUrls": [], **page})
+        queue = request.queue_name(params.QueueUrl)
+        await self._cache.stats(queue)
+        targets = await self._cache.dead_letter_queues()
+        names = [name for name, target in targets.items() if target == queue]
+        page = _page(request, "queueUrls", names, params.MaxResults, params.NextToken)
+        request.respond({"queueUrls": [], **page})
 
-    async def get_attributes(self, asked: Asked, wanted: GetQueueAttributes) -> None:
+    async def get_attributes(self, request: SqsRequest, params: GetQueueAttributes) -> None:
         """Handle `GetQueueAttributes`."""
-        figures = await self._known.figures(asked.queue(wanted.QueueUrl))
-        shown = attributes.shown(figures, asked.region)
-        found = attributes.chosen(shown, wanted.AttributeNames)
-        asked.give({"Attributes": found} if found else {})
+        stats = await self._cache.stats(request.queue_name(params.QueueUrl))
+        all_attributes = attributes.from_stats(stats, request.region)
+        result = attributes.select(all_attributes, params.AttributeNames)
+        request.respond({"Attributes": result} if result else {})
 
-    async def set_attributes(self, asked: Asked, wanted: SetQueueAttributes) -> None:
+    async def set_attributes(self, request: SqsRequest, params: SetQueueAttributes) -> None:
         """Handle `SetQueueAttributes`."""
-        queue = asked.queue(wanted.QueueUrl)
-        await self._known.figures(queue)
-        given = attributes.normalized(wanted.Attributes)
-        attributes.check(queue, given)
-        if "FifoQueue" in given and not queue.endswith(".fifo"):
-            raise attributes.unknown("FifoQueue")
-        await self._change(asked, queue, given, attributes.changes_of(given, int(time())))
-        asked.give({})
+        queue = request.queue_name(params.QueueUrl)
+        await self._cache.stats(queue)
+        requested = attributes.normalize(params.Attributes)
+        attributes.validate(queue, requested)
+        if "FifoQueue" in requested and not queue.endswith(".fifo"):
+            raise attributes.unknown_attribute("FifoQueue")
+        await self._change(
+            request, queue, requested, attributes.to_settings_changes(requested, int(time()))
+        )
+        request.respond({})
 
     async def _change(
-        self, asked: Asked, queue: str, given: Mapping[str, str], changes: Mapping[str, Any]
+        self,
+        request: SqsRequest,
+        queue: str,
+        requested: Mapping[str, str],
+        changes: Mapping[str, Any],
     ) -> None:
-        if given.get("RedriveAllowPolicy"):
-            attributes.read_allowed(given["RedriveAllowPolicy"])
+        if requested.get("RedriveAllowPolicy"):
+            attributes.parse_redrive_allow_policy(requested["RedriveAllowPolicy"])
         if changes.get("dead_letter") is not None:
-            await self._check_target(asked, queue, changes["dead_letter"])
-        for name in attributes.WITHOUT_EFFECT:
-            if given.get(name, "") not in ("", "false"):
+            await self._check_target(request, queue, changes["dead_letter"])
+        for name in attributes.IGNORED:
+            if requested.get(name, "") not in ("", "false"):
                 log.warning("queue %s: the attribute %s is stored but has no effect", queue, name)
-        answer = await self._service.configure(queue, _encode(changes))
-        if answer.status != 200:
-            raise refused(answer)
-        self._known.forget(queue)
+        response = await self._service.configure(queue, _encode(changes))
+        if response.status != 200:
+            raise to_sqs_error(response)
+        self._cache.invalidate(queue)
 
-    async def _check_target(self, asked: Asked, queue: str, target: str) -> None:
+    async def _check_target(self, request: SqsRequest, queue: str, target: str) -> None:
         """Raise `SqsError` unless `queue` may use `target` as its dead-letter queue."""
         try:
-            figures = await self._known.figures(target)
+            stats = await self._cache.stats(target)
         except SqsError as e:
             if e.shape != "QueueDoesNotExist":
                 raise
@@ -141,63 +149,63 @@ class Queues:
         if queue.endswith(".fifo") != target.endswith(".fifo"):
             reason = "Dead-letter queue must be same type of queue as the source."
             raise invalid_value(target, "RedrivePolicy", reason)
-        kept = figures["settings"].get("sqs") or {}
-        allowed = attributes.read_allowed(kept.get("RedriveAllowPolicy", ""))
-        sources = {attributes.queue_of(each) for each in allowed.sourceQueueArns}
+        stored = stats["settings"].get("sqs") or {}
+        allowed = attributes.parse_redrive_allow_policy(stored.get("RedriveAllowPolicy", ""))
+        sources = {attributes.queue_from_arn(source_arn) for source_arn in allowed.sourceQueueArns}
         if allowed.redrivePermission != "allowAll" and queue not in sources:
-            reason = f"Queue {arn(target, asked.region)} does not allow {queue} to redrive to it."
+            reason = f"Queue {arn(target, request.region)} does not allow {queue} to redrive to it."
             raise invalid_value(target, "RedrivePolicy", reason)
 
     # --- Tags -------------------------------------------------------------------------------------
 
-    async def tags(self, asked: Asked, wanted: OfQueue) -> None:
+    async def tags(self, request: SqsRequest, params: QueueParams) -> None:
         """Handle `ListQueueTags`."""
-        figures = await self._known.figures(asked.queue(wanted.QueueUrl))
-        tags = attributes.tags_of(figures["settings"])
-        asked.give({"Tags": tags} if tags else {})
+        stats = await self._cache.stats(request.queue_name(params.QueueUrl))
+        tags = attributes.tags_of(stats["settings"])
+        request.respond({"Tags": tags} if tags else {})
 
-    async def tag(self, asked: Asked, wanted: TagQueue) -> None:
+    async def tag(self, request: SqsRequest, params: TagQueue) -> None:
         """Handle `TagQueue`."""
-        queue = asked.queue(wanted.QueueUrl)
-        figures = await self._known.figures(queue)
-        if not wanted.Tags:
+        queue = request.queue_name(params.QueueUrl)
+        stats = await self._cache.stats(queue)
+        if not params.Tags:
             raise missing("Tags")
-        there = attributes.tags_of(figures["settings"])
-        _tags(queue, {**there, **wanted.Tags})
-        await self._change(asked, queue, {}, {"sqs": _tags(queue, wanted.Tags)})
-        asked.give({})
+        existing = attributes.tags_of(stats["settings"])
+        _stored_tags(queue, {**existing, **params.Tags})
+        await self._change(request, queue, {}, {"sqs": _stored_tags(queue, params.Tags)})
+        request.respond({})
 
-    async def untag(self, asked: Asked, wanted: UntagQueue) -> None:
+    async def untag(self, request: SqsRequest, params: UntagQueue) -> None:
         """Handle `UntagQueue`."""
-        queue = asked.queue(wanted.QueueUrl)
-        await self._known.figures(queue)
-        if not wanted.TagKeys:
+        queue = request.queue_name(params.QueueUrl)
+        await self._cache.stats(queue)
+        if not params.TagKeys:
             raise invalid("Tag keys must be between 1 and 128 characters in length.")
-        gone = dict.fromkeys((attributes.TAG + key for key in wanted.TagKeys), None)
-        await self._change(asked, queue, {}, {"sqs": gone})
-        asked.give({})
+        removals = dict.fromkeys((attributes.TAG_PREFIX + key for key in params.TagKeys), None)
+        await self._change(request, queue, {}, {"sqs": removals})
+        request.respond({})
 
     # --- Purging and deleting ---------------------------------------------------------------------
 
-    async def purge(self, asked: Asked, wanted: OfQueue) -> None:
+    async def purge(self, request: SqsRequest, params: QueueParams) -> None:
         """Handle `PurgeQueue`."""
-        await self._end(asked, wanted, delete=False)
+        await self._purge(request, params, delete=False)
 
-    async def delete(self, asked: Asked, wanted: OfQueue) -> None:
+    async def delete(self, request: SqsRequest, params: QueueParams) -> None:
         """Handle `DeleteQueue`."""
-        await self._end(asked, wanted, delete=True)
+        await self._purge(request, params, delete=True)
 
-    async def _end(self, asked: Asked, wanted: OfQueue, *, delete: bool) -> None:
-        queue = asked.queue(wanted.QueueUrl)
-        await self._known.figures(queue)
-        answer = await self._service.execute(Purge(queue, delete))
-        if answer.status != 200:
-            raise refused(answer)
-        self._known.forget(queue)
-        asked.give({})
+    async def _purge(self, request: SqsRequest, params: QueueParams, *, delete: bool) -> None:
+        queue = request.queue_name(params.QueueUrl)
+        await self._cache.stats(queue)
+        response = await self._service.execute(Purge(queue, delete))
+        if response.status != 200:
+            raise to_sqs_error(response)
+        self._cache.invalidate(queue)
+        request.respond({})
 
 
-def _tags(queue: str, tags: Mapping[str, str]) -> dict[str, str]:
+def _stored_tags(queue: str, tags: Mapping[str, str]) -> dict[str, str]:
     """Validate tags, and return them with the keys under which they are stored."""
     if len(tags) > attributes.MAX_TAGS:
         raise invalid(f"Too many tags added for queue {queue}.")
@@ -206,24 +214,24 @@ def _tags(queue: str, tags: Mapping[str, str]) -> dict[str, str]:
             raise invalid("Tag keys must be between 1 and 128 characters in length.")
         if len(value) > 256:
             raise invalid("Tag values must be between 0 and 256 characters in length.")
-    return {attributes.TAG + key: value for key, value in tags.items()}
+    return {attributes.TAG_PREFIX + key: value for key, value in tags.items()}
 
 
 def _page(
-    asked: Asked, field: str, names: list[str], most: int | None, token: str
+    request: SqsRequest, field: str, names: list[str], limit: int | None, token: str
 ) -> dict[str, object]:
     """Return one page of queue URLs, sorted by name and starting after the name in `token`."""
-    if most is not None and not 1 <= most <= MOST_LISTED:
-        raise invalid_value(most, "MaxResults", f"Must be between 1 and {MOST_LISTED}.")
+    if limit is not None and not 1 <= limit <= MAX_LIST_RESULTS:
+        raise invalid_value(limit, "MaxResults", f"Must be between 1 and {MAX_LIST_RESULTS}.")
     after = ""
     if token:
         try:
             after = urlsafe_b64decode(token).decode()
         except ValueError:
             raise invalid("Invalid NextToken.") from None
-    left = [name for name in sorted(names) if name > after]
-    page = left[: most or MOST_LISTED]
-    found: dict[str, object] = {field: [asked.url(name) for name in page]} if page else {}
-    if most is not None and len(left) > len(page):
-        found["NextToken"] = urlsafe_b64encode(page[-1].encode()).decode()
-    return found
+    remaining = [name for name in sorted(names) if name > after]
+    page = remaining[: limit or MAX_LIST_RESULTS]
+    result: dict[str, object] = {field: [request.queue_url(name) for name in page]} if page else {}
+    if limit is not None and len(remaining) > len(page):
+        result["NextToken"] = urlsafe_b64encode(page[-1].encode()).decode()
+    return result

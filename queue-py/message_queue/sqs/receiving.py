@@ -23,11 +23,23 @@ from message_queue.core.operations import (
     ack_statuses_decoder,
 )
 from message_queue.core.placement.ring import PARTITIONS
-from message_queue.sqs.batches import Done, Failed, Fates, check_entries, failed
-from message_queue.sqs.errors import SqsError, bad_receipt, invalid_value, refused
-from message_queue.sqs.messages import Stored, Traits, Wanted, deliveries, received
-from message_queue.sqs.queue_cache import Known
-from message_queue.sqs.request import Asked, Later
+from message_queue.sqs.batches import (
+    BatchResult,
+    ErrorEntry,
+    SuccessEntry,
+    check_entries,
+    error_entry,
+)
+from message_queue.sqs.errors import SqsError, bad_receipt, invalid_value, to_sqs_error
+from message_queue.sqs.messages import (
+    AttributeSelection,
+    DeliveredMessage,
+    QueueOptions,
+    decode_deliveries,
+    to_sqs_message,
+)
+from message_queue.sqs.queue_cache import QueueCache
+from message_queue.sqs.request import PendingAction, SqsRequest
 from message_queue.sqs.schemas import (
     ChangeMessageVisibility,
     ChangeMessageVisibilityBatch,
@@ -49,12 +61,12 @@ class ReceiptHandle(NamedTuple):
     receipt: str
 
 
-def handle_of(stored: Stored) -> str:
+def encode_handle(stored: DeliveredMessage) -> str:
     """Return the receipt handle for a delivered message."""
     return f"{stored.id}/{stored.receipt}/{crc32(stored.queue.encode()):x}"
 
 
-def read_handle(text: str, queue: str) -> ReceiptHandle:
+def parse_handle(text: str, queue: str) -> ReceiptHandle:
     """Parse a receipt handle. Raise `SqsError` if `queue` cannot have issued it."""
     text, _, checksum = text.rpartition("/")
     if checksum != f"{crc32(queue.encode()):x}":
@@ -66,216 +78,240 @@ def read_handle(text: str, queue: str) -> ReceiptHandle:
     return ReceiptHandle(name.partition, name.lsn, receipt)
 
 
-class Receiving:
+class ReceiveActions:
     """Handlers for the actions that consumers use."""
 
-    def __init__(self, service: Service, known: Known) -> None:
+    def __init__(self, service: Service, cache: QueueCache) -> None:
         self._service = service
-        self._known = known
+        self._cache = cache
 
     # --- Receiving --------------------------------------------------------------------------------
 
-    def receive(self, asked: Asked, wanted: ReceiveMessage) -> Later | None:
+    def receive(self, request: SqsRequest, params: ReceiveMessage) -> PendingAction | None:
         """Handle `ReceiveMessage`.
 
         Return a coroutine if no message can be delivered immediately.
         """
-        queue = asked.queue(wanted.QueueUrl)
-        traits = self._known.traits(queue)
-        if traits is None:
-            return self._receive_later(asked, queue, wanted)
-        operation = _consume(queue, wanted, traits)
-        if not asked.call.is_open:
+        queue = request.queue_name(params.QueueUrl)
+        options = self._cache.get(queue)
+        if options is None:
+            return self._receive_uncached(request, queue, params)
+        operation = _consume_operation(queue, params, options)
+        if not request.http_request.is_open:
             return None
-        delivered = None if _only_looks(operation, traits) else self._service.consume_now(operation)
+        delivered = (
+            None
+            if _has_zero_visibility(operation, options)
+            else self._service.consume_now(operation)
+        )
         if delivered is None:
-            return self._wait(asked, operation, wanted, traits)
-        _deliver(asked, delivered, wanted, traits)
+            return self._wait(request, operation, params, options)
+        _deliver(request, delivered, params, options)
         return None
 
-    async def _receive_later(self, asked: Asked, queue: str, wanted: ReceiveMessage) -> None:
-        traits = await self._known.ask(queue)
-        await self._wait(asked, _consume(queue, wanted, traits), wanted, traits)
+    async def _receive_uncached(
+        self, request: SqsRequest, queue: str, params: ReceiveMessage
+    ) -> None:
+        options = await self._cache.fetch(queue)
+        await self._wait(request, _consume_operation(queue, params, options), params, options)
 
     async def _wait(
-        self, asked: Asked, operation: Consume, wanted: ReceiveMessage, traits: Traits
+        self, request: SqsRequest, operation: Consume, params: ReceiveMessage, options: QueueOptions
     ) -> None:
         delivered = await self._service.consume(operation)
-        if _only_looks(operation, traits) and delivered.response.status == 200:
+        if _has_zero_visibility(operation, options) and delivered.response.status == 200:
             # With a visibility timeout of 0, the messages must be visible again immediately, so end
             # the leases now instead of at the next timer tick.
-            found = deliveries(delivered.response.body).messages
+            messages = decode_deliveries(delivered.response.body).messages
             # Errors can be ignored, because the leases expire a moment later anyway.
-            ends = (Extend(*read_handle(handle_of(stored), stored.queue), 0) for stored in found)
-            await asyncio.gather(*map(self._service.execute, ends))
-        _deliver(asked, delivered, wanted, traits)
+            releases = (
+                Extend(*parse_handle(encode_handle(stored), stored.queue), 0) for stored in messages
+            )
+            await asyncio.gather(*map(self._service.execute, releases))
+        _deliver(request, delivered, params, options)
 
     # --- Deleting ---------------------------------------------------------------------------------
 
-    def delete(self, asked: Asked, wanted: DeleteMessage) -> Later | None:
+    def delete(self, request: SqsRequest, params: DeleteMessage) -> PendingAction | None:
         """Handle `DeleteMessage`."""
-        queue = asked.queue(wanted.QueueUrl)
-        if self._known.traits(queue) is None:
-            return self._delete_later(asked, queue, wanted)
-        self._service.begin(_settle(queue, wanted), partial(asked.tell, _deleted))
+        queue = request.queue_name(params.QueueUrl)
+        if self._cache.get(queue) is None:
+            return self._delete_uncached(request, queue, params)
+        self._service.begin(
+            _ack_operation(queue, params), partial(request.complete, _delete_result)
+        )
         return None
 
-    async def _delete_later(self, asked: Asked, queue: str, wanted: DeleteMessage) -> None:
-        await self._known.ask(queue)
-        asked.tell(_deleted, await self._service.execute(_settle(queue, wanted)))
+    async def _delete_uncached(
+        self, request: SqsRequest, queue: str, params: DeleteMessage
+    ) -> None:
+        await self._cache.fetch(queue)
+        request.complete(_delete_result, await self._service.execute(_ack_operation(queue, params)))
 
-    async def delete_batch(self, asked: Asked, wanted: DeleteMessageBatch) -> None:
+    async def delete_batch(self, request: SqsRequest, params: DeleteMessageBatch) -> None:
         """Handle `DeleteMessageBatch`."""
-        queue = await self._existing(asked.queue(wanted.QueueUrl))
-        check_entries(wanted.Entries, "DeleteMessage")
-        done: dict[str, Failed | None] = {}
+        queue = await self._require_queue(request.queue_name(params.QueueUrl))
+        check_entries(params.Entries, "DeleteMessage")
+        outcomes: dict[str, ErrorEntry | None] = {}
         by_partition: dict[int, list[tuple[str, ReceiptHandle]]] = {}
-        for entry in wanted.Entries:
-            done[entry.Id] = None
+        for entry in params.Entries:
+            outcomes[entry.Id] = None
             try:
-                handle = read_handle(entry.ReceiptHandle, queue)
+                handle = parse_handle(entry.ReceiptHandle, queue)
             except SqsError:
-                done[entry.Id] = _bad_handle(entry.Id, entry.ReceiptHandle)
+                outcomes[entry.Id] = _bad_handle(entry.Id, entry.ReceiptHandle)
             else:
                 by_partition.setdefault(handle.partition, []).append((entry.Id, handle))
-        asks = [
+        operations = [
             self._service.execute(
                 Settle(
                     partition,
-                    tuple([handle.lsn for _, handle in its]),
-                    tuple([handle.receipt for _, handle in its]),
+                    tuple([handle.lsn for _, handle in entries]),
+                    tuple([handle.receipt for _, handle in entries]),
                 )
             )
-            for partition, its in by_partition.items()
+            for partition, entries in by_partition.items()
         ]
-        for its, answer in zip(by_partition.values(), await asyncio.gather(*asks), strict=True):
-            if answer.status != 200:
-                done |= {entry_id: failed(entry_id, refused(answer)) for entry_id, _ in its}
+        for entries, response in zip(
+            by_partition.values(), await asyncio.gather(*operations), strict=True
+        ):
+            if response.status != 200:
+                outcomes |= {
+                    entry_id: error_entry(entry_id, to_sqs_error(response))
+                    for entry_id, _ in entries
+                }
                 continue
-            statuses = ack_statuses_decoder.decode(answer.body).statuses
-            for (entry_id, _), status in zip(its, statuses, strict=True):
+            statuses = ack_statuses_decoder.decode(response.body).statuses
+            for (entry_id, _), status in zip(entries, statuses, strict=True):
                 if status == 404:
-                    done[entry_id] = failed(entry_id, bad_receipt())
-        asked.give(_fates(done))
+                    outcomes[entry_id] = error_entry(entry_id, bad_receipt())
+        request.respond(_batch_result(outcomes))
 
     # --- Changing visibility ----------------------------------------------------------------------
 
-    async def change(self, asked: Asked, wanted: ChangeMessageVisibility) -> None:
+    async def change_visibility(self, request: SqsRequest, params: ChangeMessageVisibility) -> None:
         """Handle `ChangeMessageVisibility`."""
-        queue = await self._existing(asked.queue(wanted.QueueUrl))
-        await self._change(queue, wanted.ReceiptHandle, wanted.VisibilityTimeout)
-        asked.give({})
+        queue = await self._require_queue(request.queue_name(params.QueueUrl))
+        await self._extend(queue, params.ReceiptHandle, params.VisibilityTimeout)
+        request.respond({})
 
-    async def change_batch(self, asked: Asked, wanted: ChangeMessageVisibilityBatch) -> None:
+    async def change_visibility_batch(
+        self, request: SqsRequest, params: ChangeMessageVisibilityBatch
+    ) -> None:
         """Handle `ChangeMessageVisibilityBatch`."""
-        queue = await self._existing(asked.queue(wanted.QueueUrl))
-        check_entries(wanted.Entries, "ChangeMessageVisibility")
+        queue = await self._require_queue(request.queue_name(params.QueueUrl))
+        check_entries(params.Entries, "ChangeMessageVisibility")
         errors = await asyncio.gather(
-            *(self._change(queue, e.ReceiptHandle, e.VisibilityTimeout) for e in wanted.Entries),
+            *(self._extend(queue, e.ReceiptHandle, e.VisibilityTimeout) for e in params.Entries),
             return_exceptions=True,
         )
-        done: dict[str, Failed | None] = {}
-        for entry, error in zip(wanted.Entries, errors, strict=True):
+        outcomes: dict[str, ErrorEntry | None] = {}
+        for entry, error in zip(params.Entries, errors, strict=True):
             if error is not None and not isinstance(error, SqsError):
                 raise error
-            done[entry.Id] = failed(entry.Id, error) if error is not None else None
-        asked.give(_fates(done))
+            outcomes[entry.Id] = error_entry(entry.Id, error) if error is not None else None
+        request.respond(_batch_result(outcomes))
 
-    async def _change(self, queue: str, handle: str, seconds: int) -> None:
+    async def _extend(self, queue: str, handle: str, seconds: int) -> None:
         """Set the remaining lease time of one delivery, or raise `SqsError`."""
         if not 0 <= seconds <= MAX_VISIBILITY_S:
             reason = f"VisibilityTimeout must be an integer between 0 and {MAX_VISIBILITY_S}."
             raise invalid_value(seconds, "VisibilityTimeout", reason)
-        partition, lsn, receipt = read_handle(handle, queue)
-        answer = await self._service.execute(Extend(partition, lsn, receipt, seconds * 1000))
-        if answer.status == 409 and b"not leased" in answer.body:
+        partition, lsn, receipt = parse_handle(handle, queue)
+        response = await self._service.execute(Extend(partition, lsn, receipt, seconds * 1000))
+        if response.status == 409 and b"not leased" in response.body:
             raise SqsError("MessageNotInflight", "The message referred to isn't in flight.")
-        if answer.status in (404, 409):
+        if response.status in (404, 409):
             reason = "Message does not exist or is not available for visibility timeout change."
             raise invalid_value(handle, "ReceiptHandle", reason)
-        if answer.status == 400:
+        if response.status == 400:
             reason = (
                 "Total VisibilityTimeout for the message is beyond the limit "
                 f"[{MAX_VISIBILITY_S} seconds]"
             )
             raise invalid_value(seconds, "VisibilityTimeout", reason)
-        if answer.status != 200:
-            raise refused(answer)
+        if response.status != 200:
+            raise to_sqs_error(response)
 
-    async def _existing(self, queue: str) -> str:
+    async def _require_queue(self, queue: str) -> str:
         """Return `queue`, or raise `SqsError` if it does not exist."""
-        if self._known.traits(queue) is None:
-            await self._known.ask(queue)
+        if self._cache.get(queue) is None:
+            await self._cache.fetch(queue)
         return queue
 
 
-def _consume(queue: str, wanted: ReceiveMessage, traits: Traits) -> Consume:
-    if not 1 <= wanted.MaxNumberOfMessages <= MAX_MESSAGES:
+def _consume_operation(queue: str, params: ReceiveMessage, options: QueueOptions) -> Consume:
+    if not 1 <= params.MaxNumberOfMessages <= MAX_MESSAGES:
         reason = f"Must be between 1 and {MAX_MESSAGES}, if provided."
-        raise invalid_value(wanted.MaxNumberOfMessages, "MaxNumberOfMessages", reason)
-    wait_ms, visibility_ms = traits.wait_ms, None
-    if wanted.WaitTimeSeconds is not None:
-        if not 0 <= wanted.WaitTimeSeconds <= MAX_WAIT_S:
+        raise invalid_value(params.MaxNumberOfMessages, "MaxNumberOfMessages", reason)
+    wait_ms, visibility_ms = options.wait_ms, None
+    if params.WaitTimeSeconds is not None:
+        if not 0 <= params.WaitTimeSeconds <= MAX_WAIT_S:
             reason = f"Must be >= 0 and <= {MAX_WAIT_S}, if provided."
-            raise invalid_value(wanted.WaitTimeSeconds, "WaitTimeSeconds", reason)
-        wait_ms = wanted.WaitTimeSeconds * 1000
-    if wanted.VisibilityTimeout is not None:
-        if not 0 <= wanted.VisibilityTimeout <= MAX_VISIBILITY_S:
+            raise invalid_value(params.WaitTimeSeconds, "WaitTimeSeconds", reason)
+        wait_ms = params.WaitTimeSeconds * 1000
+    if params.VisibilityTimeout is not None:
+        if not 0 <= params.VisibilityTimeout <= MAX_VISIBILITY_S:
             reason = f"Must be between 0 and {MAX_VISIBILITY_S}, if provided."
-            raise invalid_value(wanted.VisibilityTimeout, "VisibilityTimeout", reason)
-        visibility_ms = wanted.VisibilityTimeout * 1000
-    return Consume(queue, wanted.MaxNumberOfMessages, True, wait_ms, visibility_ms)
+            raise invalid_value(params.VisibilityTimeout, "VisibilityTimeout", reason)
+        visibility_ms = params.VisibilityTimeout * 1000
+    return Consume(queue, params.MaxNumberOfMessages, True, wait_ms, visibility_ms)
 
 
-def _only_looks(operation: Consume, traits: Traits) -> bool:
+def _has_zero_visibility(operation: Consume, options: QueueOptions) -> bool:
     """Return whether the effective visibility timeout of a receive is 0."""
-    own_ms = operation.visibility_ms
-    return (traits.visibility_ms if own_ms is None else own_ms) == 0
+    requested_ms = operation.visibility_ms
+    return (options.visibility_ms if requested_ms is None else requested_ms) == 0
 
 
-def _deliver(asked: Asked, delivered: Delivered, wanted: ReceiveMessage, traits: Traits) -> None:
+def _deliver(
+    request: SqsRequest, delivered: Delivered, params: ReceiveMessage, options: QueueOptions
+) -> None:
     """Send a delivery, and undo its leases if the client has already disconnected."""
-    asked.call.on_disconnect = delivered.undo
-    asked.tell(partial(_messages, asked, wanted, traits), delivered.response)
+    request.http_request.on_disconnect = delivered.undo
+    request.complete(partial(_receive_result, request, params, options), delivered.response)
 
 
-def _messages(
-    asked: Asked, wanted: ReceiveMessage, traits: Traits, answer: Response
+def _receive_result(
+    request: SqsRequest, params: ReceiveMessage, options: QueueOptions, response: Response
 ) -> Mapping[str, object]:
-    if answer.status != 200:
+    if response.status != 200:
         return {}
-    names = Wanted(
-        (*wanted.AttributeNames, *wanted.MessageSystemAttributeNames), wanted.MessageAttributeNames
+    selection = AttributeSelection(
+        (*params.AttributeNames, *params.MessageSystemAttributeNames), params.MessageAttributeNames
     )
-    region = asked.region if names.system else ""
-    found = deliveries(answer.body).messages
+    region = request.region if selection.system else ""
+    messages = decode_deliveries(response.body).messages
     return {
-        "Messages": [received(stored, handle_of(stored), traits, names, region) for stored in found]
+        "Messages": [
+            to_sqs_message(stored, encode_handle(stored), options, selection, region)
+            for stored in messages
+        ]
     }
 
 
-def _settle(queue: str, wanted: DeleteMessage) -> Settle:
-    partition, lsn, receipt = read_handle(wanted.ReceiptHandle, queue)
+def _ack_operation(queue: str, params: DeleteMessage) -> Settle:
+    partition, lsn, receipt = parse_handle(params.ReceiptHandle, queue)
     return Settle(partition, (lsn,), (receipt,))
 
 
-def _deleted(answer: Response) -> Mapping[str, object]:
+def _delete_result(response: Response) -> Mapping[str, object]:
     """Return the result of `DeleteMessage`.
 
     As in SQS, a superseded receipt handle succeeds but does not delete the message.
     """
-    if ack_statuses_decoder.decode(answer.body).statuses[0] == 404:
+    if ack_statuses_decoder.decode(response.body).statuses[0] == 404:
         raise bad_receipt()
     return {}
 
 
-def _bad_handle(entry_id: str, handle: str) -> Failed:
+def _bad_handle(entry_id: str, handle: str) -> ErrorEntry:
     message = f'The input receipt handle "{handle}" is not a valid receipt handle.'
-    return Failed(entry_id, bad_receipt().code, message)
+    return ErrorEntry(entry_id, bad_receipt().code, message)
 
 
-def _fates(done: Mapping[str, Failed | None]) -> Fates:
-    return Fates(
-        [Done(entry_id) for entry_id, error in done.items() if error is None],
-        [error for error in done.values() if error is not None],
+def _batch_result(outcomes: Mapping[str, ErrorEntry | None]) -> BatchResult:
+    return BatchResult(
+        [SuccessEntry(entry_id) for entry_id, error in outcomes.items() if error is None],
+        [error for error in outcomes.values() if error is not None],
     )

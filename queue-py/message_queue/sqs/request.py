@@ -11,91 +11,91 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from message_queue.core.operations import Response
-from message_queue.sqs.errors import SqsError, missing, refused
+from message_queue.sqs.errors import SqsError, missing, to_sqs_error
 from message_queue.sqs.messages import ACCOUNT
 from message_queue.vendor.nodekit.http.request import Request
 from message_queue.vendor.nodekit.http.routes import Permission
 
 log = logging.getLogger(__name__)
 
-JSON: Final = "application/x-amz-json-1.0"
+JSON_CONTENT_TYPE: Final = "application/x-amz-json-1.0"
 DEFAULT_REGION: Final = "us-east-1"
 _SCOPE: Final = re.compile(r"Credential=[^/,]*/\d*/([a-z0-9-]{1,40})/", re.ASCII)
 _encode: Final = msgspec.json.Encoder().encode
-Later = Coroutine[Any, Any, None]
+PendingAction = Coroutine[Any, Any, None]
 
 
-class Asked:
+class SqsRequest:
     """A request in the JSON protocol. `QueryRequest` overrides the response format.
 
     A handler either calls `respond` or raises `SqsError`. A callback from the queue uses `complete`
     instead.
     """
 
-    __slots__ = ("call", "scheme")
+    __slots__ = ("http_request", "scheme")
 
-    def __init__(self, call: Request, scheme: str) -> None:
-        self.call = call
+    def __init__(self, http_request: Request, scheme: str) -> None:
+        self.http_request = http_request
         self.scheme = scheme
 
-    def give(self, result: object) -> None:
+    def respond(self, result: object) -> None:
         """Send a successful response. `result` must match the action's output in the SQS model."""
-        headers = (("x-amzn-RequestId", self.call.request_id),)
-        self.call.respond(_encode(result), 200, headers, JSON)
+        headers = (("x-amzn-RequestId", self.http_request.request_id),)
+        self.http_request.respond(_encode(result), 200, headers, JSON_CONTENT_TYPE)
 
-    def refuse(self, error: SqsError) -> None:
+    def reject(self, error: SqsError) -> None:
         """Send an error response."""
         headers = (
-            ("x-amzn-RequestId", self.call.request_id),
+            ("x-amzn-RequestId", self.http_request.request_id),
             ("x-amzn-query-error", f"{error.code};{error.fault}"),
         )
         body = {"__type": f"com.amazonaws.sqs#{error.shape}", "message": error.message}
-        self.call.respond(_encode(body), error.status, headers, JSON)
+        self.http_request.respond(_encode(body), error.status, headers, JSON_CONTENT_TYPE)
 
-    def tell(self, result: Callable[[Response], object], answer: Response) -> None:
+    def complete(self, make_result: Callable[[Response], object], response: Response) -> None:
         """Respond with `make_result(response)`, or with the error in a leader's response.
 
         This must not raise, because the leader calls it while it completes a whole batch.
         """
         try:
-            if answer.status >= 400:
-                raise refused(answer)
-            self.give(result(answer))
+            if response.status >= 400:
+                raise to_sqs_error(response)
+            self.respond(make_result(response))
         except SqsError as e:
-            self.refuse(e)
+            self.reject(e)
         except Exception:
-            log.exception("unexpected error (request %s)", self.call.request_id)
-            self.refuse(SqsError("InternalFailure", "Internal error", 500))
+            log.exception("unexpected error (request %s)", self.http_request.request_id)
+            self.reject(SqsError("InternalFailure", "Internal error", 500))
 
-    def queue(self, url: str) -> str:
+    def queue_name(self, url: str) -> str:
         """Return the last segment of a queue URL, or the queue in the request's path if it is
         empty.
         """
-        name = url.rpartition("/")[2] if url else self.call.path_params.get("queue", "")
+        name = url.rpartition("/")[2] if url else self.http_request.path_params.get("queue", "")
         if not name:
             raise missing("QueueUrl")
         return unquote(name) if "%" in name else name
 
-    def url(self, queue: str) -> str:
+    def queue_url(self, queue: str) -> str:
         """Return a queue's URL, based on the address to which the client sent this request."""
-        forwarded = self.call.headers.get("X-Forwarded-Proto")
+        forwarded = self.http_request.headers.get("X-Forwarded-Proto")
         scheme = forwarded if forwarded in ("http", "https") else self.scheme
-        host = self.call.headers.get("Host", "")
+        host = self.http_request.headers.get("Host", "")
         return f"{scheme}://{host}/{ACCOUNT}/{quote(queue, safe='')}"
 
     @property
     def region(self) -> str:
         """The region in the client's signature. It is used only to build ARNs."""
-        found = _SCOPE.search(self.call.headers.get("Authorization", ""))
-        return found[1] if found else DEFAULT_REGION
+        match = _SCOPE.search(self.http_request.headers.get("Authorization", ""))
+        return match[1] if match else DEFAULT_REGION
 
 
-Handler = Callable[[Asked, Any], Later | None]
+Handler = Callable[[SqsRequest, Any], PendingAction | None]
 
 
 class Action(msgspec.Struct, frozen=True):
     """An SQS action: the schema of its parameters, its handler and the permission it needs."""
 
-    takes: type[msgspec.Struct]
+    params_type: type[msgspec.Struct]
     handler: Handler
-    right: Permission
+    permission: Permission

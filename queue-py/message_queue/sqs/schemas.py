@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 
-class Value(Struct, gc=False):
+class AttributeValue(Struct, gc=False):
     """The value of a message attribute. Binary values are base64-encoded."""
 
     DataType: str = ""
@@ -16,22 +16,22 @@ class Value(Struct, gc=False):
     BinaryValue: str | None = None
 
 
-Values = dict[str, Value]
+AttributeValues = dict[str, AttributeValue]
 
 
-class OfQueue(Struct, kw_only=True):
+class QueueParams(Struct, kw_only=True):
     """Parameters of an action on one queue. `QueueUrl` is optional when posting to that URL."""
 
     QueueUrl: str = ""
 
 
-class SendMessage(OfQueue, kw_only=True):
+class SendMessage(QueueParams, kw_only=True):
     """Parameters of `SendMessage`."""
 
     MessageBody: str
     DelaySeconds: int | None = None
-    MessageAttributes: Values | None = None
-    MessageSystemAttributes: Values | None = None
+    MessageAttributes: AttributeValues | None = None
+    MessageSystemAttributes: AttributeValues | None = None
     MessageDeduplicationId: str | None = None
     MessageGroupId: str | None = None
 
@@ -42,13 +42,13 @@ class SendEntry(SendMessage, kw_only=True):
     Id: str
 
 
-class SendMessageBatch(OfQueue, kw_only=True):
+class SendMessageBatch(QueueParams, kw_only=True):
     """Parameters of `SendMessageBatch`."""
 
     Entries: list[SendEntry]
 
 
-class ReceiveMessage(OfQueue, kw_only=True):
+class ReceiveMessage(QueueParams, kw_only=True):
     """Parameters of `ReceiveMessage`."""
 
     AttributeNames: list[str] = []
@@ -59,7 +59,7 @@ class ReceiveMessage(OfQueue, kw_only=True):
     WaitTimeSeconds: int | None = None
 
 
-class DeleteMessage(OfQueue, kw_only=True):
+class DeleteMessage(QueueParams, kw_only=True):
     """Parameters of `DeleteMessage`."""
 
     ReceiptHandle: str
@@ -72,13 +72,13 @@ class DeleteEntry(Struct):
     ReceiptHandle: str
 
 
-class DeleteMessageBatch(OfQueue, kw_only=True):
+class DeleteMessageBatch(QueueParams, kw_only=True):
     """Parameters of `DeleteMessageBatch`."""
 
     Entries: list[DeleteEntry]
 
 
-class ChangeMessageVisibility(OfQueue, kw_only=True):
+class ChangeMessageVisibility(QueueParams, kw_only=True):
     """Parameters of `ChangeMessageVisibility`."""
 
     ReceiptHandle: str
@@ -93,7 +93,7 @@ class ChangeEntry(Struct):
     VisibilityTimeout: int = 0
 
 
-class ChangeMessageVisibilityBatch(OfQueue, kw_only=True):
+class ChangeMessageVisibilityBatch(QueueParams, kw_only=True):
     """Parameters of `ChangeMessageVisibilityBatch`."""
 
     Entries: list[ChangeEntry]
@@ -121,31 +121,31 @@ class ListQueuesRequest(Struct, kw_only=True):
     NextToken: str = ""
 
 
-class GetQueueAttributes(OfQueue, kw_only=True):
+class GetQueueAttributes(QueueParams, kw_only=True):
     """Parameters of `GetQueueAttributes`."""
 
     AttributeNames: list[str] = []
 
 
-class SetQueueAttributes(OfQueue, kw_only=True):
+class SetQueueAttributes(QueueParams, kw_only=True):
     """Parameters of `SetQueueAttributes`."""
 
     Attributes: dict[str, str]
 
 
-class TagQueue(OfQueue, kw_only=True):
+class TagQueue(QueueParams, kw_only=True):
     """Parameters of `TagQueue`."""
 
     Tags: dict[str, str]
 
 
-class UntagQueue(OfQueue, kw_only=True):
+class UntagQueue(QueueParams, kw_only=True):
     """Parameters of `UntagQueue`."""
 
     TagKeys: list[str]
 
 
-class ListDeadLetterSourceQueues(OfQueue, kw_only=True):
+class ListDeadLetterSourceQueues(QueueParams, kw_only=True):
     """Parameters of `ListDeadLetterSourceQueues`."""
 
     MaxResults: int | None = None

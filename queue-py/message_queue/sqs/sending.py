@@ -11,24 +11,24 @@ from msgspec import UNSET, Struct, UnsetType
 
 from message_queue.api.service import Service
 from message_queue.core.operations import Produce, Response
-from message_queue.sqs.batches import Failed, Fates, check_entries, failed
+from message_queue.sqs.batches import BatchResult, ErrorEntry, check_entries, error_entry
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import (
     MAX_MESSAGE_BYTES,
-    Outgoing,
+    PreparedMessage,
     check_fifo,
-    outgoing,
+    prepare_message,
     sequence_number,
     size_of,
 )
-from message_queue.sqs.queue_cache import Known
-from message_queue.sqs.request import Asked, Later
+from message_queue.sqs.queue_cache import QueueCache
+from message_queue.sqs.request import PendingAction, SqsRequest
 from message_queue.sqs.schemas import SendMessage, SendMessageBatch
 
-_ID_AT: Final = len(b'{"id":"')
+_ID_OFFSET: Final = len(b'{"id":"')
 
 
-class Sent(Struct, gc=False):
+class SendResult(Struct, gc=False):
     """The response to `SendMessage`, or one successful entry of a batch."""
 
     MessageId: str
@@ -43,41 +43,41 @@ class _Ids(Struct):
     ids: list[str]
 
 
-_ids: Final = msgspec.json.Decoder(_Ids).decode
+_decode_ids: Final = msgspec.json.Decoder(_Ids).decode
 
 
-class Sending:
+class SendActions:
     """Handlers for the actions that producers use."""
 
-    def __init__(self, service: Service, known: Known) -> None:
+    def __init__(self, service: Service, cache: QueueCache) -> None:
         self._service = service
-        self._known = known
+        self._cache = cache
 
-    def one(self, asked: Asked, sent: SendMessage) -> Later | None:
+    def send(self, request: SqsRequest, params: SendMessage) -> PendingAction | None:
         """Handle `SendMessage`. Return a coroutine if the queue's options are not cached."""
-        queue = asked.queue(sent.QueueUrl)
-        traits = self._known.traits(queue)
-        if traits is None:
-            return self._one_later(asked, queue, sent)
-        out = outgoing(sent, traits)
-        done = partial(asked.tell, partial(_stored, out, traits.is_fifo))
-        self._service.begin(Produce(queue, (out.message,)), done)
+        queue = request.queue_name(params.QueueUrl)
+        options = self._cache.get(queue)
+        if options is None:
+            return self._send_uncached(request, queue, params)
+        prepared = prepare_message(params, options)
+        done = partial(request.complete, partial(_single_result, prepared, options.is_fifo))
+        self._service.begin(Produce(queue, (prepared.message,)), done)
         return None
 
-    async def _one_later(self, asked: Asked, queue: str, sent: SendMessage) -> None:
-        traits = await self._known.ask(queue)
-        out = outgoing(sent, traits)
-        answer = await self._service.execute(Produce(queue, (out.message,)))
-        asked.tell(partial(_stored, out, traits.is_fifo), answer)
+    async def _send_uncached(self, request: SqsRequest, queue: str, params: SendMessage) -> None:
+        options = await self._cache.fetch(queue)
+        prepared = prepare_message(params, options)
+        response = await self._service.execute(Produce(queue, (prepared.message,)))
+        request.complete(partial(_single_result, prepared, options.is_fifo), response)
 
-    async def batch(self, asked: Asked, sent: SendMessageBatch) -> None:
+    async def send_batch(self, request: SqsRequest, params: SendMessageBatch) -> None:
         """Handle `SendMessageBatch`. The valid entries are stored atomically."""
-        queue = asked.queue(sent.QueueUrl)
-        traits = self._known.traits(queue) or await self._known.ask(queue)
-        check_entries(sent.Entries, "SendMessage")
+        queue = request.queue_name(params.QueueUrl)
+        options = self._cache.get(queue) or await self._cache.fetch(queue)
+        check_entries(params.Entries, "SendMessage")
         size = sum(
             len(entry.MessageBody.encode()) + size_of(entry.MessageAttributes)
-            for entry in sent.Entries
+            for entry in params.Entries
         )
         if size > MAX_MESSAGE_BYTES:
             raise SqsError(
@@ -85,40 +85,45 @@ class Sending:
                 f"Batch requests cannot be longer than {MAX_MESSAGE_BYTES} bytes. You have sent "
                 f"{size} bytes.",
             )
-        good: list[tuple[str, Outgoing]] = []
-        bad: list[Failed] = []
-        for entry in sent.Entries:
-            check_fifo(entry, traits)
-        for entry in sent.Entries:
+        valid: list[tuple[str, PreparedMessage]] = []
+        errors: list[ErrorEntry] = []
+        for entry in params.Entries:
+            check_fifo(entry, options)
+        for entry in params.Entries:
             try:
-                good.append((entry.Id, outgoing(entry, traits)))
+                valid.append((entry.Id, prepare_message(entry, options)))
             except SqsError as e:
-                bad.append(failed(entry.Id, e))
-        if not good:
-            asked.give(Fates([], bad))
+                errors.append(error_entry(entry.Id, e))
+        if not valid:
+            request.respond(BatchResult([], errors))
             return
-        messages = tuple(out.message for _, out in good)
-        answer = await self._service.execute(Produce(queue, messages, batch=True))
-        asked.tell(partial(_all_stored, good, bad, traits.is_fifo), answer)
+        messages = tuple(prepared.message for _, prepared in valid)
+        response = await self._service.execute(Produce(queue, messages, batch=True))
+        request.complete(partial(_batch_result, valid, errors, options.is_fifo), response)
 
 
-def _stored(out: Outgoing, is_fifo: bool, answer: Response) -> Sent:
+def _single_result(prepared: PreparedMessage, is_fifo: bool, response: Response) -> SendResult:
     # The owner's response always starts with {"id":"…", so it need not be parsed.
-    body = answer.body
-    return _sent(out, body[_ID_AT : body.index(b'"', _ID_AT)].decode(), is_fifo)
+    body = response.body
+    return _send_result(prepared, body[_ID_OFFSET : body.index(b'"', _ID_OFFSET)].decode(), is_fifo)
 
 
-def _all_stored(
-    good: Sequence[tuple[str, Outgoing]], bad: Sequence[Failed], is_fifo: bool, answer: Response
-) -> Fates:
-    done = []
-    for (entry_id, out), message_id in zip(good, _ids(answer.body).ids, strict=True):
-        sent = _sent(out, message_id, is_fifo)
-        sent.Id = entry_id
-        done.append(sent)
-    return Fates(done, bad)
+def _batch_result(
+    valid: Sequence[tuple[str, PreparedMessage]],
+    errors: Sequence[ErrorEntry],
+    is_fifo: bool,
+    response: Response,
+) -> BatchResult:
+    results = []
+    for (entry_id, prepared), message_id in zip(valid, _decode_ids(response.body).ids, strict=True):
+        result = _send_result(prepared, message_id, is_fifo)
+        result.Id = entry_id
+        results.append(result)
+    return BatchResult(results, errors)
 
 
-def _sent(out: Outgoing, message_id: str, is_fifo: bool) -> Sent:
+def _send_result(prepared: PreparedMessage, message_id: str, is_fifo: bool) -> SendResult:
     number = sequence_number(message_id) if is_fifo else UNSET
-    return Sent(message_id, out.body_md5, out.attributes_md5, out.system_md5, number)
+    return SendResult(
+        message_id, prepared.body_md5, prepared.attributes_md5, prepared.system_md5, number
+    )

@@ -22,7 +22,7 @@ from message_queue.vendor.nodekit.http.routes import Permission
 
 MAX_SKEW_S: Final = 900
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
-_SIGNED: Final = re.compile(
+_AUTHORIZATION: Final = re.compile(
     rf"{_ALGORITHM}\s+Credential=(?P<key>[^/,\s]+)/(?P<scope>(?P<date>\d{{8}})/(?P<region>[\w.-]+)"
     r"/sqs/aws4_request)\s*,\s*SignedHeaders=(?P<names>[a-z0-9;-]+)\s*,\s*"
     r"Signature=(?P<signature>[0-9a-f]{64})",
@@ -30,34 +30,34 @@ _SIGNED: Final = re.compile(
 )
 
 
-def check(tokens: Tokens, call: Request, right: Permission) -> None:
+def authorize(tokens: Tokens, request: Request, permission: Permission) -> None:
     """Verify that the request is authenticated and has `permission`.
 
     Raises:
         SqsError: The signature is missing or invalid, or its key lacks the permission.
         ApiError: The request has a bearer token that is invalid or lacks the permission.
     """
-    authorization = call.headers.get("Authorization", "")
+    authorization = request.headers.get("Authorization", "")
     if authorization[:7].lower() == "bearer ":
-        tokens.check(authorization, right)
+        tokens.check(authorization, permission)
         return
     if not authorization:
         raise SqsError("MissingAuthenticationToken", "Request is missing Authentication Token", 403)
-    signed = _SIGNED.fullmatch(authorization)
+    signed = _AUTHORIZATION.fullmatch(authorization)
     if signed is None:
         message = f"Authorization header requires an {_ALGORITHM} signature for the service sqs."
         raise SqsError("IncompleteSignature", message, 403)
-    holder = tokens.keys.get(signed["key"])
-    if holder is None:
+    access_key = tokens.keys.get(signed["key"])
+    if access_key is None:
         message = "The security token included in the request is invalid."
         raise SqsError("InvalidClientTokenId", message, 403)
-    moment = call.headers.get("X-Amz-Date", "")
-    _check_time(moment, signed["date"])
-    request = canonical(call, signed["names"].split(";"))
-    hashed = sha256(request.encode("utf-8", "surrogateescape")).hexdigest()
-    text = "\n".join((_ALGORITHM, moment, signed["scope"], hashed))
-    mac = _signer(holder.secret_key, signed["date"], signed["region"]).copy()
-    mac.update(text.encode())
+    timestamp = request.headers.get("X-Amz-Date", "")
+    _check_time(timestamp, signed["date"])
+    canonical_text = canonical_request(request, signed["names"].split(";"))
+    hashed = sha256(canonical_text.encode("utf-8", "surrogateescape")).hexdigest()
+    string_to_sign = "\n".join((_ALGORITHM, timestamp, signed["scope"], hashed))
+    mac = _signer(access_key.secret_key, signed["date"], signed["region"]).copy()
+    mac.update(string_to_sign.encode())
     if not compare_digest(mac.hexdigest(), signed["signature"]):
         raise SqsError(
             "SignatureDoesNotMatch",
@@ -65,47 +65,47 @@ def check(tokens: Tokens, call: Request, right: Permission) -> None:
             "your secret key, and that no proxy changes the Host header.",
             403,
         )
-    if not holder.allows(right):
+    if not access_key.allows(permission):
         raise SqsError(
-            "AccessDenied", f"Access denied: this action requires the {right} permission.", 403
+            "AccessDenied", f"Access denied: this action requires the {permission} permission.", 403
         )
 
 
 @lru_cache(maxsize=256)
-def _seconds(moment: str) -> float:
+def _parse_timestamp(timestamp: str) -> float:
     """Parse `X-Amz-Date`.
 
     This is cached, because `strptime` is slow and many requests share a value.
     """
     try:
-        return datetime.strptime(moment, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC).timestamp()
+        return datetime.strptime(timestamp, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC).timestamp()
     except ValueError:
         raise SqsError(
             "IncompleteSignature", "X-Amz-Date is missing or is not a valid date.", 403
         ) from None
 
 
-def _check_time(moment: str, date: str) -> None:
-    if abs(time() - _seconds(moment)) > MAX_SKEW_S or not moment.startswith(date):
-        message = f"Signature expired: {moment} is not within 15 minutes of the node's clock."
+def _check_time(timestamp: str, date: str) -> None:
+    if abs(time() - _parse_timestamp(timestamp)) > MAX_SKEW_S or not timestamp.startswith(date):
+        message = f"Signature expired: {timestamp} is not within 15 minutes of the node's clock."
         raise SqsError("SignatureDoesNotMatch", message, 403)
 
 
-def canonical(call: Request, names: list[str]) -> str:
+def canonical_request(request: Request, names: list[str]) -> str:
     """Return the canonical form of the request, over which the signature is computed."""
     if "host" not in names:
         raise SqsError("IncompleteSignature", "The Host header is not signed.", 403)
-    header = call.headers.get
+    header = request.headers.get
     if "x-amz-target" not in names and header("X-Amz-Target") is not None:
         # Otherwise, the signature would be valid for any action with the same parameters.
         raise SqsError("IncompleteSignature", "The X-Amz-Target header is not signed.", 403)
     lines = "".join([f"{name}:{' '.join(header(name, '').split())}\n" for name in names])
-    hashed = sha256(call.body).hexdigest()
-    return f"{call.method}\n{_target(call.target)}\n{lines}\n{';'.join(names)}\n{hashed}"
+    hashed = sha256(request.body).hexdigest()
+    return f"{request.method}\n{_canonical_target(request.target)}\n{lines}\n{';'.join(names)}\n{hashed}"
 
 
 @lru_cache(maxsize=256)
-def _target(target: str) -> str:
+def _canonical_target(target: str) -> str:
     path, _, query = target.partition("?")
     return f"{quote(path, safe='/~')}\n{'&'.join(sorted(query.split('&')))}"
 

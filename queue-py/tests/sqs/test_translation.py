@@ -15,17 +15,19 @@ from message_queue.core.delivery.message import Settings
 from message_queue.sqs import attributes, query_protocol, signatures
 from message_queue.sqs.errors import SqsError
 from message_queue.sqs.messages import (
-    Traits,
-    Wanted,
-    deliveries,
+    AttributeSelection,
+    QueueOptions,
+    decode_deliveries,
     digest,
-    outgoing,
-    received,
-    traits_of,
+    prepare_message,
+    queue_options,
+    to_sqs_message,
 )
-from message_queue.sqs.schemas import SendMessage, Value
+from message_queue.sqs.schemas import AttributeValue, SendMessage
 from message_queue.vendor.nodekit.http.auth import Token, Tokens
-from message_queue.vendor.nodekit.http.request import Call
+from message_queue.vendor.nodekit.http.request import Request
+
+pytestmark = pytest.mark.full
 
 LONG = "Number.java.lang.Long"
 
@@ -34,22 +36,24 @@ LONG = "Number.java.lang.Long"
     ("values", "md5"),
     [  # as SQS gave them: moto's tests, tests/test_sqs/test_sqs.py
         (
-            {"SOME_Valid.attribute-Name": Value("Number", "1493147359900")},
+            {"SOME_Valid.attribute-Name": AttributeValue("Number", "1493147359900")},
             "36655e7e9d7c0e8479fa3f3f42247ae7",
         ),
-        ({"timestamp": Value(LONG, "1493147359900")}, "2e2e4876d8e0bd6b8c2c8f556831c349"),
+        ({"timestamp": AttributeValue(LONG, "1493147359900")}, "2e2e4876d8e0bd6b8c2c8f556831c349"),
         (
             {
-                "id": Value("String", "453ae55e-f03b-21a6-a4b1-70c2e2e8fe71"),
-                "mybin": Value("Binary", BinaryValue="a2VrY2hlYnVrZWs="),
-                "timestamp": Value(LONG, "1603134247654"),
-                "contentType": Value("String", "application/json"),
+                "id": AttributeValue("String", "453ae55e-f03b-21a6-a4b1-70c2e2e8fe71"),
+                "mybin": AttributeValue("Binary", BinaryValue="a2VrY2hlYnVrZWs="),
+                "timestamp": AttributeValue(LONG, "1603134247654"),
+                "contentType": AttributeValue("String", "application/json"),
             },
             "049075255ebc53fb95f7f9f3cedf3c50",
         ),
     ],
 )
-def test_attributes_have_the_digest_that_sdks_verify(values: dict[str, Value], md5: str) -> None:
+def test_attributes_have_the_digest_that_sdks_verify(
+    values: dict[str, AttributeValue], md5: str
+) -> None:
     assert digest(values) == md5
 
 
@@ -57,8 +61,8 @@ def test_what_identifies_a_message_of_a_fifo_queue() -> None:
     def dedupe_id(queue_wide: bool, **fields: Any) -> str | None:
         scope = "queue" if queue_wide else "messageGroup"
         kept = {"ContentBasedDeduplication": "true", "DeduplicationScope": scope}
-        traits = traits_of("q.fifo", Settings(sqs=kept))
-        return outgoing(SendMessage(MessageBody="a", **fields), traits).message.dedupe_id
+        traits = queue_options("q.fifo", Settings(sqs=kept))
+        return prepare_message(SendMessage(MessageBody="a", **fields), traits).message.dedupe_id
 
     by_content = dedupe_id(True, MessageGroupId="g")
     assert dedupe_id(True, MessageGroupId="h") == by_content
@@ -71,46 +75,52 @@ def test_what_identifies_a_message_of_a_fifo_queue() -> None:
 @pytest.mark.parametrize(
     "value",
     [
-        Value("Number", "nan"),
-        Value("Number", "1_000"),
-        Value("Number", " 1"),
-        Value("String", "\x00"),
-        Value("String", "\uffff"),
-        Value("String", "a", "YQ=="),
-        Value("Binary", BinaryValue="é"),
-        Value("Text", "a"),
-        Value("String", ""),
+        AttributeValue("Number", "nan"),
+        AttributeValue("Number", "1_000"),
+        AttributeValue("Number", " 1"),
+        AttributeValue("String", "\x00"),
+        AttributeValue("String", "\uffff"),
+        AttributeValue("String", "a", "YQ=="),
+        AttributeValue("Binary", BinaryValue="é"),
+        AttributeValue("Text", "a"),
+        AttributeValue("String", ""),
     ],
 )
-def test_a_value_that_sqs_does_not_have_is_refused(value: Value) -> None:
+def test_a_value_that_sqs_does_not_have_is_refused(value: AttributeValue) -> None:
     with pytest.raises(SqsError):
-        outgoing(SendMessage(MessageBody="a", MessageAttributes={"n": value}), Traits())
+        prepare_message(
+            SendMessage(MessageBody="a", MessageAttributes={"n": value}), QueueOptions()
+        )
 
 
 def test_a_number_among_the_headers_keeps_its_digits() -> None:
-    [stored] = deliveries(
+    [stored] = decode_deliveries(
         b'{"messages":[{"id":"i","body":1,"headers":{"n":12345678901234567.89},"attempt":1,'
         b'"queue":"q","receipt":"1.1","enqueued_at":"2026-01-01T00:00:00Z"}]}'
     ).messages
-    found = received(stored, "", Traits(), Wanted((), ["All"]), "").MessageAttributes
+    found = to_sqs_message(
+        stored, "", QueueOptions(), AttributeSelection((), ["All"]), ""
+    ).MessageAttributes
     assert found == {"n": {"StringValue": "12345678901234567.89", "DataType": "Number"}}
 
 
 def test_a_binary_attribute_counts_by_its_own_bytes() -> None:
-    sent = SendMessage(MessageBody="é", MessageAttributes={"n": Value("Binary", None, "AAAAAA==")})
+    sent = SendMessage(
+        MessageBody="é", MessageAttributes={"n": AttributeValue("Binary", None, "AAAAAA==")}
+    )
     size = 2 + len("nBinary") + 4
-    outgoing(sent, Traits(max_bytes=size))
+    prepare_message(sent, QueueOptions(max_bytes=size))
     with pytest.raises(SqsError, match="shorter"):
-        outgoing(sent, Traits(max_bytes=size - 1))
+        prepare_message(sent, QueueOptions(max_bytes=size - 1))
 
 
 @pytest.mark.parametrize("name", ["DelaySeconds", "Policy"])
 def test_no_attribute_of_a_queue_is_endless(name: str) -> None:
     with pytest.raises(SqsError, match=name):
-        attributes.check("q", {name: "1" * 30_000})
+        attributes.validate("q", {name: "1" * 30_000})
 
 
-def signed(secret: str, body: bytes, path: str = "/", *, with_action: bool = True) -> Call:
+def signed(secret: str, body: bytes, path: str = "/", *, with_action: bool = True) -> Request:
     """A request as an SDK signs it."""
     request = AWSRequest("POST", f"http://127.0.0.1:8000{path}", data=body)
     if with_action:
@@ -118,14 +128,14 @@ def signed(secret: str, body: bytes, path: str = "/", *, with_action: bool = Tru
     SigV4Auth(Credentials("AKID", secret), "sqs", "eu-west-1").add_auth(request)
     headers = CIMultiDict({"Host": "127.0.0.1:8000", **dict(request.headers.items())})
     headers["X-Amz-Target"] = "AmazonSQS.SendMessage"
-    return Call("POST", path, {}, body, "", headers, "", lambda *_: None)
+    return Request("POST", path, {}, body, "", headers, "", lambda *_: None)
 
 
 def test_only_who_has_the_secret_and_the_right_gets_in() -> None:
     holder = Token("shop", "write", access_key="AKID", secret_key="s/+")
     tokens = Tokens("queue", {}, {"AKID": holder})
     for path in ("/", "/000000000000/a%20b.fifo"):
-        signatures.check(tokens, signed("s/+", b"{}", path), "write")
+        signatures.authorize(tokens, signed("s/+", b"{}", path), "write")
     changed = signed("s/+", b"{}")
     changed.body = b"{ }"
     nobody = signed("s/+", b"{}")
@@ -141,17 +151,17 @@ def test_only_who_has_the_secret_and_the_right_gets_in() -> None:
         (signed("s/+", b"{}"), "admin", "AccessDenied"),
     ):
         with pytest.raises(SqsError) as refused:
-            signatures.check(tokens, call, right)  # type: ignore[arg-type]
+            signatures.authorize(tokens, call, right)  # type: ignore[arg-type]
         assert refused.value.code == code
 
 
 def test_a_good_signature_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     tokens = Tokens("queue", {}, {"AKID": Token("shop", "read", "", "AKID", "s")})
     call = signed("s", b"{}")
-    signatures.check(tokens, call, "read")
+    signatures.authorize(tokens, call, "read")
     monkeypatch.setattr(signatures, "time", lambda: time() + 16 * 60)
     with pytest.raises(SqsError, match="expired"):
-        signatures.check(tokens, call, "read")
+        signatures.authorize(tokens, call, "read")
 
 
 def test_a_form_says_what_json_says() -> None:

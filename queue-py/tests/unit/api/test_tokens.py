@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from message_queue import config as configuration
 from message_queue.client import QueueClient, Refused
-from message_queue.client.connection import SHUT_OUT
+from message_queue.client.connection import AUTH_ERRORS
 from message_queue.vendor.nodekit.config.settings import ConfigError
 from message_queue.vendor.nodekit.http.auth import FORBIDDEN, UNAUTHORIZED, Tokens
 from queue_support.fake_node import Served, connected, serving
@@ -75,7 +75,7 @@ async def test_a_client_shows_its_token_and_is_told_when_no_node_takes_it(served
             assert refused.value.status == status
             with pytest.raises(Refused):
                 await anext(q.consume("q"))
-    assert {401: UNAUTHORIZED, 403: FORBIDDEN} == SHUT_OUT
+    assert {401: UNAUTHORIZED, 403: FORBIDDEN} == AUTH_ERRORS
     with pytest.raises(ValueError, match="token"):
         QueueClient(url, token="")
 

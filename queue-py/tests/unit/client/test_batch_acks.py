@@ -21,7 +21,7 @@ class Client(QueueClient):
         self.asked: list[dict[str, Any]] = []
         self.answer = Reply(200, {"status": "acknowledged"})
 
-    async def ask(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
+    async def request(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
         assert repeatable
         self.asked.append(item)
         await asyncio.sleep(0)
@@ -32,7 +32,7 @@ async def delivered(client: Client, count: int, receipt: str | None = "r") -> li
     subscription = Subscription(client, 1, "q", 10, 1000)
     fields = {"queue": "q", "attempt": 1, "receipt": "1.1", "enqueued_at": "", "headers": {}}
     raws = [{"id": f"m{n}", "body": n, **fields} for n in range(count)]
-    subscription.take(
+    subscription.on_delivery(
         [msgspec.Raw(msgspec.json.encode(raw)) for raw in raws], receipt, monotonic_ms()
     )
     found = [await subscription.next() for _ in range(count)]

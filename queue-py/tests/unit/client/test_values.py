@@ -29,7 +29,7 @@ class Client(QueueClient):
         self.asked = b""
         self.answer = Reply(201, {"id": "a", "ids": ["a"]})
 
-    async def ask(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
+    async def request(self, item: dict[str, Any], *, repeatable: bool) -> Reply:
         self.asked = encode(item)
         return self.answer
 
