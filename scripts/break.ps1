@@ -1,25 +1,26 @@
 <#
 .SYNOPSIS
-Break a cluster that start.ps1 started, and say what to watch for and where.
+Inject a fault into a cluster that start.ps1 started, and print what to watch for.
 
 .DESCRIPTION
 usage: break.ps1 lock|queue|cache|secure partition|pause|kill|slow|heal [NODE] [MS]
 
-partition and slow need proxies between the nodes. A cluster that was started without -Classroom is restarted
-behind them the first time; its data stays.
+The partition and slow faults require proxies between the nodes. If the cluster was started without -Classroom, the
+first such fault restarts it behind proxies. Its data is kept.
 
 .PARAMETER Service
 The cluster: lock, queue, cache or secure.
 
 .PARAMETER Fault
-partition cuts a node off from the others, pause freezes it, kill ends it without warning, slow delays its
-messages, heal undoes all of that.
+partition cuts a node off from its peers, pause suspends it, kill terminates it without warning, and slow delays its
+messages. heal undoes all of these.
 
 .PARAMETER Node
-node1 to node3 or leader for the lock manager, else nodeA to nodeC. heal without a node heals all.
+For the lock manager, node1 to node3 or leader. For the other services, nodeA to nodeC. Without a node, heal applies
+to all nodes.
 
 .PARAMETER Ms
-For slow: the delay in milliseconds (100).
+The delay in milliseconds for the slow fault. Default: 100.
 
 .EXAMPLE
 .\scripts\break.ps1 lock partition node1
@@ -50,5 +51,5 @@ param(
 )
 . (Join-Path $PSScriptRoot 'lib.ps1')
 
-Invoke-Helper -File 'faults.py' -Words (@($Service, $Fault, $Node, $Ms) + $args)
+Invoke-Helper -File 'faults.py' -Arguments (@($Service, $Fault, $Node, $Ms) + $args)
 exit $LASTEXITCODE

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Break a cluster that start.sh started, and say what to watch for and where.
+# Inject a fault into a cluster that start.sh started, and print what to watch for.
 # usage: break.sh lock|queue|cache|secure partition|pause|kill|slow|heal [NODE] [MS]
-# For example: break.sh lock partition node1, then break.sh lock heal
+# Example: run `break.sh lock partition node1`, and later `break.sh lock heal`.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

@@ -1,13 +1,19 @@
-"""Start and stop the clusters of this copy: what start.sh, stop.sh and their .ps1 twins call.
+"""Start, stop and list the clusters of this checkout. The start and stop scripts call this module.
 
     python clusters.py start|stop|list [all|lock|queue|cache|secure] [--classroom] [--ps1[=RUNNER]]
 
---ps1 says that PowerShell is calling; with a RUNNER when it starts scripts by these words only.
+With --ps1, suggested commands use PowerShell syntax, and script names are prefixed with RUNNER.
 
-Everything lives under .run/<service>/: <node>.log, <node>.pid (for people), <node>.json (what
-`stop` trusts: the pid and when that process started) and data/<first port>/<node>, which stays when
-the node stops. Each layout of ports has its own data: a cluster remembers its members' addresses.
-Exit code 0; 1 when something failed (what was started is stopped again); 2 for a wrong argument.
+The files of each node are in .run/<service>/:
+
+    <node>.log            The node's output.
+    <node>.pid            The PID, for the user's convenience.
+    <node>.json           The PID and start time by which `stop` identifies the process.
+    data/<port>/<node>/   The data, which is kept when the node stops. Each first port has its own
+                          directory, because a cluster stores its members' addresses.
+
+The exit code is 0 on success, 1 on failure and 2 for invalid arguments. A failed start stops the
+nodes that it has started.
 """
 
 from __future__ import annotations
@@ -24,35 +30,34 @@ import urllib.request
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from types import FrameType
 
-import conditions
-import pausing
-import processes
 import proxies
-from catalogue import (
+from conditions import Conditions, read_conditions
+from nodekit_modules import files, process_control
+from port_conflicts import describe_conflict
+from processes import echo, exclusive_lock, start_detached
+from services import (
     HOST,
     ROOT,
-    RUN,
+    RUN_DIR,
+    SERVICE_CHOICES,
     SERVICES,
-    Failed,
-    Node,
+    NodeSpec,
+    ScriptError,
     Service,
-    chosen,
+    choose_raft_ports,
     port_base,
-    settle_raft,
+    select_services,
 )
-from conditions import Conditions
-from processes import say
-from shells import Shell, calling
+from shells import Shell, pop_calling_shell
 
-STOP_GRACE_S = 6.0
-LOG_LINES = 20
+STOP_TIMEOUT_S = 6.0
+LOG_TAIL_LINES = 20
 
 
 @dataclass(frozen=True)
-class Running:
-    """A live node: what its .json file says, checked against the process table."""
+class RunningNode:
+    """The contents of a node's .json file."""
 
     service: str
     name: str
@@ -63,335 +68,351 @@ class Running:
     url: str
     log: str
 
+    def is_alive(self) -> bool:
+        """Return whether the process that was recorded is still running."""
+        return process_control.start_time(self.pid) == self.started
 
-def _read(path: Path) -> Running | None:
+
+def _read_record(path: Path) -> RunningNode | None:
     try:
         fields = json.loads(path.read_text())
-        return Running(**{**fields, "ports": tuple(fields["ports"])})
+        return RunningNode(**{**fields, "ports": tuple(fields["ports"])})
     except (OSError, ValueError, TypeError, KeyError):
-        return None  # half-written when the power went: the process is gone as well
+        return None  # Only a power failure truncates the file, and that also ends the process.
 
 
-def running(service: Service) -> list[Running]:
-    """The live nodes of `service`; files left by dead ones are removed."""
-    found = []
-    for path in sorted(service.run.glob("*.json")):
-        node = _read(path)
-        if node is not None and processes.started_at(node.pid) == node.started:
-            found.append(node)
+def _delete_record(path: Path) -> None:
+    files.unlink(path, missing_ok=True)
+    files.unlink(path.with_suffix(".pid"), missing_ok=True)
+
+
+def running_nodes(service: Service) -> list[RunningNode]:
+    """Return the running nodes of a service, and delete the records of nodes that have exited."""
+    nodes = []
+    for path in sorted(service.run_dir.glob("*.json")):
+        node = _read_record(path)
+        if node is not None and node.is_alive():
+            nodes.append(node)
         else:
-            _forget(path)
-    return found
-
-
-def _forget(path: Path) -> None:
-    processes.delete(path)
-    processes.delete(path.with_suffix(".pid"))
+            _delete_record(path)
+    return nodes
 
 
 def _spawn(
-    service: Service, base: int, node: Node, command: list[str]
-) -> tuple[Running, subprocess.Popen[bytes]]:
-    log = service.run / f"{node.name}.log"
-    process = processes.start_detached([sys.executable, *command], cwd=service.run, log=log)
-    # A child that is already gone is a zombie until we poll it, so its start can still not be read.
-    started = processes.started_at(process.pid) or "gone"
-    url = f"{service.scheme}://{HOST}:{node.ports[0]}"
-    record = Running(service.name, node.name, process.pid, started, base, node.ports, url, str(log))
-    path = service.run / f"{node.name}.json"
-    partial = path.with_suffix(".part")
-    partial.write_text(json.dumps(asdict(record)))
-    processes.patiently(lambda: partial.replace(path))
+    service: Service, base: int, spec: NodeSpec, arguments: list[str]
+) -> tuple[RunningNode, subprocess.Popen[bytes]]:
+    """Start one node in the background and write its record."""
+    log = service.run_dir / f"{spec.name}.log"
+    process = start_detached([sys.executable, *arguments], cwd=service.run_dir, log=log)
+    # A child that has already exited has no start time. `_wait_for` reports its exit code.
+    started = process_control.start_time(process.pid) or "gone"
+    url = f"{service.scheme}://{HOST}:{spec.ports[0]}"
+    node = RunningNode(
+        service.name, spec.name, process.pid, started, base, spec.ports, url, str(log)
+    )
+    path = service.run_dir / f"{spec.name}.json"
+    temporary = path.with_suffix(".part")
+    temporary.write_text(json.dumps(asdict(node)))
+    files.replace(temporary, path)
     path.with_suffix(".pid").write_text(f"{process.pid}\n")
-    return record, process
+    return node, process
 
 
 def _check_ports(
-    wanted: list[tuple[Service, int, Node]], ours: list[Running], shell: Shell
+    to_start: list[tuple[Service, NodeSpec]], running: list[RunningNode], shell: Shell
 ) -> None:
-    refused = []
-    for service, _, node in wanted:
-        for port in node.ports:
-            trouble = processes.port_trouble(port)
-            if trouble is None:
+    """Raise ScriptError with a list of all conflicts if any required port is unavailable."""
+    conflicts = []
+    for service, spec in to_start:
+        for port in spec.ports:
+            conflict = describe_conflict(port)
+            if conflict is None:
                 continue
-            holder = next((f"the {o.service} node {o.name}" for o in ours if port in o.ports), None)
-            if holder:
-                trouble = f"is taken by {holder} of this copy"
-            refused.append(f"  port {port} (for {service.name} {node.name}) {trouble}")
-    if refused:
-        stop = shell.script("stop")
-        moved = shell.with_variable("PORT_BASE", "18000", shell.script("start"))
-        raise Failed(
-            "\n".join(["ports are taken; nothing was started:", *refused])
-            + f"\nStop what holds them ({stop} stops this copy's own nodes),"
-            f" or move all of ours: {moved}"
+            if owner := next((node for node in running if port in node.ports), None):
+                conflict = f"is in use by the {owner.service} node {owner.name} of this checkout"
+            conflicts.append(f"  port {port} (for {service.name} {spec.name}) {conflict}")
+    if conflicts:
+        start_elsewhere = shell.with_variable("PORT_BASE", "18000", shell.script("start"))
+        raise ScriptError(
+            "\n".join(["nothing was started, because these ports are unavailable:", *conflicts])
+            + f"\nFree the ports ({shell.script('stop')} stops this checkout's nodes),"
+            f" or use different ones: {start_elsewhere}"
         )
 
 
-def opener() -> urllib.request.OpenerDirector:
-    """For asking this copy's own nodes."""
-    # Only our own child on loopback is asked, so its certificate proves nothing here.
+def unverified_tls_context() -> ssl.SSLContext:
+    """Return a TLS context that accepts the self-signed certificate of a local node.
+
+    The scripts connect only to their own child processes on the loopback interface, so verifying
+    the certificate would add no security.
+    """
     context = ssl.create_default_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def local_opener() -> urllib.request.OpenerDirector:
+    """Return a URL opener for local nodes, which ignores proxy settings and certificates."""
     return urllib.request.build_opener(
-        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+        urllib.request.ProxyHandler({}),
+        urllib.request.HTTPSHandler(context=unverified_tls_context()),
     )
 
 
-def _why_not_ready(asking: urllib.request.OpenerDirector, url: str) -> str | None:
-    """None when `url` answers 200, otherwise what it (or the socket) said."""
+def _probe(opener: urllib.request.OpenerDirector, url: str) -> str | None:
+    """Return None if `url` responds with 200. Otherwise describe the response or the error."""
     try:
-        with asking.open(url, timeout=2) as answer:
-            return None if answer.status == 200 else f"answered {answer.status}"
+        with opener.open(url, timeout=2) as response:
+            return None if response.status == 200 else f"HTTP {response.status}"
     except urllib.error.HTTPError as error:
-        return f"answered {error.code} {error.read(300).decode(errors='replace')}"
+        return f"HTTP {error.code} {error.read(300).decode(errors='replace')}"
     except (OSError, ValueError) as error:
         return str(error)
 
 
 def _wait_for(
-    path: str, nodes: list[Running], children: dict[int, subprocess.Popen[bytes]]
+    path: str, nodes: list[RunningNode], children: dict[int, subprocess.Popen[bytes]]
 ) -> None:
-    deadline_s = float(os.environ.get("START_TIMEOUT", "60"))
-    deadline = time.monotonic() + deadline_s
-    asking = opener()
-    waiting = dict.fromkeys(nodes, "not asked yet")
-    while waiting:
-        for node in list(waiting):
+    """Poll `path` until every node responds with 200. Fail if a child exits or time runs out."""
+    timeout_s = float(os.environ.get("START_TIMEOUT", "60"))
+    deadline = time.monotonic() + timeout_s
+    opener = local_opener()
+    pending = dict.fromkeys(nodes, "not probed yet")
+    while pending:
+        for node in list(pending):
             child = children.get(node.pid)
-            code = child.poll() if child else None
-            if code is not None:
-                raise Failed(
-                    f"{node.service} {node.name} exited with code {code}.{_last_lines(node)}"
+            exit_code = child.poll() if child else None
+            if exit_code is not None:
+                raise ScriptError(
+                    f"{node.service} {node.name} exited with code {exit_code}.{_log_tail(node)}"
                 )
-            why = _why_not_ready(asking, node.url + path)
-            if why is None:
-                del waiting[node]
+            reason = _probe(opener, node.url + path)
+            if reason is None:
+                del pending[node]
             else:
-                waiting[node] = why
-        if waiting and time.monotonic() > deadline:
-            node, why = next(iter(waiting.items()))
-            names = ", ".join(f"{each.service} {each.name}" for each in waiting)
-            raise Failed(
-                f"not ready after {deadline_s:g} s (START_TIMEOUT): {names}; "
-                f"{node.name}: {why}.{_last_lines(node)}"
+                pending[node] = reason
+        if pending and time.monotonic() > deadline:
+            node, reason = next(iter(pending.items()))
+            names = ", ".join(f"{other.service} {other.name}" for other in pending)
+            raise ScriptError(
+                f"not ready after {timeout_s:g} s (START_TIMEOUT): {names}; "
+                f"{node.name}: {reason}.{_log_tail(node)}"
             )
-        if waiting:
+        if pending:
             time.sleep(0.05)
 
 
-def _last_lines(node: Running) -> str:
+def _log_tail(node: RunningNode) -> str:
     try:
         text = Path(node.log).read_text(encoding="utf-8", errors="replace")
     except OSError as error:
-        return f" Its log cannot be read: {error}"
-    lines = text.splitlines()[-LOG_LINES:]
-    return "\n".join([f" The end of {node.log}:", *(f"  | {line}" for line in lines)])
+        return f" Cannot read its log: {error}"
+    lines = text.splitlines()[-LOG_TAIL_LINES:]
+    return "\n".join([f" Last lines of {node.log}:", *(f"  | {line}" for line in lines)])
 
 
-def start(services: list[Service], spread: bool, shell: Shell, classroom: bool = False) -> None:
-    """Start what is not running of `services`; `spread` puts them beside each other (`all`).
+def start(services: list[Service], shell: Shell, classroom: bool = False) -> None:
+    """Start the nodes that are not running, and print their addresses.
 
-    `classroom`: in slow motion and behind proxies; what runs at full speed is restarted.
+    Args:
+        services: The services to start. If there are several, each uses its port offset.
+        shell: The shell for which suggested commands are formatted.
+        classroom: Run in slow motion and behind proxies. A cluster that is running at full speed
+            is restarted.
     """
     base = port_base()
     if classroom:
-        proxies.require_kit()
+        proxies.require_testkit()
     plan: dict[Service, Conditions] = {}
     for service in services:
-        if mine := running(service):
-            # A cluster of which some nodes still run keeps its ports, wherever it was started.
-            now = conditions.read(service) or Conditions(mine[0].base)
+        if nodes := running_nodes(service):
+            # A partly running cluster keeps its ports, regardless of the current PORT_BASE.
+            conditions = read_conditions(service) or Conditions(nodes[0].base)
         else:
             proxies.clear(service)
-            now = Conditions(base + (service.offset if spread else 0))
-        if classroom and not now.classroom:
-            if mine:
-                say(f"Restarting the {service.name} nodes in slow motion; their data stays.")
-                end([service])
-            now = Conditions(now.base, classroom=True, proxied=True)
-        if now.faults:
+            conditions = Conditions(base + (service.offset if len(services) > 1 else 0))
+        if classroom and not conditions.classroom:
+            if nodes:
+                echo(f"Restarting the {service.name} nodes in slow motion. Their data is kept.")
+                shut_down([service])
+            conditions = Conditions(conditions.base, classroom=True, proxied=True)
+        if conditions.faults:
+            faults = ", ".join(conditions.faults)
             heal = shell.script("break", service.name, "heal")
-            raise Failed(f"{service.name}: {', '.join(now.faults)}, on purpose. Undo: {heal}")
-        plan[service] = now
-    _report(plan, {node.service for node in launch(plan, shell)}, shell)
+            raise ScriptError(f"{service.name} has injected faults: {faults}. Undo: {heal}")
+        plan[service] = conditions
+    started = launch(plan, shell)
+    _print_summary(plan, {node.service for node in started}, shell)
 
 
-def launch(plan: dict[Service, Conditions], shell: Shell, only: str = "") -> list[Running]:
-    """Start the missing nodes of these clusters, wait until all are ready, return the new ones.
+def launch(plan: dict[Service, Conditions], shell: Shell, only: str = "") -> list[RunningNode]:
+    """Start the missing nodes of the clusters, wait until all are ready, and return the new nodes.
 
-    only: that node alone, and until it is alive: without the others it may never be ready.
+    If `only` names a node, start just that node and wait only until it is alive. It may never
+    become ready while its peers are down.
     """
-    for service, now in plan.items():
-        if now.proxied and proxies.report(service) is None and running(service):
-            say(f"The proxies between the {service.name} nodes are gone: restarting the nodes.")
-            end([service])
-            now.paused, only = [], ""
-    ours = [node for service in SERVICES for node in running(service)]
-    wanted: list[tuple[Service, int, Node]] = []
-    kept: list[Running] = []
-    for service, now in plan.items():
-        mine = [node for node in ours if node.service == service.name]
-        kept += mine
-        missing = set([only] if only else service.names) - {node.name for node in mine}
-        if service.name == "lock" and not mine:
-            settle_raft(now.base, service.data(now.base), processes.port_is_free)
-        layout = service.nodes(now.base, service.data(now.base))
-        wanted += [(service, now.base, node) for node in layout if node.name in missing]
-    for service, _, _ in wanted:
+    for service, conditions in plan.items():
+        if conditions.proxied and proxies.read_status(service) is None and running_nodes(service):
+            echo(f"The proxies of the {service.name} cluster have exited. Restarting the nodes.")
+            shut_down([service])
+            conditions.paused, only = [], ""
+    all_running = [node for service in SERVICES for node in running_nodes(service)]
+    to_start: list[tuple[Service, NodeSpec]] = []
+    already_running: list[RunningNode] = []
+    for service, conditions in plan.items():
+        nodes = [node for node in all_running if node.service == service.name]
+        already_running += nodes
+        missing = set([only] if only else service.node_names) - {node.name for node in nodes}
+        data_dir = service.data_dir(conditions.base)
+        if service.name == "lock" and not nodes:
+            choose_raft_ports(conditions.base, data_dir)
+        specs = service.nodes(conditions.base, data_dir)
+        to_start += [(service, spec) for spec in specs if spec.name in missing]
+    for service, _ in to_start:
         if not service.main.exists():
-            raise Failed(f"{service.main.relative_to(ROOT)} is missing; is this a complete copy?")
-    _check_ports(wanted, ours, shell)
+            main_file = service.main.relative_to(ROOT)
+            raise ScriptError(f"{main_file} is missing. Use a complete checkout of the repository.")
+    _check_ports(to_start, all_running, shell)
     children: dict[int, subprocess.Popen[bytes]] = {}
-    begun: list[Running] = []
+    started: list[RunningNode] = []
     try:
-        detours = {service: proxies.apply(service, now) for service, now in plan.items()}
-        for service, at, node in wanted:
-            service.data(at).mkdir(parents=True, exist_ok=True)
-            command = [*detours[service].get(node.name, ()), str(service.main), *node.flags]
-            if plan[service].classroom:
-                command.append("--classroom")
-            record, child = _spawn(service, at, node, command)
-            begun.append(record)
+        launchers = {service: proxies.apply(service, plan[service]) for service in plan}
+        for service, spec in to_start:
+            conditions = plan[service]
+            service.data_dir(conditions.base).mkdir(parents=True, exist_ok=True)
+            arguments = [*launchers[service].get(spec.name, ()), str(service.main), *spec.flags]
+            if conditions.classroom:
+                arguments.append("--classroom")
+            node, child = _spawn(service, conditions.base, spec, arguments)
+            started.append(node)
             children[child.pid] = child
-        if only or any(now.faults for now in plan.values()):
-            _wait_for("/healthz", begun, children)
-            return begun
-        if begun:
-            nodes = "1 node" if len(begun) == 1 else f"{len(begun)} nodes"
-            say(f"Started {nodes}, waiting until each is ready ...")
-        if any(now.classroom for now in plan.values()):
-            say("In slow motion it can take half a minute until a cluster is ready.")
-        _wait_for("/readyz", kept + begun, children)
+        if only or any(conditions.faults for conditions in plan.values()):
+            _wait_for("/healthz", started, children)
+            return started
+        if started:
+            count = "1 node" if len(started) == 1 else f"{len(started)} nodes"
+            echo(f"Started {count}, waiting until each is ready ...")
+        if any(conditions.classroom for conditions in plan.values()):
+            echo("In slow motion, a cluster can take half a minute to become ready.")
+        _wait_for("/readyz", already_running + started, children)
     except BaseException:
-        _end(begun)
+        _stop_nodes(started)
         for service in plan:
-            if not running(service):
+            if not running_nodes(service):
                 proxies.clear(service)
         raise
-    return begun
+    return started
 
 
-def _report(plan: dict[Service, Conditions], begun: set[str], shell: Shell) -> None:
-    for service, now in plan.items():
-        nodes = running(service)
+def _print_summary(plan: dict[Service, Conditions], started: set[str], shell: Shell) -> None:
+    for service, conditions in plan.items():
+        nodes = running_nodes(service)
         if not nodes:
-            raise Failed(
-                f"{service.name}: its nodes were ready and are gone again; see {service.run}"
+            raise ScriptError(
+                f"the {service.name} nodes exited after becoming ready; see {service.run_dir}"
             )
-        again = "" if service.name in begun else "  (was running already: nothing changed)"
-        pace = ", in slow motion" if now.classroom else ""
-        say(f"\n{service.name}: {service.title}{pace}{again}")
+        note = "" if service.name in started else "  (already running, nothing changed)"
+        mode = ", in slow motion" if conditions.classroom else ""
+        echo(f"\n{service.name}: {service.title}{mode}{note}")
         for node in nodes:
-            say(f"  {node.name}  {node.url}/   log {os.path.relpath(node.log, ROOT)}")
-        say(f"  dashboard  {nodes[0].url}/")
-        say(f"  try        {service.first_try(shell, nodes[0].url)}")
-        if now.classroom:
-            say(f"  watch      {shell.follow(os.path.relpath(nodes[0].log, ROOT))}")
-            say(f"  break      {shell.script('break', service.name, 'partition', nodes[0].name)}")
-    word = next(iter(plan)).name if len(plan) == 1 else "all"
-    say(f"\nLogs and pids: {RUN}{os.sep}<service>{os.sep}   Data stays there when nodes stop.")
-    say(f"Walkthrough: {shell.script('demo', word)}   Stop: {shell.script('stop', word)}")
+            echo(f"  {node.name}  {node.url}/   log {os.path.relpath(node.log, ROOT)}")
+        first = nodes[0]
+        echo(f"  dashboard  {first.url}/")
+        echo(f"  try        {service.example_request(shell, first.url)}")
+        if conditions.classroom:
+            echo(f"  watch      {shell.follow(os.path.relpath(first.log, ROOT))}")
+            echo(f"  break      {shell.script('break', service.name, 'partition', first.name)}")
+    name = next(iter(plan)).name if len(plan) == 1 else "all"
+    echo(f"\nLogs, PIDs and data: {RUN_DIR}{os.sep}<service>{os.sep}   Data is kept after a stop.")
+    echo(f"Walkthrough: {shell.script('demo', name)}   Stop: {shell.script('stop', name)}")
 
 
-def _end(nodes: list[Running]) -> bool:
-    """Stop exactly these processes, politely first; True when none is left."""
-    alive = [node for node in nodes if processes.started_at(node.pid) == node.started]
+def _stop_nodes(nodes: list[RunningNode]) -> bool:
+    """Stop the nodes gracefully, kill those that do not exit, and return whether all are gone."""
+    alive = [node for node in nodes if node.is_alive()]
     for node in alive:
-        pausing.resume(node.pid)  # a paused node cannot end in order
-    processes.terminate([node.pid for node in alive])
-    left = processes.wait_gone({node.pid: node.started for node in alive}, STOP_GRACE_S)
+        process_control.resume(node.pid)  # A paused node cannot shut down gracefully.
+    process_control.terminate(*(node.pid for node in alive))
+    start_times = {node.pid: node.started for node in alive}
+    remaining = process_control.wait_for_exit(start_times, STOP_TIMEOUT_S)
     for node in alive:
-        if node.pid in left:
-            say(
-                f"{node.service} {node.name} (pid {node.pid}) did not stop in {STOP_GRACE_S:g} s:"
+        if node.pid in remaining:
+            echo(
+                f"{node.service} {node.name} (pid {node.pid}) did not stop in {STOP_TIMEOUT_S:g} s:"
                 " killing it"
             )
-            processes.kill(node.pid)
-    left = processes.wait_gone(left, STOP_GRACE_S)
+            process_control.kill(node.pid)
+    remaining = process_control.wait_for_exit(remaining, STOP_TIMEOUT_S)
     for node in nodes:
-        if node.pid not in left:
-            _forget(RUN / node.service / f"{node.name}.json")
-    return not left
+        if node.pid not in remaining:
+            _delete_record(RUN_DIR / node.service / f"{node.name}.json")
+    return not remaining
 
 
-def end(services: list[Service]) -> None:
-    """End the nodes of `services`, all at once, and then their proxies."""
-    if not _end([node for service in services for node in running(service)]):
-        raise Failed("some processes could not be stopped; their .pid files stay")
+def shut_down(services: list[Service]) -> None:
+    """Stop all nodes of the services concurrently, and then their proxies."""
+    if not _stop_nodes([node for service in services for node in running_nodes(service)]):
+        raise ScriptError("some nodes could not be stopped; their .pid files have been kept")
     for service in services:
         proxies.clear(service)
 
 
 def stop(services: list[Service]) -> None:
-    """Stop what runs of `services`, and say so."""
-    found = {service.name: running(service) for service in services}
-    end(services)
-    for name, nodes in found.items():
-        names = ", ".join(node.name for node in nodes)
-        say(f"{name}: stopped {names}" if nodes else f"{name}: not running")
+    """Stop the services and print which nodes were stopped."""
+    nodes_by_service = {service.name: running_nodes(service) for service in services}
+    shut_down(services)
+    for name, nodes in nodes_by_service.items():
+        node_names = ", ".join(node.name for node in nodes)
+        echo(f"{name}: stopped {node_names}" if nodes else f"{name}: not running")
 
 
-def show(services: list[Service]) -> None:
-    """One line a live node, for scripts: service, node, URL, log; separated by tabs."""
+def list_nodes(services: list[Service]) -> None:
+    """Print one tab-separated line for each running node: service, node, URL and log file."""
     for service in services:
-        for node in running(service):
-            say("\t".join((node.service, node.name, node.url, node.log)))
+        for node in running_nodes(service):
+            echo("\t".join((node.service, node.name, node.url, node.log)))
 
 
-def _interrupted(_signum: int, _frame: FrameType | None) -> None:
-    raise KeyboardInterrupt
-
-
-def caller(argv: list[str]) -> str | None:
-    """Take `--ps1[=RUNNER]` out of `argv`: the runner, None when no PowerShell is calling."""
-    for word in argv:
-        if word == "--ps1" or word.startswith("--ps1="):
-            argv.remove(word)
-            return word[len("--ps1=") :]
-    return None
-
-
-def main(argv: list[str]) -> int:
-    shell = calling(caller(argv))
-    classroom = argv[:1] == ["start"] and "--classroom" in argv
-    if classroom:
-        argv.remove("--classroom")
-    verb = argv[0] if argv else ""
-    word = argv[1] if len(argv) > 1 else "all"
-    services = chosen(word)
-    if verb not in ("start", "stop", "list") or len(argv) > 2 or services is None:
-        usage = f"usage: {verb or 'start|stop|list'} [all|{'|'.join(s.name for s in SERVICES)}]"
-        wrong = f"error: unknown service {word!r}\n" if services is None else ""
-        sys.stderr.write(f"{wrong}{usage}\n")
-        return 2
-    if verb == "list":
-        show(services)
-        return 0
-    if verb == "start":
-        return exclusively(verb, lambda: start(services, word == "all", shell, classroom))
-    return exclusively(verb, lambda: stop(services))
-
-
-def exclusively(verb: str, work: Callable[[], None]) -> int:
-    """Do `work` while no other script changes this copy's clusters; the exit code."""
-    signal.signal(signal.SIGTERM, _interrupted)
+def run_exclusively(command: str, action: Callable[[], None]) -> int:
+    """Call `action` while no other script can change the clusters, and return an exit code."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        with processes.FileLock(
-            RUN / "scripts.lock", "Another start or stop is at work in this copy; waiting"
+        with exclusive_lock(
+            RUN_DIR / "scripts.lock", "Waiting for another start or stop in this checkout to finish"
         ):
-            work()
-    except Failed as failure:
-        sys.stderr.write(f"error: {failure}\n")
+            action()
+    except ScriptError as error:
+        sys.stderr.write(f"error: {error}\n")
         return 1
     except KeyboardInterrupt:
         sys.stderr.write(
-            f"interrupted: {verb} did not finish (a start stops what it had started)\n"
+            f"interrupted: {command} did not finish. Any nodes that it started have been stopped.\n"
         )
         return 130
     return 0
+
+
+def main(argv: list[str]) -> int:
+    """Run the command line and return the exit code."""
+    shell = pop_calling_shell(argv)
+    classroom = argv[:1] == ["start"] and "--classroom" in argv
+    if classroom:
+        argv.remove("--classroom")
+    command = argv[0] if argv else ""
+    name = argv[1] if len(argv) > 1 else "all"
+    services = select_services(name)
+    if command not in ("start", "stop", "list") or len(argv) > 2 or services is None:
+        if services is None:
+            sys.stderr.write(f"error: unknown service {name!r}\n")
+        sys.stderr.write(f"usage: {command or 'start|stop|list'} [{SERVICE_CHOICES}]\n")
+        return 2
+    if command == "list":
+        list_nodes(services)
+        return 0
+    if command == "start":
+        return run_exclusively(command, lambda: start(services, shell, classroom))
+    return run_exclusively(command, lambda: stop(services))
 
 
 if __name__ == "__main__":

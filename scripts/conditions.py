@@ -1,7 +1,7 @@
-"""The conditions that a cluster runs under: slow motion, proxies, and what break.sh did to it.
+"""The conditions that a cluster runs under: classroom mode, proxies and injected faults.
 
-They are kept in .run/<service>/faults/ from start to stop, so that a killed node comes back as it
-was started.
+They are stored in .run/<service>/faults/ from start to stop, so that a killed node is restarted
+with the same settings.
 """
 
 from __future__ import annotations
@@ -10,14 +10,20 @@ import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from catalogue import Service
+from services import Service
 
 
 @dataclass
 class Conditions:
-    """base: the first HTTP port. proxied: the nodes reach each other through proxies.py.
+    """How a cluster was started, and which faults are active.
 
-    partitioned, paused: names of nodes. slow_ms: by name, what each of its messages takes longer.
+    Attributes:
+        base: The first HTTP port.
+        classroom: Whether the nodes run in slow motion.
+        proxied: Whether the nodes connect to each other through proxies.py.
+        partitioned: Names of the nodes that are cut off from their peers.
+        paused: Names of the suspended nodes.
+        slow_ms: The delay added to each message of a node, by node name.
     """
 
     base: int
@@ -29,28 +35,33 @@ class Conditions:
 
     @property
     def faults(self) -> list[str]:
-        """What is in force, for a person to read."""
+        """A description of each active fault."""
         return [
-            *(f"{name} is cut off" for name in self.partitioned),
+            *(f"{name} is partitioned" for name in self.partitioned),
             *(f"{name} is paused" for name in self.paused),
-            *(f"{name} is slow by {ms} ms" for name, ms in self.slow_ms.items()),
+            *(f"{name} is delayed by {ms} ms" for name, ms in self.slow_ms.items()),
         ]
 
 
-def file_of(service: Service) -> Path:
-    """Where they are kept."""
-    return service.run / "faults" / "conditions.json"
+def conditions_file(service: Service) -> Path:
+    """Return the path of the file that stores a cluster's conditions."""
+    return service.run_dir / "faults" / "conditions.json"
 
 
-def read(service: Service) -> Conditions | None:
-    """None if there are none, or they are being written."""
+def read_conditions(service: Service) -> Conditions | None:
+    """Return the stored conditions, or None if the file is missing or is being written."""
     try:
-        return Conditions(**json.loads(file_of(service).read_text(encoding="utf-8")))
+        return Conditions(**json.loads(conditions_file(service).read_text(encoding="utf-8")))
     except (OSError, ValueError, TypeError):
         return None
 
 
-def write(service: Service, conditions: Conditions) -> None:
-    """In place: Windows refuses to replace a file that the proxies are reading."""
-    file_of(service).parent.mkdir(parents=True, exist_ok=True)
-    file_of(service).write_text(json.dumps(asdict(conditions)), encoding="utf-8")
+def write_conditions(service: Service, conditions: Conditions) -> None:
+    """Store a cluster's conditions.
+
+    The file is overwritten in place, because Windows cannot replace it while the proxy process has
+    it open.
+    """
+    path = conditions_file(service)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(json.dumps(asdict(conditions)), encoding="utf-8")

@@ -1,18 +1,18 @@
-"""People and programs at work on the running clusters, so that their pages have something to show.
+"""Generate light traffic on the running clusters, so that their dashboards have something to show.
 
-    python users.py [all|lock|queue|cache|secure] [SECONDS]
+    python demo_load.py [all|lock|queue|cache|secure] [SECONDS]
 
-Until Ctrl-C, or for so many seconds. They are few and slow: some ten requests a second for each
-service. What they make is named as in a small shop, and stays when they go. Standard library only.
+Simulated users of a small shop send about ten requests per second to each service, until Ctrl-C or
+for the given time. The queues, keys and secrets that they create are not deleted afterward.
 """
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import random
 import signal
-import ssl
 import sys
 import threading
 import time
@@ -21,164 +21,160 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote, urlsplit
 
-from catalogue import Service, chosen
+from clusters import running_nodes, unverified_tls_context
+from processes import echo
+from services import ADMIN_TOKEN, SERVICE_CHOICES, USER_TOKEN, Service, select_services
 
-from clusters import running
-from processes import say
-
-ADMIN, USER = "token-admin-123", "token-user-ABC"  # public, and taken on loopback only
-PATIENCE_S = 30.0
+REQUEST_TIMEOUT_S = 30.0
 
 Body = dict[str, Any]
-Act = Callable[["Person"], None]
+Task = Callable[["User"], None]
 
 
-class Gone(Exception):
-    """No node answers, or it is time to stop."""
+class TaskAbortedError(Exception):
+    """The current task cannot continue, because a request failed or the load is stopping."""
 
 
-class Person:
-    """Somebody with connections of their own to the nodes of one service."""
+class User:
+    """A simulated user with its own connections to the nodes of one service."""
 
-    def __init__(self, name: str, urls: list[str], stopped: threading.Event) -> None:
+    def __init__(self, name: str, urls: list[str], stop: threading.Event) -> None:
         self.name = name
         self.urls = urls
-        self.chance = random.Random(name)  # noqa: S311 - whom to play, no secret
-        self._at = 0
-        self._stopped = stopped
+        self.rng = random.Random(name)  # noqa: S311 - not used for security
+        self._node_index = 0
+        self._stop = stop
         self._connections: dict[str, http.client.HTTPConnection] = {}
 
-    def pause(self, least_s: float, most_s: float) -> None:
-        """Do something else for a while."""
-        if self._stopped.wait(self.chance.uniform(least_s, most_s)):
-            raise Gone
+    def sleep(self, min_s: float, max_s: float) -> None:
+        """Sleep for a random time. Raise TaskAbortedError if the load stops meanwhile."""
+        if self._stop.wait(self.rng.uniform(min_s, max_s)):
+            raise TaskAbortedError
 
-    def move(self) -> None:
-        """Ask any of the nodes from now on."""
-        self._at = self.chance.randrange(len(self.urls))
+    def switch_node(self) -> None:
+        """Send the following requests to a randomly chosen node."""
+        self._node_index = self.rng.randrange(len(self.urls))
 
-    def ask(
+    def request(
         self, method: str, path: str, body: Body | None = None, token: str | None = None
     ) -> tuple[int, Any]:
-        """Status and JSON of the answer, from whichever node has it."""
-        url = self.urls[self._at]
+        """Send a request, follow redirects to the leader or primary, and return status and JSON."""
+        url = self.urls[self._node_index]
         for _ in range(len(self.urls)):
-            status, answer = self._once(url, method, path, body, token)
-            if status == 307 and answer.get("leader"):
-                url = answer["leader"]
-            elif status == 421 and answer.get("primary"):
-                url = answer["primary"]
-                self._at = self.urls.index(url) if url in self.urls else self._at
+            status, payload = self._send(url, method, path, body, token)
+            if status == 307 and payload.get("leader"):
+                url = payload["leader"]
+            elif status == 421 and payload.get("primary"):
+                url = payload["primary"]
+                if url in self.urls:
+                    self._node_index = self.urls.index(url)
             else:
                 break
-        return status, answer
+        return status, payload
 
-    def _once(
+    def _send(
         self, url: str, method: str, path: str, body: Body | None, token: str | None
     ) -> tuple[int, Any]:
         if url not in self._connections:
-            parts = urlsplit(url)
-            host, port = parts.hostname or "", parts.port or 0
-            self._connections[url] = (
-                http.client.HTTPSConnection(host, port, timeout=PATIENCE_S, context=_unverified())
-                if parts.scheme == "https"
-                else http.client.HTTPConnection(host, port, timeout=PATIENCE_S)
-            )
+            self._connections[url] = _connect(url)
         connection = self._connections[url]
         headers = {"Content-Type": "application/json"}
         if token:
             headers["Authorization"] = f"Bearer {token}"
         try:
             connection.request(method, path, json.dumps(body) if body else None, headers)
-            answer = connection.getresponse()
-            read = answer.read()
-        except (OSError, http.client.HTTPException) as e:
+            response = connection.getresponse()
+            content = response.read()
+        except (OSError, http.client.HTTPException) as error:
             connection.close()
-            raise Gone from e
-        return answer.status, json.loads(read) if read else {}
+            raise TaskAbortedError from error
+        return response.status, json.loads(content) if content else {}
 
 
-def _unverified() -> ssl.SSLContext:
-    # The node on this machine has signed its certificate itself.
-    context = ssl.create_default_context()
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    return context
+def _connect(url: str) -> http.client.HTTPConnection:
+    parts = urlsplit(url)
+    if parts.scheme == "https":
+        return http.client.HTTPSConnection(
+            parts.netloc, timeout=REQUEST_TIMEOUT_S, context=unverified_tls_context()
+        )
+    return http.client.HTTPConnection(parts.netloc, timeout=REQUEST_TIMEOUT_S)
 
 
-# --- lock manager ---------------------------------------------------------------------------------
+# Lock manager
 
+# "shop/stock" is listed twice to make it the most contended lock.
 LOCKS = ("shop/invoices", "shop/stock", "shop/stock", "printer")
 
 
-def works_alone(me: Person) -> None:
-    """Wants one lock, works, gives it back; now and then a second one, in whatever order."""
-    names = me.chance.sample(sorted(set(LOCKS)), 2) if me.chance.random() < 0.3 else []
-    for name in names or [me.chance.choice(LOCKS)]:
-        status, _ = me.ask("POST", "/acquire", _wish(me, name, "exclusive"))
-        if status != 200:  # it would be a deadlock, or took too long
+def hold_exclusive_locks(user: User) -> None:
+    """Hold one lock for a while, or sometimes two in random order, which can cause a deadlock."""
+    if user.rng.random() < 0.3:
+        names = user.rng.sample(sorted(set(LOCKS)), 2)
+    else:
+        names = [user.rng.choice(LOCKS)]
+    for name in names:
+        status, _ = user.request("POST", "/acquire", _acquire_body(user, name, "exclusive"))
+        if status != 200:  # A deadlock was detected, or the wait timed out.
             break
-        me.pause(1, 4)
-    me.ask("POST", "/release_all", {"client_id": me.name})
-    me.pause(0.5, 3)
+        user.sleep(1, 4)
+    user.request("POST", "/release_all", {"client_id": user.name})
+    user.sleep(0.5, 3)
 
 
-def reads_together(me: Person) -> None:
-    """Shares a lock with others who only read."""
-    me.ask("POST", "/acquire", _wish(me, "reports/monthly", "shared"))
-    me.pause(4, 12)
-    me.ask("POST", "/release", {"lock_name": "reports/monthly", "client_id": me.name})
-    me.pause(0.5, 2)
+def hold_shared_lock(user: User) -> None:
+    """Hold a shared lock for a while, together with other readers."""
+    user.request("POST", "/acquire", _acquire_body(user, "reports/monthly", "shared"))
+    user.sleep(4, 12)
+    user.request("POST", "/release", {"lock_name": "reports/monthly", "client_id": user.name})
+    user.sleep(0.5, 2)
 
 
-def _wish(me: Person, name: str, kind: str) -> Body:
-    return {"lock_name": name, "lock_type": kind, "client_id": me.name, "ttl_ms": 30_000}
+def _acquire_body(user: User, name: str, lock_type: str) -> Body:
+    return {"lock_name": name, "lock_type": lock_type, "client_id": user.name, "ttl_ms": 30_000}
 
 
-# --- queue ----------------------------------------------------------------------------------------
+# Queue
 
 HOUR_MS = 3_600_000
 DISHES = ("nasi kuning", "soto Banjar", "gado-gado", "rawon", "es campur")
 
 
-def opens_the_shop(me: Person) -> None:
-    """Once: what becomes of payments that fail, and of what nobody fetches."""
+def set_up_queues(user: User) -> None:
+    """Configure retention and a dead-letter queue, and schedule some delayed messages."""
     for name in ("orders", "emails", "payments", "payments-failed", "reminders"):
-        me.ask("PUT", f"/queues/{name}", {"retention_ms": HOUR_MS})
-    settings = {"max_deliveries": 2, "dead_letter": "payments-failed"}
-    me.ask("PUT", "/queues/payments", settings)
+        user.request("PUT", f"/queues/{name}", {"retention_ms": HOUR_MS})
+    user.request("PUT", "/queues/payments", {"max_deliveries": 2, "dead_letter": "payments-failed"})
     for number in range(12):
         body = {"to": f"guest-{number}@example.org", "about": "Your table tonight"}
-        me.ask("POST", "/produce", {"queue": "reminders", "body": body, "delay_ms": 600_000})
+        user.request("POST", "/produce", {"queue": "reminders", "body": body, "delay_ms": 600_000})
 
 
-def orders(me: Person) -> None:
-    """A guest: an order, its payment, an e-mail."""
-    me.move()
-    order = {"table": me.chance.randint(1, 12), "dish": me.chance.choice(DISHES)}
-    me.ask("POST", "/produce", {"queue": "orders", "body": order})
-    me.ask("POST", "/produce", {"queue": "payments", "body": {**order, "rupiah": 45_000}})
-    me.ask("POST", "/produce", {"queue": "emails", "body": f"Thank you for ordering {order}"})
-    me.pause(0.2, 1.2)
+def place_order(user: User) -> None:
+    """Produce an order, its payment and a confirmation email."""
+    user.switch_node()
+    order = {"table": user.rng.randint(1, 12), "dish": user.rng.choice(DISHES)}
+    user.request("POST", "/produce", {"queue": "orders", "body": order})
+    user.request("POST", "/produce", {"queue": "payments", "body": {**order, "rupiah": 45_000}})
+    user.request("POST", "/produce", {"queue": "emails", "body": f"Thank you for ordering {order}"})
+    user.sleep(0.2, 1.2)
 
 
-def serves(queue: str, slowest_s: float, fails: float = 0.0) -> Act:
-    """A worker of `queue`; some of what it gets `fails`."""
+def make_consumer(queue: str, max_work_s: float, failure_rate: float = 0.0) -> Task:
+    """Return a task that processes one message of `queue`, and nacks it at `failure_rate`."""
 
-    def act(me: Person) -> None:
-        status, message = me.ask("GET", f"/consume?queue={queue}&wait_ms=2000")
+    def consume(user: User) -> None:
+        status, message = user.request("GET", f"/consume?queue={queue}&wait_ms=2000")
         if status != 200:
-            me.pause(0.1, 0.3)
+            user.sleep(0.1, 0.3)
             return
-        me.pause(slowest_s / 4, slowest_s)
-        settled = {"message_id": message["id"], "receipt": message["receipt"]}
-        is_bad = me.chance.random() < fails
-        me.ask("POST", "/nack" if is_bad else "/ack", settled)
+        user.sleep(max_work_s / 4, max_work_s)
+        path = "/nack" if user.rng.random() < failure_rate else "/ack"
+        user.request("POST", path, {"message_id": message["id"], "receipt": message["receipt"]})
 
-    return act
+    return consume
 
 
-# --- cache ----------------------------------------------------------------------------------------
+# Cache
 
 CITIES = (
     "Balikpapan",
@@ -198,26 +194,31 @@ CITIES = (
 )
 
 
-def looks_up(me: Person) -> None:
-    """Asks any node for the weather of a city; some cities are asked for more."""
-    me.move()
-    city = CITIES[int(len(CITIES) * me.chance.random() ** 2)]
-    status, _ = me.ask("GET", f"/read?key=weather/{city}")
+def _choose_city(user: User) -> str:
+    """Choose a city at random, favoring those at the start of the list."""
+    return CITIES[int(len(CITIES) * user.rng.random() ** 2)]
+
+
+def read_weather(user: User) -> None:
+    """Read a city's weather from a random node, and write it if it is missing."""
+    user.switch_node()
+    city = _choose_city(user)
+    status, _ = user.request("GET", f"/read?key=weather/{city}")
     if status == 404:
-        measures(me, city)
-    me.pause(0.1, 0.5)
+        write_weather(user, city)
+    user.sleep(0.1, 0.5)
 
 
-def measures(me: Person, city: str = "") -> None:
-    """Writes the weather of a city, on any node."""
-    me.move()
-    city = city or CITIES[int(len(CITIES) * me.chance.random() ** 2)]
-    weather = {"celsius": me.chance.randint(24, 34), "rain": me.chance.random() < 0.4}
-    me.ask("POST", "/write", {"key": f"weather/{city}", "value": weather})
-    me.pause(0.3, 1.5)
+def write_weather(user: User, city: str = "") -> None:
+    """Write a city's weather to a random node."""
+    user.switch_node()
+    city = city or _choose_city(user)
+    weather = {"celsius": user.rng.randint(24, 34), "rain": user.rng.random() < 0.4}
+    user.request("POST", "/write", {"key": f"weather/{city}", "value": weather})
+    user.sleep(0.3, 1.5)
 
 
-# --- secure store ---------------------------------------------------------------------------------
+# Secure store
 
 SECRETS = (
     "billing/bank/pin",
@@ -238,116 +239,121 @@ ROLES = {
 }
 
 
-def sets_up(me: Person) -> None:
-    """Once: roles, and a first value of each secret."""
+def set_up_secrets(user: User) -> None:
+    """Create the roles and write the first value of each secret."""
     for role, rules in ROLES.items():
-        me.ask("PUT", f"/policies/{role}", {"rules": rules}, ADMIN)
+        user.request("PUT", f"/policies/{role}", {"rules": rules}, ADMIN_TOKEN)
     for key in SECRETS:
-        renews(me, key)
+        _write_random_value(user, key)
 
 
-def renews(me: Person, key: str) -> None:
-    """A new value of one secret."""
-    value = f"{me.chance.getrandbits(64):016x}"
-    me.ask("POST", "/set", {"key": key, "value": value}, ADMIN)
+def _write_random_value(user: User, key: str) -> None:
+    value = f"{user.rng.getrandbits(64):016x}"
+    user.request("POST", "/set", {"key": key, "value": value}, ADMIN_TOKEN)
 
 
-def rotates(me: Person) -> None:
-    """Changes a secret now and then."""
-    me.pause(2, 6)
-    renews(me, me.chance.choice(SECRETS))
+def rotate_secret(user: User) -> None:
+    """Wait a few seconds, then change a random secret."""
+    user.sleep(2, 6)
+    _write_random_value(user, user.rng.choice(SECRETS))
 
 
-def fetches(me: Person) -> None:
-    """A program that needs its secrets; now and then it wants to write, and may not."""
-    me.move()
-    key = me.chance.choice(SECRETS)
-    if me.chance.random() < 0.1:
-        me.ask("POST", "/set", {"key": key, "value": "mine"}, USER)
+def read_secret(user: User) -> None:
+    """Read a random secret. Occasionally attempt a write instead, which the store denies."""
+    user.switch_node()
+    key = user.rng.choice(SECRETS)
+    if user.rng.random() < 0.1:
+        user.request("POST", "/set", {"key": key, "value": "mine"}, USER_TOKEN)
     else:
-        me.ask("GET", f"/get?key={quote(key, safe='/')}", None, USER)
-    me.pause(0.5, 2)
-
-
-# --- all of them ----------------------------------------------------------------------------------
+        user.request("GET", f"/get?key={quote(key, safe='/')}", None, USER_TOKEN)
+    user.sleep(0.5, 2)
 
 
 @dataclass(frozen=True)
-class Shift:
-    """Who works on a service: `first` once, then each of `people` for as long as it lasts."""
+class Workload:
+    """The load on one service: a setup task that runs once, and the task that each user repeats."""
 
-    first: Act | None
-    people: dict[str, Act]
+    setup: Task | None
+    users: dict[str, Task]
 
 
-SHIFTS = {
-    "lock": Shift(
+WORKLOADS = {
+    "lock": Workload(
         None,
-        dict.fromkeys(("anna", "budi", "citra", "dewi", "eko"), works_alone)
-        | dict.fromkeys(("fajar", "gita", "hadi"), reads_together),
+        dict.fromkeys(("anna", "budi", "citra", "dewi", "eko"), hold_exclusive_locks)
+        | dict.fromkeys(("fajar", "gita", "hadi"), hold_shared_lock),
     ),
-    "queue": Shift(
-        opens_the_shop,
+    "queue": Workload(
+        set_up_queues,
         {
-            "guest-1": orders,
-            "guest-2": orders,
-            "cook-1": serves("orders", 0.8),
-            "cook-2": serves("orders", 0.8),
-            "bank": serves("payments", 0.4, fails=0.3),
-            "postman": serves("emails", 1.0),
+            "guest-1": place_order,
+            "guest-2": place_order,
+            "cook-1": make_consumer("orders", 0.8),
+            "cook-2": make_consumer("orders", 0.8),
+            "bank": make_consumer("payments", 0.4, failure_rate=0.3),
+            "postman": make_consumer("emails", 1.0),
         },
     ),
-    "cache": Shift(
+    "cache": Workload(
         None,
-        dict.fromkeys(("reader-1", "reader-2", "reader-3"), looks_up) | {"station": measures},
+        dict.fromkeys(("reader-1", "reader-2", "reader-3"), read_weather)
+        | {"station": write_weather},
     ),
-    "secure": Shift(sets_up, {"operator": rotates, "shop": fetches, "mailer": fetches}),
+    "secure": Workload(
+        set_up_secrets, {"operator": rotate_secret, "shop": read_secret, "mailer": read_secret}
+    ),
 }
 
 
-def _work(me: Person, first: Act | None, act: Act, stopped: threading.Event) -> None:
-    """Until it is time to stop, also over a node that is away for a while."""
-    while not stopped.is_set():
+def _run_user(user: User, setup: Task | None, task: Task, stop: threading.Event) -> None:
+    """Repeat `task` until `stop` is set. After a failed request, retry on a random node."""
+    while not stop.is_set():
         try:
-            if first is not None:
-                first(me)
-                first = None
-            act(me)
-        except Gone:
-            me.move()
-            stopped.wait(1)
+            if setup is not None:
+                setup(user)
+                setup = None
+            task(user)
+        except TaskAbortedError:
+            user.switch_node()
+            stop.wait(1)
 
 
-def begin(service: Service, stopped: threading.Event) -> None:
-    """Let everybody work on the running nodes of `service`, in threads that end with us."""
-    urls = [node.url for node in running(service)]
-    shift = SHIFTS[service.name]
-    first = shift.first
-    for name, act in shift.people.items():
-        me = Person(name, urls, stopped)
-        threading.Thread(target=_work, args=(me, first, act, stopped), daemon=True).start()
-        first = None
+def _start_users(workload: Workload, urls: list[str], stop: threading.Event) -> None:
+    """Start a daemon thread for each user. The first user also runs the setup task."""
+    setup = workload.setup
+    for name, task in workload.users.items():
+        user = User(name, urls, stop)
+        threading.Thread(target=_run_user, args=(user, setup, task, stop), daemon=True).start()
+        setup = None
+
+
+def generate_load(services: list[Service], duration_s: float | None = None) -> None:
+    """Generate load for `duration_s` seconds, or until a KeyboardInterrupt is raised."""
+    stop = threading.Event()
+    try:
+        echo("\nGenerating demo load. Dashboards:")
+        for service in services:
+            if urls := [node.url for node in running_nodes(service)]:
+                echo(f"  {service.name:7} {urls[0]}/")
+                _start_users(WORKLOADS[service.name], urls, stop)
+        echo("Press Ctrl-C to stop.")
+        start = time.monotonic()
+        while duration_s is None or time.monotonic() - start < duration_s:
+            time.sleep(0.5)
+    finally:
+        stop.set()
 
 
 def main(argv: list[str]) -> int:
-    services = chosen(argv[0] if argv else "all")
+    """Run the command line and return the exit code."""
+    services = select_services(argv[0] if argv else "all")
     if services is None:
-        sys.stderr.write("usage: users.py [all|lock|queue|cache|secure] [SECONDS]\n")
+        sys.stderr.write(f"usage: demo_load.py [{SERVICE_CHOICES}] [SECONDS]\n")
         return 2
-    stopped = threading.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: stopped.set())
-    say("\nPeople are at work now. Look at")
-    for service in services:
-        nodes = running(service)
-        if nodes:
-            say(f"  {service.name:7} {nodes[0].url}/")
-            begin(service, stopped)
-    say("Ctrl-C sends them home.")
-    until = time.monotonic() + float(argv[1]) if len(argv) > 1 else None
-    while not stopped.wait(0.5):  # (on Windows a longer wait would hear no Ctrl-C)
-        if until is not None and time.monotonic() >= until:
-            stopped.set()
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signal_number, signal.default_int_handler)
+    with contextlib.suppress(KeyboardInterrupt):
+        generate_load(services, float(argv[1]) if len(argv) > 1 else None)
     return 0
 
 

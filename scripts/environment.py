@@ -1,10 +1,9 @@
-"""Make a virtual environment and install requirement files into it, once.
+"""Create a virtual environment and install requirements files into it.
 
     python environment.py VENV FILE...
 
-A file is installed when its text or the Python that it was installed for changed; otherwise
-nothing is done and nothing is printed. Standard library only. Exit code 0, or 1 with a clear line
-on stderr.
+A file is installed again only if its contents or the environment's Python have changed. If there is
+nothing to do, nothing is printed. The exit code is 0 on success, or 1 with a message on stderr.
 """
 
 from __future__ import annotations
@@ -16,79 +15,83 @@ import sys
 import venv
 from pathlib import Path
 
-from processes import FileLock, say
+from processes import echo, exclusive_lock
 
-OLDEST, NEWEST = (3, 11), (3, 14)
-
-
-def python_of(folder: Path) -> Path:
-    """Where a virtual environment keeps its interpreter."""
-    return folder / ("Scripts/python.exe" if sys.platform == "win32" else "bin/python")
+MIN_PYTHON = (3, 11)
+NEWEST_TESTED_PYTHON = (3, 14)
 
 
-def _works(folder: Path) -> bool:
-    """Whether `folder` is an environment whose interpreter runs, is new enough and has pip."""
+def interpreter_path(directory: Path) -> Path:
+    """Return the path of a virtual environment's interpreter."""
+    return directory / ("Scripts/python.exe" if sys.platform == "win32" else "bin/python")
+
+
+def _is_usable(directory: Path) -> bool:
+    """Return whether the environment's interpreter runs, is recent enough and has pip."""
     check = (
         "import sys, importlib.util as u; "
-        f"sys.exit(sys.version_info < {OLDEST} or u.find_spec('pip') is None)"
+        f"sys.exit(sys.version_info < {MIN_PYTHON} or u.find_spec('pip') is None)"
     )
     try:
-        done = subprocess.run([python_of(folder), "-c", check], capture_output=True, check=False)
+        result = subprocess.run(
+            [interpreter_path(directory), "-c", check], capture_output=True, check=False
+        )
     except OSError:
         return False
-    return done.returncode == 0
+    return result.returncode == 0
 
 
-def stamp(folder: Path, requirements: Path) -> Path:
-    """The empty file whose presence says: this very text was installed for this Python."""
-    version = (folder / "pyvenv.cfg").read_bytes()
-    digest = hashlib.sha256(version + b"\0" + requirements.read_bytes()).hexdigest()
-    return folder / "installed" / digest[:32]
+def stamp_path(directory: Path, requirements: Path) -> Path:
+    """Return the path of the empty file that marks these requirements as installed."""
+    venv_config = (directory / "pyvenv.cfg").read_bytes()
+    digest = hashlib.sha256(venv_config + b"\0" + requirements.read_bytes()).hexdigest()
+    return directory / "installed" / digest[:32]
 
 
-def _create(folder: Path) -> None:
-    say(f"Making {folder} with Python {sys.version.split()[0]} ({sys.executable})")
-    # `clear` would delete whatever is there; only something that was an environment may go.
-    if (folder / "pyvenv.cfg").exists():
-        shutil.rmtree(folder)
+def _create(directory: Path) -> None:
+    echo(f"Creating {directory} with Python {sys.version.split()[0]} ({sys.executable})")
+    # EnvBuilder(clear=True) would empty any directory. Delete only a former virtual environment.
+    if (directory / "pyvenv.cfg").exists():
+        shutil.rmtree(directory)
     try:
-        venv.EnvBuilder(with_pip=True, symlinks=sys.platform != "win32").create(folder)
+        venv.EnvBuilder(with_pip=True, symlinks=sys.platform != "win32").create(directory)
     except (OSError, subprocess.CalledProcessError) as error:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
         raise SystemExit(
-            f"error: could not make {folder}: {error}\n"
-            "On Debian and Ubuntu: apt-get install python3-venv"
+            f"error: could not create {directory}: {error}\n"
+            "On Debian and Ubuntu, run: apt-get install python3-venv"
         ) from error
 
 
-def prepare(folder: Path, files: list[Path]) -> None:
-    """Bring `folder` to hold everything that `files` ask for."""
-    lock = Path(__file__).resolve().parent.parent / ".run" / (folder.name.lstrip(".") + ".lock")
-    with FileLock(lock, f"Another run is preparing {folder}; waiting for it"):
-        if not _works(folder):
-            _create(folder)
-        missing = [file for file in files if not stamp(folder, file).exists()]
+def prepare(directory: Path, requirements_files: list[Path]) -> None:
+    """Create the environment if necessary, and install the files that are not yet installed."""
+    lock = Path(__file__).resolve().parent.parent / ".run" / (directory.name.lstrip(".") + ".lock")
+    with exclusive_lock(lock, f"Waiting for another process that is preparing {directory}"):
+        if not _is_usable(directory):
+            _create(directory)
+        missing = [file for file in requirements_files if not stamp_path(directory, file).exists()]
         if not missing:
             return
-        say("Installing " + ", ".join(str(file) for file in missing))
-        command = [str(python_of(folder)), "-m", "pip", "install", "--quiet"]
+        echo("Installing " + ", ".join(str(file) for file in missing))
+        command = [str(interpreter_path(directory)), "-m", "pip", "install", "--quiet"]
         command += ["--disable-pip-version-check", "--no-input", "--no-warn-script-location"]
         for file in missing:
             command += ["-r", str(file)]
         if subprocess.run(command, check=False).returncode != 0:
-            raise SystemExit("error: pip could not install the requirements (its message is above)")
+            raise SystemExit("error: pip could not install the requirements; see its output above")
         for file in missing:
-            done = stamp(folder, file)
-            done.parent.mkdir(exist_ok=True)
-            done.touch()
+            stamp = stamp_path(directory, file)
+            stamp.parent.mkdir(exist_ok=True)
+            stamp.touch()
 
 
 def main(argv: list[str]) -> None:
+    """Prepare the environment that the command line names."""
     if len(argv) < 2:
         raise SystemExit(__doc__)
-    if sys.version_info[:2] > NEWEST:
-        say(f"note: Python {sys.version.split()[0]} is newer than the newest tested one, 3.14")
-    prepare(Path(argv[0]), [Path(each) for each in argv[1:]])
+    if sys.version_info[:2] > NEWEST_TESTED_PYTHON:
+        echo(f"note: Python {sys.version.split()[0]} is newer than 3.14, the newest tested version")
+    prepare(Path(argv[0]), [Path(argument) for argument in argv[1:]])
 
 
 if __name__ == "__main__":

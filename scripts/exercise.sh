@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A copy of a service with one mistake in it, to be found and mended; `make exercise` without make.
+# Create a copy of a service with one bug for you to find and fix. This is the same as `make exercise`.
 # usage: exercise.sh N [--check|--solution|--again] | --sheet
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=lib.sh

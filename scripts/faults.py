@@ -1,6 +1,6 @@
-"""Break a running cluster on purpose: what break.sh and break.ps1 call.
+"""Inject a fault into a running cluster, or undo it. break.sh and break.ps1 call this module.
 
-Exit code 0; 1 when it could not be done; 2 for a wrong argument.
+The exit code is 0 on success, 1 on failure and 2 for invalid arguments.
 """
 
 from __future__ import annotations
@@ -14,209 +14,216 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import clusters
-import conditions
-import pausing
-import processes
 import proxies
-from catalogue import ROOT, SERVICES, Failed, Service
-from clusters import Running
-from conditions import Conditions
-from processes import say
-from shells import Shell, calling
+from clusters import RunningNode, running_nodes
+from conditions import Conditions, read_conditions
+from nodekit_modules import process_control
+from processes import echo
+from services import ROOT, SERVICES, ScriptError, Service
+from shells import Shell, pop_calling_shell
 
 ARGUMENTS = "lock|queue|cache|secure partition|pause|kill|slow|heal [NODE] [MS]"
 FAULTS = {
-    "partition": "{node} is cut off from the other nodes; clients still reach it",
-    "pause": "{node} is frozen, as in a long garbage collection; its connections stay open",
-    "kill": "{node} is killed without warning; its disk stays",
-    "slow": "each message between {node} and another node takes {ms} ms longer",
-    "heal": "every fault of {node} is undone",
+    "partition": "{node} is cut off from the other nodes, but clients can still reach it",
+    "pause": "{node} is suspended, as in a long garbage collection, but its connections stay open",
+    "kill": "{node} is killed without warning, and its data is kept",
+    "slow": "each message between {node} and another node is delayed by {ms} ms",
+    "heal": "all faults of {node} are undone",
 }
-SLOW_MS = 100  # below every time-out: the node is slow, and not yet taken for dead
-MAX_SLOW_MS = 60_000
-WATCH = Path(__file__).with_name("watch.toml")
+# Shorter than every timeout, so that the node is slow but is not considered dead.
+DEFAULT_DELAY_MS = 100
+MAX_DELAY_MS = 60_000
+HINTS_FILE = Path(__file__).with_name("watch.toml")
 
 
 @dataclass(frozen=True)
-class Order:
-    """What was typed. node: a name, `leader`, or empty for all."""
+class FaultRequest:
+    """The parsed command line. `node` is a node name, "leader", or empty for all nodes."""
 
     service: Service
     fault: str
     node: str
-    ms: int
+    delay_ms: int
 
 
-def parse(words: list[str]) -> Order:
-    """In any letter case; ValueError says what is wrong."""
-    if len(words) < 2:
-        raise ValueError("a service and a fault are needed")
-    name, fault, node, ms = (word.lower() for word in [*words, "", ""][:4])
-    service = next((each for each in SERVICES if each.name == name), None)
+def parse_arguments(arguments: list[str]) -> FaultRequest:
+    """Parse the command line, ignoring case. Raise ValueError if it is invalid."""
+    if len(arguments) < 2:
+        raise ValueError("a service and a fault are required")
+    name, fault, node, delay = (argument.lower() for argument in [*arguments, "", ""][:4])
+    service = next((service for service in SERVICES if service.name == name), None)
     if service is None:
-        raise ValueError(f"unknown service {words[0]!r}")
+        raise ValueError(f"unknown service {arguments[0]!r}")
     if fault not in FAULTS:
-        raise ValueError(f"unknown fault {words[1]!r}")
-    if len(words) > (4 if fault == "slow" else 3):
+        raise ValueError(f"unknown fault {arguments[1]!r}")
+    if len(arguments) > (4 if fault == "slow" else 3):
         raise ValueError(f"too many arguments for {fault}")
-    names = {each.lower(): each for each in service.names}
+    choices = {node_name.lower(): node_name for node_name in service.node_names}
     if name == "lock" and fault != "heal":
-        names["leader"] = "leader"
-    if node not in names and (node or fault != "heal"):
-        raise ValueError(f"{name} {fault} takes one of these nodes: {', '.join(names.values())}")
-    if ms and not (ms.isdecimal() and 1 <= int(ms) <= MAX_SLOW_MS):
-        raise ValueError(f"MS is 1 to {MAX_SLOW_MS} milliseconds, not {words[3]!r}")
-    return Order(service, fault, names.get(node, ""), int(ms or SLOW_MS))
+        choices["leader"] = "leader"
+    if node not in choices and (node or fault != "heal"):
+        raise ValueError(f"{name} {fault} takes one of these nodes: {', '.join(choices.values())}")
+    if delay and not (delay.isdecimal() and 1 <= int(delay) <= MAX_DELAY_MS):
+        raise ValueError(f"MS must be from 1 to {MAX_DELAY_MS}, not {arguments[3]!r}")
+    return FaultRequest(service, fault, choices.get(node, ""), int(delay or DEFAULT_DELAY_MS))
 
 
-def raft_leader(service: Service, now: Conditions) -> Running | None:
-    """The lock manager's node that says it leads; of two, that of the later term."""
-    claims: dict[int, Running] = {}
-    for node in clusters.running(service):
-        if node.name in now.paused:
+def find_raft_leader(service: Service, conditions: Conditions) -> RunningNode | None:
+    """Return the lock manager node that reports being the leader in the highest term."""
+    leaders_by_term: dict[int, RunningNode] = {}
+    for node in running_nodes(service):
+        if node.name in conditions.paused:
             continue
         try:
-            with clusters.opener().open(f"{node.url}/status", timeout=5) as answer:
-                status = json.load(answer)
+            with clusters.local_opener().open(f"{node.url}/status", timeout=5) as response:
+                status = json.load(response)
         except (OSError, ValueError) as error:
-            say(f"{node.name} does not say whether it leads: {error}")
+            echo(f"Cannot get the status of {node.name}: {error}")
             continue
         if status.get("state") == "LEADER":
-            claims[status["term"]] = node
-    return claims[max(claims)] if claims else None
+            leaders_by_term[status["term"]] = node
+    return leaders_by_term[max(leaders_by_term)] if leaders_by_term else None
 
 
-def _add_proxies(service: Service, now: Conditions, shell: Shell) -> None:
-    """Ordinary nodes talk to each other directly, so they have to start anew."""
-    proxies.require_kit()
-    if broken := _broken(service, now):
-        raise Failed(
-            f"this needs a restart behind proxies, and {', '.join(broken)}."
-            f" First: {shell.script('break', service.name, 'heal')}"
+def _restart_behind_proxies(service: Service, conditions: Conditions, shell: Shell) -> None:
+    """Restart a cluster whose nodes connect directly, so that their traffic can be disrupted."""
+    proxies.require_testkit()
+    if faults := _active_faults(service, conditions):
+        raise ScriptError(
+            f"this fault requires a restart behind proxies, but {', '.join(faults)}."
+            f" First run: {shell.script('break', service.name, 'heal')}"
         )
-    say(f"Restarting the {service.name} nodes with proxies between them; their data stays.")
-    before = raft_leader(service, now) if service.name == "lock" else None
-    clusters.end([service])
-    now.proxied = True
-    clusters.launch({service: now}, shell)
-    after = raft_leader(service, now) if before else None
-    if before and after and before.name != after.name:  # the node was chosen for its role
-        body = json.dumps({"target": before.name}).encode()
+    echo(f"Restarting the {service.name} nodes with proxies between them. Their data is kept.")
+    old_leader = find_raft_leader(service, conditions) if service.name == "lock" else None
+    clusters.shut_down([service])
+    conditions.proxied = True
+    clusters.launch({service: conditions}, shell)
+    # The user may have chosen the node because of its role, so restore the previous leader.
+    new_leader = find_raft_leader(service, conditions) if old_leader else None
+    if old_leader and new_leader and old_leader.name != new_leader.name:
+        url = f"{new_leader.url}/admin/transfer"
+        body = json.dumps({"target": old_leader.name}).encode()
         try:
-            clusters.opener().open(f"{after.url}/admin/transfer", body, timeout=10).close()
+            clusters.local_opener().open(url, body, timeout=10).close()
         except OSError as error:
-            say(f"{before.name} led before the restart, and does not now: {error}")
+            echo(f"Cannot transfer leadership back to {old_leader.name}: {error}")
 
 
-def _broken(service: Service, now: Conditions) -> list[str]:
-    up = {node.name for node in clusters.running(service)}
-    return [*now.faults, *(f"{name} is down" for name in service.names if name not in up)]
+def _active_faults(service: Service, conditions: Conditions) -> list[str]:
+    """Describe the injected faults and the nodes that are down."""
+    running = {node.name for node in running_nodes(service)}
+    down = [f"{name} is down" for name in service.node_names if name not in running]
+    return conditions.faults + down
 
 
-def _inflict(order: Order, node: Running, now: Conditions) -> None:
-    match order.fault:
+def _inject(request: FaultRequest, node: RunningNode, conditions: Conditions) -> None:
+    match request.fault:
         case "partition":
-            now.partitioned = sorted({*now.partitioned, node.name})
+            conditions.partitioned = sorted({*conditions.partitioned, node.name})
         case "slow":
-            now.slow_ms[node.name] = order.ms
+            conditions.slow_ms[node.name] = request.delay_ms
         case "pause":
-            if node.name not in now.paused:
+            if node.name not in conditions.paused:
                 try:
-                    pausing.pause(node.pid)
+                    process_control.pause(node.pid)
                 except OSError as error:
-                    raise Failed(f"{node.name} cannot be paused: {error}") from error
-                now.paused.append(node.name)
+                    raise ScriptError(f"cannot pause {node.name}: {error}") from error
+                conditions.paused.append(node.name)
         case _:
-            processes.kill(node.pid)
-            if processes.wait_gone({node.pid: node.started}, clusters.STOP_GRACE_S):
-                raise Failed(f"{node.name} (pid {node.pid}) cannot be killed")
-            now.paused = [name for name in now.paused if name != node.name]
-    proxies.apply(order.service, now)
+            process_control.kill(node.pid)
+            if process_control.wait_for_exit({node.pid: node.started}, clusters.STOP_TIMEOUT_S):
+                raise ScriptError(f"cannot kill {node.name} (pid {node.pid})")
+            conditions.paused = [name for name in conditions.paused if name != node.name]
+    proxies.apply(request.service, conditions)
 
 
-def _heal(order: Order, now: Conditions, shell: Shell) -> None:
-    service = order.service
-    names = [order.node] if order.node else service.names
-    for node in clusters.running(service):
-        if node.name in names:
-            pausing.resume(node.pid)
-    now.partitioned = [name for name in now.partitioned if name not in names]
-    now.paused = [name for name in now.paused if name not in names]
-    now.slow_ms = {name: ms for name, ms in now.slow_ms.items() if name not in names}
-    clusters.launch({service: now}, shell, only=order.node)
+def _heal(request: FaultRequest, conditions: Conditions, shell: Shell) -> None:
+    service = request.service
+    healed = [request.node] if request.node else service.node_names
+    for node in running_nodes(service):
+        if node.name in healed:
+            process_control.resume(node.pid)
+    conditions.partitioned = [name for name in conditions.partitioned if name not in healed]
+    conditions.paused = [name for name in conditions.paused if name not in healed]
+    conditions.slow_ms = {name: ms for name, ms in conditions.slow_ms.items() if name not in healed}
+    clusters.launch({service: conditions}, shell, only=request.node)
 
 
-def carry_out(order: Order, shell: Shell) -> None:
-    """Do it, and say what to watch for and where."""
-    service = order.service
-    nodes = clusters.running(service)
-    now = conditions.read(service) or (Conditions(nodes[0].base) if nodes else None)
-    if now is None or not (nodes or order.fault == "heal"):
+def execute(request: FaultRequest, shell: Shell) -> None:
+    """Inject or undo the fault, and print what the user should watch for."""
+    service = request.service
+    nodes = running_nodes(service)
+    conditions = read_conditions(service) or (Conditions(nodes[0].base) if nodes else None)
+    if conditions is None or not (nodes or request.fault == "heal"):
         start = shell.script("start", service.name, shell.switch("classroom"))
-        raise Failed(f"{service.name} is not running. Start it first: {start}")
-    if order.fault == "heal":
-        _heal(order, now, shell)
-        _tell(order, "", now, shell)
+        raise ScriptError(f"{service.name} is not running. Start it first: {start}")
+    if request.fault == "heal":
+        _heal(request, conditions, shell)
+        _print_hints(request, "", conditions, shell)
         return
-    if now.proxied and proxies.report(service) is None:
+    if conditions.proxied and proxies.read_status(service) is None:
         heal = shell.script("break", service.name, "heal")
-        raise Failed(f"the proxies between the nodes are gone. First: {heal}")
-    if order.fault in ("partition", "slow") and not now.proxied:
-        _add_proxies(service, now, shell)
+        raise ScriptError(f"the proxies between the nodes have exited. First run: {heal}")
+    if request.fault in ("partition", "slow") and not conditions.proxied:
+        _restart_behind_proxies(service, conditions, shell)
     role = ""
     if service.name == "lock":
-        leader = raft_leader(service, now)
-        if order.node == "leader":
+        leader = find_raft_leader(service, conditions)
+        if request.node == "leader":
             if leader is None:
-                raise Failed("no node leads just now: wait for the election, or name a node")
-            order = replace(order, node=leader.name)
-        role = "leader" if leader and leader.name == order.node else "follower"
-    node = next((each for each in clusters.running(service) if each.name == order.node), None)
-    if node is None:
-        heal = shell.script("break", service.name, "heal", order.node)
-        raise Failed(f"{order.node} is down. This starts it again: {heal}")
-    _inflict(order, node, now)
-    _tell(order, role, now, shell)
+                raise ScriptError("there is no leader. Wait for the election, or name a node.")
+            request = replace(request, node=leader.name)
+        role = "leader" if leader and leader.name == request.node else "follower"
+    target = next((node for node in running_nodes(service) if node.name == request.node), None)
+    if target is None:
+        heal = shell.script("break", service.name, "heal", request.node)
+        raise ScriptError(f"{request.node} is down. To restart it, run: {heal}")
+    _inject(request, target, conditions)
+    _print_hints(request, role, conditions, shell)
 
 
-def _tell(order: Order, role: str, now: Conditions, shell: Shell) -> None:
-    service, name = order.service, order.node or "the cluster"
-    say(f"{service.name}: {FAULTS[order.fault].format(node=name, ms=order.ms)}.")
-    hints = tomllib.loads(WATCH.read_text(encoding="utf-8"))[service.name]
-    lines = hints.get(role, hints)[order.fault]
-    nodes = [node for node in clusters.running(service) if node.name not in now.paused]
-    if len([node for node in nodes if node.name not in now.partitioned]) < len(service.names) - 1:
-        lines = hints["most"]
-    say("\nWatch for")
-    for line in lines:
-        text = line.format(node=name)
-        say(textwrap.fill(text, 100, initial_indent="  - ", subsequent_indent="    "))
-    if nodes:
-        say("\nWhere")
-    for node in nodes:
-        say(f"  {node.name}  {node.url}/   {shell.follow(os.path.relpath(node.log, ROOT))}")
-    if broken := _broken(service, now):
-        say(f"\nNow {', '.join(broken)}. Undo: {shell.script('break', service.name, 'heal')}")
-        if not now.classroom:
+def _print_hints(request: FaultRequest, role: str, conditions: Conditions, shell: Shell) -> None:
+    service, name = request.service, request.node or "the cluster"
+    echo(f"{service.name}: {FAULTS[request.fault].format(node=name, ms=request.delay_ms)}.")
+    service_hints = tomllib.loads(HINTS_FILE.read_text(encoding="utf-8"))[service.name]
+    hints = service_hints.get(role, service_hints)[request.fault]
+    responsive = [node for node in running_nodes(service) if node.name not in conditions.paused]
+    connected = [node for node in responsive if node.name not in conditions.partitioned]
+    if len(connected) < len(service.node_names) - 1:
+        hints = service_hints["multiple"]
+    echo("\nWatch for")
+    for hint in hints:
+        text = hint.format(node=name)
+        echo(textwrap.fill(text, 100, initial_indent="  - ", subsequent_indent="    "))
+    if responsive:
+        echo("\nDashboards and logs")
+    for node in responsive:
+        echo(f"  {node.name}  {node.url}/   {shell.follow(os.path.relpath(node.log, ROOT))}")
+    if faults := _active_faults(service, conditions):
+        echo(f"\nNow {', '.join(faults)}. Undo: {shell.script('break', service.name, 'heal')}")
+        if not conditions.classroom:
             start = shell.script("start", service.name, shell.switch("classroom"))
-            say(f"In slow motion, with every step in the log: {start}")
+            echo(f"To run in slow motion and log every step: {start}")
 
 
 def main(argv: list[str]) -> int:
-    shell = calling(clusters.caller(argv))
+    """Run the command line and return the exit code."""
+    shell = pop_calling_shell(argv)
     usage = f"usage: {shell.script('break', ARGUMENTS)}"
     if {"-h", "-help", "--help"} & set(argv):
-        say(usage)
-        for fault, does in FAULTS.items():
-            say(f"  {fault:<10} {does.format(node='NODE', ms='MS')}")
-        say("The lock manager's NODE may be `leader`; heal without a NODE heals all.")
+        echo(usage)
+        for fault, description in FAULTS.items():
+            echo(f"  {fault:<10} {description.format(node='NODE', ms='MS')}")
+        echo(
+            "For the lock manager, NODE may be `leader`. Without a NODE, heal applies to all nodes."
+        )
         return 0
     try:
-        order = parse(argv)
+        request = parse_arguments(argv)
     except ValueError as error:
         sys.stderr.write(f"error: {error}\n{usage}\n")
         return 2
-    return clusters.exclusively(order.fault, lambda: carry_out(order, shell))
+    return clusters.run_exclusively(request.fault, lambda: execute(request, shell))
 
 
 if __name__ == "__main__":

@@ -1,13 +1,14 @@
-# What the scripts beside this file share; they dot-source it. Windows PowerShell 5.1 and PowerShell 7.
-# Its twin for bash is lib.sh.
+# Functions and variables shared by the PowerShell scripts in this directory. lib.sh is the bash equivalent.
+# This file must work in both Windows PowerShell 5.1 and PowerShell 7.
 
 Set-StrictMode -Version 2.0
 $ErrorActionPreference = 'Stop'
 $ProgressPreference = 'SilentlyContinue'
-# Each exit code of a program is looked at here, whatever the caller's profile says.
+# These scripts check exit codes themselves, so override any setting from the user's profile.
 $PSNativeCommandUseErrorActionPreference = $false
 
 $OnWindows = $env:OS -eq 'Windows_NT'
+$PowerShellName = if ($PSVersionTable.PSVersion.Major -gt 5) { 'pwsh' } else { 'powershell' }
 $Scripts = $PSScriptRoot
 $Root = Split-Path -Parent $Scripts
 $Venv = Join-Path $Root '.venv'
@@ -22,48 +23,44 @@ $ServiceRequirements = @('distributed-lock-py', 'queue-py', 'cache-py', 'secure-
     Join-Path (Join-Path $Root $_) 'requirements.txt'
 }
 
-# One line on stderr, exit code $Code.
+# Print an error message and exit with $Code.
 function Stop-WithError {
     param([string]$Message, [int]$Code = 1)
     [Console]::Error.WriteLine("error: $Message")
     exit $Code
 }
 
-# The service named on the command line, in any letter case; anything else is answered with the usage.
+# Return the service name from the command line in lowercase. For invalid arguments, print the usage and exit with 2.
 function Get-ServiceArgument {
-    param([string]$Script, [string]$Word, [object[]]$Rest, [string]$Options = '')
+    param([string]$Script, [string]$Name, [object[]]$Rest, [string]$Options = '')
     $usage = "usage: $Script [all|$($ServiceNames -join '|')]$Options"
-    $words = @($Word) + $Rest
-    if (@('-h', '-help', '--help') -contains $words[-1]) {
+    $arguments = @($Name) + $Rest
+    if (@('-h', '-help', '--help') -contains $arguments[-1]) {
         Write-Host $usage
-        Write-Host "Get-Help $(Join-Path '.' (Join-Path 'scripts' $Script)) says more."
+        Write-Host "For details, run: Get-Help $(Join-Path '.' (Join-Path 'scripts' $Script))"
         exit 0
     }
-    if ((@('all') + $ServiceNames) -notcontains $Word) {
-        [Console]::Error.WriteLine("error: unknown service `"$Word`"")
+    if ((@('all') + $ServiceNames) -notcontains $Name) {
+        [Console]::Error.WriteLine("error: unknown service `"$Name`"")
     }
-    elseif ($words.Count -eq 1) {
-        return $Word.ToLowerInvariant()
+    elseif ($arguments.Count -eq 1) {
+        return $Name.ToLowerInvariant()
     }
     [Console]::Error.WriteLine($usage)
     exit 2
 }
 
-# What to put before a script's name where it was started with a policy of its own, as the manual shows it for
-# systems that refuse scripts.
+# Return the prefix that suggested commands need. If this script was started with -ExecutionPolicy Bypass, the system
+# probably forbids running scripts directly, so the other scripts must be started in the same way.
 function Get-Runner {
     if ((Get-ExecutionPolicy -Scope Process) -ne 'Bypass') {
         return ''
     }
-    $program = 'powershell'
-    if ($PSVersionTable.PSVersion.Major -gt 5) {
-        $program = 'pwsh'
-    }
-    return "$program -ExecutionPolicy Bypass -File"
+    return "$PowerShellName -ExecutionPolicy Bypass -File"
 }
 
-# Run Python code with one candidate: what it printed, or nothing when it cannot be run. Windows PowerShell
-# turns a native command's stderr into errors and loses double quotes in arguments: the code has none.
+# Run Python code with a candidate interpreter. Return the output lines, or nothing if the interpreter cannot be run.
+# The code must not contain double quotes, because Windows PowerShell strips them from arguments.
 function Invoke-Candidate {
     param([string[]]$Command, [string]$Code)
     $ErrorActionPreference = 'Continue'
@@ -77,8 +74,9 @@ function Invoke-Candidate {
     }
 }
 
-# The path of an interpreter that is new enough and able to make environments. $env:PYTHON decides if set.
-# The path comes as JSON, which is ASCII: Python and Windows PowerShell differ in the code page of a pipe.
+# Return the path of an interpreter that is recent enough and can create virtual environments. If $env:PYTHON is set,
+# no other interpreter is tried. The candidate prints its path as ASCII-only JSON, because Python and Windows PowerShell
+# assume different code pages for a pipe.
 function Find-Python {
     $candidates = @('python'), @('python3'), @('py', '-3')
     if ($env:PYTHON) {
@@ -86,56 +84,56 @@ function Find-Python {
     }
     $code = "import sys, json, importlib.util as u; print(json.dumps(sys.executable)); print('%d.%d' % sys.version_info[:2]); " +
         "print('is too old' if sys.version_info < (3, 11) else 'ok' if u.find_spec('ensurepip') else 'has no venv module')"
-    $seen = @()
+    $candidatesTried = @()
     foreach ($candidate in $candidates) {
-        $answer = @(Invoke-Candidate -Command $candidate -Code $code)
-        if ($answer.Count -eq 3 -and $answer[2] -eq 'ok') {
-            return $answer[0] | ConvertFrom-Json
+        $output = @(Invoke-Candidate -Command $candidate -Code $code)
+        if ($output.Count -eq 3 -and $output[2] -eq 'ok') {
+            return $output[0] | ConvertFrom-Json
         }
-        $said = 'does not run'
-        if ($answer.Count -eq 3) {
-            $said = "$($answer[1]) $($answer[2])"
+        $verdict = 'does not run'
+        if ($output.Count -eq 3) {
+            $verdict = "$($output[1]) $($output[2])"
         }
-        $seen += "  $($candidate -join ' '): $said"
+        $candidatesTried += "  $($candidate -join ' '): $verdict"
     }
-    $found = $seen -join [Environment]::NewLine
-    Stop-WithError ("Python 3.11 or newer is needed (every older version is past its end of life). Found:" +
+    $found = $candidatesTried -join [Environment]::NewLine
+    Stop-WithError ("Python 3.11 or newer is required (older versions have reached end of life). Found:" +
         [Environment]::NewLine + $found + [Environment]::NewLine +
-        'Install one (https://www.python.org/downloads/), or name it first: $env:PYTHON = "' + $PythonExample + '"')
+        'Install one (https://www.python.org/downloads/), or select one: $env:PYTHON = "' + $PythonExample + '"')
 }
 
-# Make .venv and install requirement files into it; quick when there is nothing to do.
+# Create .venv and install the requirements files. This returns quickly if the environment is up to date.
 function Initialize-Environment {
     param([string[]]$Files)
     $python = $VenvPython
-    $works = @()
+    $versionCheck = @()
     if (Test-Path -LiteralPath $python) {
-        $works = @(Invoke-Candidate -Command @($python) -Code 'import sys; print(sys.version_info >= (3, 11))')
+        $versionCheck = @(Invoke-Candidate -Command @($python) -Code 'import sys; print(sys.version_info >= (3, 11))')
     }
-    if ($works.Count -ne 1 -or $works[0] -ne 'True') {
+    if ($versionCheck.Count -ne 1 -or $versionCheck[0] -ne 'True') {
         $python = Find-Python
     }
-    $ErrorActionPreference = 'Continue' # Windows PowerShell takes a redirected stderr for errors
+    $ErrorActionPreference = 'Continue' # Windows PowerShell treats output on a redirected stderr as an error.
     & $python (Join-Path $Scripts 'environment.py') $Venv @Files
     if ($LASTEXITCODE -ne 0) {
         exit $LASTEXITCODE
     }
 }
 
-# Run a Python file of this folder with the words that are not empty; leaves the exit code in $LASTEXITCODE.
+# Run a Python script from this directory, omitting empty arguments. The exit code is left in $LASTEXITCODE.
 function Invoke-Helper {
-    param([string]$File, [string[]]$Words)
-    $given = @($Words | Where-Object { $_ })
+    param([string]$File, [string[]]$Arguments)
+    $nonEmpty = @($Arguments | Where-Object { $_ })
     $python = $VenvPython
     if (-not (Test-Path -LiteralPath $python)) {
         $python = Find-Python
     }
-    $ErrorActionPreference = 'Continue' # Windows PowerShell takes a redirected stderr for errors
-    & $python (Join-Path $Scripts $File) @given "--ps1=$(Get-Runner)"
+    $ErrorActionPreference = 'Continue' # Windows PowerShell treats output on a redirected stderr as an error.
+    & $python (Join-Path $Scripts $File) @nonEmpty "--ps1=$(Get-Runner)"
 }
 
-# Start, stop or list this copy's clusters.
+# Start, stop or list the clusters of this checkout.
 function Invoke-Nodes {
-    param([string]$Verb, [string]$Service, [string]$Option = '')
-    Invoke-Helper -File 'clusters.py' -Words @($Verb, $Service, $Option)
+    param([string]$Command, [string]$Service, [string]$Option = '')
+    Invoke-Helper -File 'clusters.py' -Arguments @($Command, $Service, $Option)
 }

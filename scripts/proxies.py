@@ -1,8 +1,10 @@
-"""The network between the nodes of one cluster, as a process: python proxies.py SERVICE
+"""A background process that relays, delays or drops the traffic between the nodes of a cluster.
 
-It holds one of the test kit's proxies for each node and each port that this node may dial, and
-keeps them as the cluster's conditions say. It takes orders from that file alone, so nobody who
-cannot write there can break a cluster. Clients reach every node directly.
+    python proxies.py SERVICE
+
+The process runs one testkit proxy for each node and each peer port that the node may connect to.
+It polls the cluster's conditions file and configures the proxies to match. There is no control
+port, so only a user who can write that file can inject faults. Clients bypass the proxies.
 """
 
 from __future__ import annotations
@@ -16,20 +18,30 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-import conditions
-import processes
-from catalogue import HOST, ROOT, SERVICES, Failed, Service
-from conditions import Conditions
+from conditions import Conditions, conditions_file, read_conditions, write_conditions
+from nodekit_modules import files, process_control
+from processes import start_detached
+from services import HOST, ROOT, SERVICES, ScriptError, Service
 
-KIT = ROOT / "testkit" / "cluster"
-POLL_S = 0.05
-PATIENCE_S = 30.0
-MAX_WAITING = 8  # dials into a partition, a link: it may last an hour, and a Mac allows 256 files
+TESTKIT_CLUSTER = ROOT / "testkit" / "cluster"
+LAUNCHER = TESTKIT_CLUSTER / "proxy_launcher.py"
+POLL_INTERVAL_S = 0.05
+TIMEOUT_S = 30.0
+# The number of connections that a partitioned link keeps open. A partition may last for an hour,
+# and macOS allows only 256 open files per process by default.
+MAX_WAITING_CONNECTIONS = 8
 
 
 @dataclass(frozen=True)
-class Report:
-    """What the process says of itself. routes: by node, as rerouted.py takes them."""
+class ProxyStatus:
+    """The status that the proxy process publishes in proxies.json.
+
+    Attributes:
+        pid: The process ID.
+        started: The start time of the process.
+        routes: The ROUTES argument of proxy_launcher.py, by node name.
+        applied: The conditions that are in effect.
+    """
 
     pid: int
     started: str
@@ -37,66 +49,76 @@ class Report:
     applied: dict[str, Any]
 
 
-def _report_file(service: Service) -> Path:
-    return conditions.file_of(service).with_name("proxies.json")
+def _status_file(service: Service) -> Path:
+    return conditions_file(service).with_name("proxies.json")
 
 
-def report(service: Service) -> Report | None:
-    """None unless the proxies of `service` run."""
+def read_status(service: Service) -> ProxyStatus | None:
+    """Return the status of a cluster's proxy process, or None if it is not running."""
     try:
-        found = Report(**json.loads(_report_file(service).read_text(encoding="utf-8")))
+        status = ProxyStatus(**json.loads(_status_file(service).read_text(encoding="utf-8")))
     except (OSError, ValueError, TypeError):
         return None
-    return found if processes.started_at(found.pid) == found.started else None
+    return status if process_control.start_time(status.pid) == status.started else None
 
 
-def require_kit() -> None:
-    """Failed in a copy that has the services alone."""
-    if not KIT.is_dir():
-        raise Failed(f"{KIT.relative_to(ROOT)} is missing; is this a complete copy?")
+def require_testkit() -> None:
+    """Raise ScriptError if the checkout lacks testkit, which provides the proxies."""
+    if not TESTKIT_CLUSTER.is_dir():
+        missing = TESTKIT_CLUSTER.relative_to(ROOT)
+        raise ScriptError(f"{missing} is missing. Use a complete checkout of the repository.")
 
 
-def apply(service: Service, wanted: Conditions) -> dict[str, list[str]]:
-    """Record `wanted`, and return once the proxies (if it has any) do as it says.
+def apply(service: Service, conditions: Conditions) -> dict[str, list[str]]:
+    """Store the conditions, start the proxy process if needed, and wait until they are in effect.
 
-    The answer: by node, what goes before its main.py so that it dials through them.
+    Returns:
+        For each node, the arguments to put before main.py so that the node uses the proxies. The
+        result is empty if the cluster runs without proxies.
     """
-    absent = wanted.proxied and report(service) is None
-    conditions.write(service, wanted)
-    if not wanted.proxied:
+    must_start = conditions.proxied and read_status(service) is None
+    write_conditions(service, conditions)
+    if not conditions.proxied:
         return {}
-    log = _report_file(service).with_suffix(".log")
+    log = _status_file(service).with_suffix(".log")
     command = [sys.executable, __file__, service.name]
-    child = processes.start_detached(command, cwd=service.run, log=log) if absent else None
-    deadline = time.monotonic() + PATIENCE_S
-    while (found := report(service)) is None or found.applied != asdict(wanted):
+    child = start_detached(command, cwd=service.run_dir, log=log) if must_start else None
+    deadline = time.monotonic() + TIMEOUT_S
+    while (status := read_status(service)) is None or status.applied != asdict(conditions):
         if time.monotonic() > deadline or (child is not None and child.poll() is not None):
-            raise Failed(f"the proxies between the {service.name} nodes do not answer; see {log}")
-        time.sleep(POLL_S)
-    return {name: [str(KIT / "rerouted.py"), routes] for name, routes in found.routes.items()}
+            raise ScriptError(
+                f"the proxies of the {service.name} cluster do not respond; see {log}"
+            )
+        time.sleep(POLL_INTERVAL_S)
+    return {name: [str(LAUNCHER), routes] for name, routes in status.routes.items()}
 
 
 def clear(service: Service) -> None:
-    """End the proxies of a cluster whose nodes are gone, and forget its conditions."""
-    if found := report(service):
-        processes.kill(found.pid)
-        processes.wait_gone({found.pid: found.started}, PATIENCE_S)
-    processes.delete(_report_file(service))
-    processes.delete(conditions.file_of(service))
+    """Stop the proxy process of a stopped cluster and delete its conditions."""
+    if status := read_status(service):
+        process_control.kill(status.pid)
+        process_control.wait_for_exit({status.pid: status.started}, TIMEOUT_S)
+    files.unlink(_status_file(service), missing_ok=True)
+    files.unlink(conditions_file(service), missing_ok=True)
 
 
 def serve(service: Service) -> None:
-    """Until the conditions are forgotten."""
-    # These two files alone: their package needs what only the tests install.
-    sys.path.append(str(KIT))
+    """Run the proxies until the conditions file is deleted."""
+    # Importing the testkit.cluster package would require the test dependencies, so load only the
+    # two modules that are needed.
+    sys.path.append(str(TESTKIT_CLUSTER))
     sys.modules["testkit.cluster.ports"] = importlib.import_module("ports")
-    link_proxy = importlib.import_module("proxy").LinkProxy
-    first = conditions.read(service)
-    if first is None:
-        raise SystemExit(f"error: {conditions.file_of(service)} cannot be read")
-    nodes = service.nodes(first.base, service.data(first.base))
+    proxy_class = importlib.import_module("proxy").LinkProxy
+    initial = read_conditions(service)
+    if initial is None:
+        raise SystemExit(f"error: cannot read {conditions_file(service)}")
+    nodes = service.nodes(initial.base, service.data_dir(initial.base))
     links = [
-        (source.name, target.name, link_proxy(f"{HOST}:{port}", max_waiting=MAX_WAITING))
+        (
+            source.name,
+            target.name,
+            proxy_class(f"{HOST}:{port}", max_waiting=MAX_WAITING_CONNECTIONS),
+        )
         for source in nodes
         for target in nodes
         if source != target
@@ -108,21 +130,21 @@ def serve(service: Service) -> None:
         )
         for node in nodes
     }
-    started = processes.started_at(os.getpid()) or ""
+    started = process_control.start_time(os.getpid()) or ""
     applied = None
-    while conditions.file_of(service).exists():
-        wanted = conditions.read(service)
-        if wanted is not None and wanted != applied:
+    while conditions_file(service).exists():
+        requested = read_conditions(service)
+        if requested is not None and requested != applied:
             for source, target, proxy in links:
-                if source in wanted.partitioned or target in wanted.partitioned:
+                if source in requested.partitioned or target in requested.partitioned:
                     proxy.blackhole()
                 else:
                     proxy.heal()
-                proxy.delay(wanted.slow_ms.get(source, 0) + wanted.slow_ms.get(target, 0))
-            applied = wanted
-            done = Report(os.getpid(), started, routes, asdict(wanted))
-            _report_file(service).write_text(json.dumps(asdict(done)), encoding="utf-8")
-        time.sleep(POLL_S)
+                proxy.delay(requested.slow_ms.get(source, 0) + requested.slow_ms.get(target, 0))
+            applied = requested
+            status = ProxyStatus(os.getpid(), started, routes, asdict(applied))
+            _status_file(service).write_text(json.dumps(asdict(status)), encoding="utf-8")
+        time.sleep(POLL_INTERVAL_S)
 
 
 if __name__ == "__main__":

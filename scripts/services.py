@@ -1,8 +1,11 @@
-"""The four services as start.sh knows them: which nodes, on which ports, with which flags.
+"""The nodes, ports and command-line flags with which the scripts start each service.
 
-Alone, a service sits on the seed's ports (HTTP 8000…, Raft 7000…); `all` moves the queue, the
-cache and the secure store up by 100, 200 and 300, so that the four fit beside each other. PORT_BASE
-in the environment moves everything (default 8000; Raft is 1000 below, where that is free).
+A service that is started alone uses HTTP ports from 8000. When all four are started together, the
+queue, the cache and the secure store move up by 100, 200 and 300. The lock manager's Raft ports are
+1000 below its HTTP ports. The PORT_BASE environment variable moves all ports.
+
+The flags are those of docs/running.md. The `dev` subcommand of each installed service has its own
+layout, because it supports any number of nodes and must work without this directory.
 """
 
 from __future__ import annotations
@@ -12,22 +15,25 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-import processes
+from nodekit_modules import files, ports
 from shells import Shell
 
 ROOT = Path(__file__).resolve().parent.parent
-RUN = ROOT / ".run"
+RUN_DIR = ROOT / ".run"
 HOST = "127.0.0.1"
-RAFT_BELOW = 1000
+RAFT_PORT_OFFSET = -1000
+
+# The secure store accepts these public demo tokens only on a loopback address.
+ADMIN_TOKEN, USER_TOKEN = "token-admin-123", "token-user-ABC"
 
 
-class Failed(Exception):
-    """Something a person must know and mend; the message says what."""
+class ScriptError(Exception):
+    """A failure that is reported to the user as one message, without a traceback."""
 
 
 @dataclass(frozen=True)
-class Node:
-    """One process: what follows main.py, and every port that it listens on, HTTP first."""
+class NodeSpec:
+    """The name of a node, the ports it listens on (HTTP first) and the flags for its main.py."""
 
     name: str
     ports: tuple[int, ...]
@@ -36,9 +42,16 @@ class Node:
 
 @dataclass(frozen=True)
 class Service:
-    """One cluster; `nodes(base, data)` lays it out from the HTTP port `base`, data under `data`.
+    """The description of one service's cluster.
 
-    first_try: a request to its first node, as the shell writes it.
+    Attributes:
+        name: The name used on the command line.
+        title: The name shown to the user.
+        main: Path of the service's main.py.
+        offset: Distance from PORT_BASE when all four services run together.
+        scheme: "http" or "https".
+        nodes: Returns the nodes, given the first HTTP port and the data directory.
+        example_request: Returns a command that the user can try, given the shell and a node's URL.
     """
 
     name: str
@@ -46,26 +59,26 @@ class Service:
     main: Path
     offset: int
     scheme: str
-    nodes: Callable[[int, Path], list[Node]]
-    first_try: Callable[[Shell, str], str]
+    nodes: Callable[[int, Path], list[NodeSpec]]
+    example_request: Callable[[Shell, str], str]
 
     @property
-    def run(self) -> Path:
-        """Pid files, logs and data of this service."""
-        return RUN / self.name
+    def run_dir(self) -> Path:
+        """The directory for this service's PID files, logs and data."""
+        return RUN_DIR / self.name
 
-    def data(self, base: int) -> Path:
-        """The data of its cluster at the HTTP port `base`."""
-        return self.run / "data" / str(base)
+    def data_dir(self, base: int) -> Path:
+        """Return the data directory of the cluster whose first HTTP port is `base`."""
+        return self.run_dir / "data" / str(base)
 
     @property
-    def names(self) -> list[str]:
-        """Those of its nodes, which are the same on any ports."""
-        return [node.name for node in self.nodes(8000, self.data(8000))]
+    def node_names(self) -> list[str]:
+        """The names of the nodes, which do not depend on the ports."""
+        return [node.name for node in self.nodes(8000, self.data_dir(8000))]
 
 
 def port_base() -> int:
-    """PORT_BASE, or the seed's 8000."""
+    """Return the value of PORT_BASE, which defaults to 8000."""
     text = os.environ.get("PORT_BASE", "8000")
     if not text.isdigit() or not 2000 <= int(text) <= 65000:
         raise SystemExit(f"error: PORT_BASE must be a port from 2000 to 65000, not {text!r}")
@@ -73,163 +86,167 @@ def port_base() -> int:
 
 
 def _addresses(base: int, count: int) -> list[str]:
-    return [f"{HOST}:{base + place}" for place in range(count)]
+    return [f"{HOST}:{base + index}" for index in range(count)]
 
 
-def _raft_record(data: Path) -> Path:
-    return data / "raft_port"
+def _raft_port_file(data_dir: Path) -> Path:
+    return data_dir / "raft_port"
 
 
-def raft_base(base: int, data: Path) -> int:
-    """The lock manager's first Raft port: 1000 below HTTP, or where `settle_raft` put it."""
+def _first_raft_port(base: int, data_dir: Path) -> int:
+    """Return the port that `choose_raft_ports` recorded, or the default."""
     try:
-        return int(_raft_record(data).read_text())
+        return int(_raft_port_file(data_dir).read_text())
     except FileNotFoundError:
-        return base - RAFT_BELOW
+        return base + RAFT_PORT_OFFSET
 
 
-def settle_raft(base: int, data: Path, is_free: Callable[[int], bool]) -> None:
-    """Choose the Raft ports of a lock cluster that has no data yet.
+def choose_raft_ports(base: int, data_dir: Path) -> None:
+    """Choose free Raft ports for a new lock cluster, and record them if they are not the default.
 
-    Nobody types them, so they give way: AirPlay holds 7000 on a Mac, and Windows reserves ranges
-    for itself. A cluster that exists stays where it is: its members know each other's addresses.
+    The default is often unavailable: AirPlay listens on 7000 on macOS, and Windows reserves port
+    ranges. Users never type Raft ports, so moving them is harmless. An existing cluster keeps its
+    ports, because its members have stored each other's addresses.
     """
-    if any(data.glob("node*")):
+    if any(data_dir.glob("node*")):
         return
-    for first in range(base - RAFT_BELOW, base, 100):
-        if all(is_free(first + place) for place in range(3)):
-            processes.delete(_raft_record(data))
-            if first != base - RAFT_BELOW:
-                data.mkdir(parents=True, exist_ok=True)
-                _raft_record(data).write_text(f"{first}\n")
+    default_port = base + RAFT_PORT_OFFSET
+    for first_port in range(default_port, base, 100):
+        if all(ports.is_free(first_port + index) for index in range(3)):
+            files.unlink(_raft_port_file(data_dir), missing_ok=True)
+            if first_port != default_port:
+                data_dir.mkdir(parents=True, exist_ok=True)
+                _raft_port_file(data_dir).write_text(f"{first_port}\n")
             return
 
 
-def _lock(base: int, data: Path) -> list[Node]:
-    first_raft = raft_base(base, data)
-    http, raft = _addresses(base, 3), _addresses(first_raft, 3)
+def _lock_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
+    raft_base = _first_raft_port(base, data_dir)
+    http_addresses, raft_addresses = _addresses(base, 3), _addresses(raft_base, 3)
     return [
-        Node(
-            f"node{place + 1}",
-            (base + place, first_raft + place),
-            (
-                f"--id=node{place + 1}",
-                f"--raft_addr={raft[place]}",
-                f"--http_addr={http[place]}",
-                f"--peers={','.join(raft)}",
-                f"--peer_http_addrs={','.join(http)}",
-                f"--data_dir={data / f'node{place + 1}'}",
-            ),
-        )
-        for place in range(3)
-    ]
-
-
-def _queue(base: int, data: Path) -> list[Node]:
-    every = _addresses(base, 3)
-    return [
-        Node(
+        NodeSpec(
             name,
-            (base + place,),
+            (base + index, raft_base + index),
             (
                 f"--id={name}",
-                f"--addr={every[place]}",
-                f"--peers={','.join(every)}",
-                f"--dataDir={data / name}",
+                f"--raft_addr={raft_addresses[index]}",
+                f"--http_addr={http_addresses[index]}",
+                f"--peers={','.join(raft_addresses)}",
+                f"--peer_http_addrs={','.join(http_addresses)}",
+                f"--data_dir={data_dir / name}",
             ),
         )
-        for place, name in enumerate(("nodeA", "nodeB", "nodeC"))
+        for index, name in enumerate(("node1", "node2", "node3"))
     ]
 
 
-def _cache(base: int, data: Path) -> list[Node]:
-    every = _addresses(base, 3)
+def _queue_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
+    addresses = _addresses(base, 3)
     return [
-        Node(
+        NodeSpec(
             name,
-            (base + place,),
+            (base + index,),
             (
-                f"--addr={every[place]}",
-                "--peers=" + ",".join(f"http://{each}" for each in every if each != every[place]),
+                f"--id={name}",
+                f"--addr={addresses[index]}",
+                f"--peers={','.join(addresses)}",
+                f"--dataDir={data_dir / name}",
+            ),
+        )
+        for index, name in enumerate(("nodeA", "nodeB", "nodeC"))
+    ]
+
+
+def _cache_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
+    addresses = _addresses(base, 3)
+    return [
+        NodeSpec(
+            name,
+            (base + index,),
+            (
+                f"--addr={addresses[index]}",
+                "--peers="
+                + ",".join(f"http://{peer}" for peer in addresses if peer != addresses[index]),
                 "--capacity=10",
                 f"--id={name}",
-                f"--data_dir={data / name}",
+                f"--data_dir={data_dir / name}",
             ),
         )
-        for place, name in enumerate(("nodeA", "nodeB", "nodeC"))
+        for index, name in enumerate(("nodeA", "nodeB", "nodeC"))
     ]
 
 
-def _secure(base: int, data: Path) -> list[Node]:
+def _secure_nodes(base: int, data_dir: Path) -> list[NodeSpec]:
     primary, replica = _addresses(base, 2)
-    # server.crt and server.key: made by the first node in its working directory, .run/secure.
+    # The first node creates server.crt and server.key in the working directory, .run/secure.
     return [
-        Node(
+        NodeSpec(
             "nodeA",
             (base,),
             (
                 "--id=nodeA",
                 f"--addr={primary}",
                 f"--replica=https://{replica}",
-                f"--data_dir={data / 'nodeA'}",
+                f"--data_dir={data_dir / 'nodeA'}",
             ),
         ),
-        Node(
+        NodeSpec(
             "nodeB",
             (base + 1,),
-            ("--id=nodeB", f"--addr={replica}", f"--data_dir={data / 'nodeB'}"),
+            ("--id=nodeB", f"--addr={replica}", f"--data_dir={data_dir / 'nodeB'}"),
         ),
     ]
 
 
 SERVICES = (
     Service(
-        "lock",
-        "distributed lock manager (Raft)",
-        ROOT / "distributed-lock-py" / "src" / "main.py",
-        0,
-        "http",
-        _lock,
-        lambda shell, url: shell.get(f"{url}/status"),
+        name="lock",
+        title="distributed lock manager (Raft)",
+        main=ROOT / "distributed-lock-py" / "src" / "main.py",
+        offset=0,
+        scheme="http",
+        nodes=_lock_nodes,
+        example_request=lambda shell, url: shell.get(f"{url}/status"),
     ),
     Service(
-        "queue",
-        "message queue (consistent hashing)",
-        ROOT / "queue-py" / "main.py",
-        100,
-        "http",
-        _queue,
-        lambda shell, url: shell.post(
+        name="queue",
+        title="message queue (consistent hashing)",
+        main=ROOT / "queue-py" / "main.py",
+        offset=100,
+        scheme="http",
+        nodes=_queue_nodes,
+        example_request=lambda shell, url: shell.post(
             f"{url}/produce", '{"queue": "nama-antrean", "body": "isi pesan baru"}'
         ),
     ),
     Service(
-        "cache",
-        "coherent cache (MESI)",
-        ROOT / "cache-py" / "main.py",
-        200,
-        "http",
-        _cache,
-        lambda shell, url: shell.post(
+        name="cache",
+        title="coherent cache (MESI)",
+        main=ROOT / "cache-py" / "main.py",
+        offset=200,
+        scheme="http",
+        nodes=_cache_nodes,
+        example_request=lambda shell, url: shell.post(
             f"{url}/write", '{"key": "nama-kota", "value": "Balikpapan"}'
         ),
     ),
     Service(
-        "secure",
-        "secure key-value store (TLS, roles, audit)",
-        ROOT / "secure-app-py" / "main.py",
-        300,
-        "https",
-        _secure,
-        lambda shell, url: shell.post(
-            f"{url}/set", '{"key": "kunci1", "value": "berhasil"}', "token-admin-123"
+        name="secure",
+        title="secure key-value store (TLS, roles, audit)",
+        main=ROOT / "secure-app-py" / "main.py",
+        offset=300,
+        scheme="https",
+        nodes=_secure_nodes,
+        example_request=lambda shell, url: shell.post(
+            f"{url}/set", '{"key": "kunci1", "value": "berhasil"}', ADMIN_TOKEN
         ),
     ),
 )
+SERVICE_CHOICES = "|".join(["all", *(service.name for service in SERVICES)])
 
 
-def chosen(word: str) -> list[Service] | None:
-    """The services that `word` (a name or "all") stands for, or None."""
-    if word == "all":
+def select_services(name: str) -> list[Service] | None:
+    """Return the services that a service name or "all" selects, or None for an unknown name."""
+    if name == "all":
         return list(SERVICES)
-    return [service for service in SERVICES if service.name == word] or None
+    return [service for service in SERVICES if service.name == name] or None

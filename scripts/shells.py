@@ -1,6 +1,6 @@
-"""How a command is written in the shell that a script was called from: bash or PowerShell.
+"""Format commands for the shell that called the script: bash or PowerShell.
 
-What start and stop tell a person to type next has to work where the last line was typed.
+The scripts suggest commands to run next, and those must work in the user's shell.
 """
 
 from __future__ import annotations
@@ -9,34 +9,40 @@ import os
 import sys
 from dataclasses import dataclass
 
-JSON_TYPE = "application/json; charset=utf-8"  # Windows PowerShell sends Latin-1 otherwise
+# Without the charset, Windows PowerShell encodes the body as Latin-1.
+JSON_CONTENT_TYPE = "application/json; charset=utf-8"
+# In Windows PowerShell, `curl` without the extension is an alias of Invoke-WebRequest.
+CURL = "curl.exe" if sys.platform == "win32" else "curl"
 
 
 class Bash:
-    """bash, zsh and their like."""
+    """Command syntax for bash, zsh and similar shells."""
 
-    def script(self, name: str, *words: str) -> str:
-        """A script of this folder, seen from the top of the copy."""
-        return " ".join((f"./scripts/{name}.sh", *words))
+    def script(self, name: str, *arguments: str) -> str:
+        """Format a call of one of these scripts from the repository root."""
+        return " ".join((f"./scripts/{name}.sh", *arguments))
 
     def with_variable(self, name: str, value: str, command: str) -> str:
-        """`command` with an environment variable."""
+        """Format `command` so that it runs with an environment variable set."""
         return f"{name}={value} {command}"
 
     def switch(self, name: str) -> str:
-        """A script's option that takes no value."""
+        """Format a script option that takes no value."""
         return f"--{name}"
 
     def follow(self, log: str) -> str:
-        """Show a log as it grows."""
+        """Format a command that prints a log file as it grows."""
         return f"tail -f {log}"
 
     def get(self, url: str) -> str:
-        """A GET request."""
+        """Format a GET request."""
         return f"curl {url}"
 
     def post(self, url: str, body: str, token: str | None = None) -> str:
-        """A POST of JSON without single quotes; with a token to a node that signed its own key."""
+        """Format a POST request with a JSON body, which must not contain single quotes.
+
+        Only the secure store needs a token, so a token also disables certificate verification.
+        """
         if not token:
             return f"curl -X POST {url} -d '{body}'"
         return f"curl -k -X POST {url} -H 'Authorization: Bearer {token}' -d '{body}'"
@@ -44,49 +50,60 @@ class Bash:
 
 @dataclass(frozen=True)
 class PowerShell:
-    """Windows PowerShell 5.1 and PowerShell 7 alike.
+    """Command syntax for both Windows PowerShell 5.1 and PowerShell 7.
 
-    runner: what starts a script where the system refuses to run it by its name alone.
+    Attributes:
+        runner: The prefix that starts a script if the execution policy forbids running it directly.
     """
 
     runner: str = ""
 
-    def script(self, name: str, *words: str) -> str:
-        """A script of this folder, seen from the top of the copy."""
+    def script(self, name: str, *arguments: str) -> str:
+        """Format a call of one of these scripts from the repository root."""
         path = os.path.join(".", "scripts", f"{name}.ps1")
-        return " ".join((*self.runner.split(), path, *words))
+        return " ".join((*self.runner.split(), path, *arguments))
 
     def with_variable(self, name: str, value: str, command: str) -> str:
-        """`command` with an environment variable (which stays set in that window)."""
+        """Format `command` with an environment variable, which stays set in that window."""
         return f"$env:{name} = {value}; {command}"
 
     def switch(self, name: str) -> str:
-        """A script's option that takes no value."""
+        """Format a script option that takes no value."""
         return f"-{name.capitalize()}"
 
     def follow(self, log: str) -> str:
-        """Show a log as it grows."""
+        """Format a command that prints a log file as it grows."""
         return f"Get-Content {log} -Tail 10 -Wait"
 
     def get(self, url: str) -> str:
-        """A GET request."""
+        """Format a GET request."""
         return f"Invoke-RestMethod {url}"
 
     def post(self, url: str, body: str, token: str | None = None) -> str:
-        """A POST of JSON without single quotes; with a token to a node that signed its own key."""
+        """Format a POST request with a JSON body, which must not contain single quotes.
+
+        Only the secure store needs a token, so a token also disables certificate verification.
+        """
         if not token:
-            return f"Invoke-RestMethod {url} -Method Post -ContentType '{JSON_TYPE}' -Body '{body}'"
-        # Only curl takes such a certificate in both; its body comes by the pipe, because Windows
-        # PowerShell loses the double quotes of arguments. There `curl` alone is something else.
-        curl = "curl.exe" if sys.platform == "win32" else "curl"
-        return f"'{body}' | {curl} -k {url} -H 'Authorization: Bearer {token}' -d '@-'"
+            options = f"-Method Post -ContentType '{JSON_CONTENT_TYPE}' -Body '{body}'"
+            return f"Invoke-RestMethod {url} {options}"
+        # Only curl can accept a self-signed certificate in both versions of PowerShell. The body is
+        # piped, because Windows PowerShell strips double quotes from the arguments of programs.
+        return f"'{body}' | {CURL} -k {url} -H 'Authorization: Bearer {token}' -d '@-'"
 
 
 Shell = Bash | PowerShell
 
 
-def calling(ps1: str | None) -> Shell:
-    """The shell that called. ps1: what a .ps1 script said about itself (the runner), else None."""
-    if ps1 is None and sys.platform != "win32":
-        return Bash()
-    return PowerShell(ps1 or "")
+def pop_calling_shell(argv: list[str]) -> Shell:
+    """Remove `--ps1[=RUNNER]` from `argv` and return the shell that called the script.
+
+    The .ps1 wrappers pass this option. Without it, the shell is PowerShell on Windows and bash
+    elsewhere.
+    """
+    for argument in argv:
+        option, _, runner = argument.partition("=")
+        if option == "--ps1":
+            argv.remove(argument)
+            return PowerShell(runner)
+    return PowerShell() if sys.platform == "win32" else Bash()

@@ -1,27 +1,28 @@
 <#
 .SYNOPSIS
-Start one cluster or all four in the background, wait until each node is ready, and say where they are.
+Start one cluster or all four in the background, wait until every node is ready, and print the URLs.
 
 .DESCRIPTION
 usage: start.ps1 [all|lock|queue|cache|secure] [-Classroom]
 
-Makes .venv and installs what the services need, once. Does nothing for what is running already.
-$env:PYTHON chooses the interpreter, $env:PORT_BASE moves the ports (8000), $env:START_TIMEOUT is how many
-seconds to wait (60).
+The first run creates .venv and installs the services' dependencies. Nodes that are already running are left alone.
+
+$env:PYTHON is the interpreter with which .venv is created. $env:PORT_BASE is the first HTTP port (default: 8000).
+$env:START_TIMEOUT is the number of seconds to wait for the nodes (default: 60).
 
 .PARAMETER Service
 The cluster: all (the default), lock, queue, cache or secure.
 
 .PARAMETER Classroom
-In slow motion, with every step in the log (docs\classroom.md). --classroom does the same.
+Run in slow motion and log every step (see docs\classroom.md). --classroom is also accepted.
 
 .EXAMPLE
 .\scripts\start.ps1
-All four, beside each other.
+Start all four clusters.
 
 .EXAMPLE
 $env:PORT_BASE = 18000; .\scripts\start.ps1 lock
-One of them, on other ports.
+Start the lock manager on different ports.
 #>
 param(
     [ArgumentCompleter({
@@ -33,17 +34,17 @@ param(
 )
 . (Join-Path $PSScriptRoot 'lib.ps1')
 
-$words = @($Service) + $args
+$arguments = @($Service) + $args
 $option = ''
-if ($Classroom -or $words -contains '--classroom') {
+if ($Classroom -or $arguments -contains '--classroom') {
     $option = '--classroom'
 }
-$words = @($words | Where-Object { $_ -ne '--classroom' })
-if ($words.Count -eq 0) {
-    $words = @('all')
+$arguments = @($arguments | Where-Object { $_ -ne '--classroom' })
+if ($arguments.Count -eq 0) {
+    $arguments = @('all')
 }
-$rest = @($words | Select-Object -Skip 1)
-$Service = Get-ServiceArgument -Script 'start.ps1' -Word $words[0] -Rest $rest -Options ' [-Classroom]'
+$rest = @($arguments | Select-Object -Skip 1)
+$Service = Get-ServiceArgument -Script 'start.ps1' -Name $arguments[0] -Rest $rest -Options ' [-Classroom]'
 Initialize-Environment -Files $ServiceRequirements
-Invoke-Nodes -Verb 'start' -Service $Service -Option $option
+Invoke-Nodes -Command 'start' -Service $Service -Option $option
 exit $LASTEXITCODE

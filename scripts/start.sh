@@ -1,19 +1,15 @@
 #!/usr/bin/env bash
-# Start one cluster or all four in the background, wait until each node is ready, and say where they are.
+# Start one cluster or all four in the background, wait until every node is ready, and print the URLs.
 # usage: start.sh [all|lock|queue|cache|secure] [--classroom]
-# --classroom: in slow motion, with every step in the log (docs/classroom.md).
-# PYTHON=… chooses the interpreter, PORT_BASE=… moves the ports (8000), START_TIMEOUT=… seconds to wait (60).
+#   --classroom    Run in slow motion and log every step (see docs/classroom.md).
+# Environment variables:
+#   PYTHON         The interpreter with which .venv is created.
+#   PORT_BASE      The first HTTP port. Default: 8000.
+#   START_TIMEOUT  Seconds to wait for the nodes. Default: 60.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-# shellcheck disable=SC2034  # read by service_argument
-OPTIONS=" [--classroom]"
-CLASSROOM=""
-WORDS=()
-for word in "$@"; do
-  if [ "$word" = --classroom ]; then CLASSROOM=1; else WORDS+=("$word"); fi
-done
-service_argument start.sh ${WORDS[@]+"${WORDS[@]}"}
+parse_arguments start.sh --classroom "$@"
 prepare "$VENV" "${SERVICE_REQUIREMENTS[@]}"
-nodes start "$SERVICE" ${CLASSROOM:+--classroom}
+nodes start "$SERVICE" ${SWITCH:+"$SWITCH"}

@@ -1,11 +1,11 @@
 <#
 .SYNOPSIS
-Stop what start.ps1 started, and nothing else.
+Stop the nodes that start.ps1 started.
 
 .DESCRIPTION
 usage: stop.ps1 [all|lock|queue|cache|secure]
 
-Each node ends in order, as by Ctrl-C. Its data stays under .run\<service>\data.
+Each node receives Ctrl-C and shuts down gracefully. Its data is kept in .run\<service>\data.
 
 .PARAMETER Service
 The cluster: all (the default), lock, queue, cache or secure.
@@ -22,6 +22,6 @@ param(
 )
 . (Join-Path $PSScriptRoot 'lib.ps1')
 
-$Service = Get-ServiceArgument -Script 'stop.ps1' -Word $Service -Rest $args
-Invoke-Nodes -Verb 'stop' -Service $Service
+$Service = Get-ServiceArgument -Script 'stop.ps1' -Name $Service -Rest $args
+Invoke-Nodes -Command 'stop' -Service $Service
 exit $LASTEXITCODE

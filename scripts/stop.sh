@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Stop what start.sh started, and nothing else. Data stays under .run/<service>/data.
+# Stop the nodes that start.sh started. Their data is kept in .run/<service>/data.
 # usage: stop.sh [all|lock|queue|cache|secure]
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-service_argument stop.sh "$@"
+parse_arguments stop.sh "" "$@"
 nodes stop "$SERVICE"
